@@ -35,7 +35,7 @@ if TYPE_CHECKING:
         set_reply_metadata,
     )
     from rpcfw._core.call_route import CallRoute, Route
-    from rpcfw._core.codec.containers import set_message_limits
+    from rpcfw._core.codec.limits.bounds import set_message_limits
     from rpcfw._core.custom_types import register_type
     from rpcfw._core.endpoint import Endpoint
     from rpcfw._core.interface import (
@@ -170,7 +170,7 @@ _SOURCES = {
     "rpcfw._client.started_streams": "mark_started wait_started",
     "rpcfw._core.call": "Call Handler Middleware current_call detached metadata_values set_reply_metadata",
     "rpcfw._core.call_route": "CallRoute Route",
-    "rpcfw._core.codec.containers": "set_message_limits",
+    "rpcfw._core.codec.limits.bounds": "set_message_limits",
     "rpcfw._core.custom_types": "register_type",
     "rpcfw._core.endpoint": "Endpoint",
     "rpcfw._core.interface": (

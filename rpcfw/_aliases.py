@@ -16,6 +16,7 @@ from typing import Any, Final
 from rpcfw._imports import import_module
 
 MODULES: Final = {
+    "rpcfw._core.codec.containers": "rpcfw._core.codec.limits.bounds",
     "rpcfw.breaker.adaptive": "rpcfw.breaker.adaptive_throttle",
     "rpcfw.call": "rpcfw._core.call",
     "rpcfw.call_route": "rpcfw._core.call_route",

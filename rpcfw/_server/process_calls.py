@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, cast
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.array_data import receiving_arrays
-from rpcfw._core.codec.containers import LIMITS
+from rpcfw._core.codec.common.arrays import receiving_arrays
+from rpcfw._core.codec.limits.bounds import LIMITS
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, implemented_spec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
@@ -250,7 +250,7 @@ def _restore(where: _Where) -> _Outcome | None:
     return None
 
 
-def _run_in_process(where: _Where, data: bytes, limits: tuple[int, int, int], slot: int) -> _Outcome:
+def _run_in_process(where: _Where, data: bytes, limits: tuple[int | None, int | None, int], slot: int) -> _Outcome:
     """Call the method inside a pool process. Never raises an exception."""
     from rpcfw._server.pool_process import is_abandoned  # imported here, as few servers need it
 

@@ -16,9 +16,11 @@ from typing import Any, Self
 
 import msgspec
 
+from rpcfw._core.tree import node_of
 from rpcfw._core.call import Call, Handler, attach_rules
 from rpcfw._core.checks.arguments import check_number
-from rpcfw._core.codec.instances import instance_maker, revealing
+from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.codec.send.stand_ins import revealing
 from rpcfw._core.interface import CallKind
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
@@ -184,7 +186,7 @@ def _copy(value: Any, declared: Any) -> Any:
     value = snapshot(value, declared, found)
     if any(kind is ROW for _, kind in found):
         with contextlib.suppress(Exception):  # the delivery reports an invalid argument
-            return snapshot(revealing(instance_maker(declared))(value), declared)
+            return snapshot(revealing(instance_maker(node_of(declared)))(value), declared)
     return value
 
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 from pydantic_core import to_jsonable_python
 
-from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec import json_encoder
 from rpcfw._core.tree import PydanticClass, Record, node_of
 from rpcfw._core.tree.classes import config_of, is_secret_class, mask_of
 from rpcfw._core.tree.traits import holds_secrets

@@ -9,7 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, InterfaceError, RpcError
-from rpcfw._core.codec.containers import LIMITS
+from rpcfw._core.codec.limits.bounds import LIMITS
 from rpcfw.testing.memory import in_memory
 from tests.server.generating import Model, Pooled, Stuck, Tuned
 

@@ -14,7 +14,7 @@ import fastapi
 import jsonschema
 
 import rpcfw
-from rpcfw._core.codec.instances import is_fragile_union
+from rpcfw._core.codec.send.conform import is_fragile_union
 from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http

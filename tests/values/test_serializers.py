@@ -18,8 +18,7 @@ from pydantic import BaseModel, Json, PlainSerializer, WrapSerializer
 from typing_extensions import TypedDict
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec import json_encoder
 from tests.values.test_known_values import serving
 
 
@@ -379,7 +378,7 @@ def test_the_validator_of_a_decimal_receives_a_json_number_as_text_only_to_keep_
         ]
         weight: float
 
-    price = json_decoder(plan_of(Price))(f'{{"amount": {text}, "weight": 2.0}}'.encode())
+    price = plan_of(Price).json_decoder()(f'{{"amount": {text}, "weight": 2.0}}'.encode())
     assert (str(price.amount), seen) == (text, [cls])
 
 

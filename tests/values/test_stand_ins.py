@@ -17,9 +17,8 @@ from pydantic import BaseModel
 from typing_extensions import TypedDict
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.instances import instance_maker
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.codec import json_encoder
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from tests.protocols.amplifiers import NumericExtras
 from tests.values.test_known_values import serving
@@ -157,7 +156,7 @@ def test_a_deprecated_validator_receives_a_number_whatever_the_other_numbers_are
             weight: float
             rounded = pydantic.validator("amount", pre=True)(lambda value: round(value, 5))
 
-    assert json_decoder(plan_of(Price))(f'{{"amount": {text}, "weight": 2.0}}'.encode()).amount == Decimal(
+    assert plan_of(Price).json_decoder()(f'{{"amount": {text}, "weight": 2.0}}'.encode()).amount == Decimal(
         text
     )
 
@@ -216,7 +215,7 @@ def test_the_numbers_of_a_sqlmodel_table_keep_their_values():
             self.__dict__.update(values)
 
     assert instance_maker(model((Decimal, 0)))(Balance()).model_fields_set == {"data"}
-    assert json_decoder(plan_of(Balance))(b'{"data": 1.50}').data * 2 == 3
+    assert plan_of(Balance).json_decoder()(b'{"data": 1.50}').data * 2 == 3
     assert json_encoder(model((Decimal, Decimal(0))))(Balance()) == b'{"data":"0.00"}'
 
 
@@ -275,7 +274,7 @@ def test_a_decimal_in_a_model_keeps_its_digits_after_an_outer_validator(text):
     seen = []
     record = pydantic.BeforeValidator(lambda value: seen.append(value) or value)
     price = model(tuple[Decimal, Annotated[Decimal, record], float])
-    decode = json_decoder(plan_of(Annotated[dataclass(price), record]))
+    decode = plan_of(Annotated[dataclass(price), record]).json_decoder()
     received = decode(f'{{"data": {{"data": [{text}, {text}, 3.0]}}}}'.encode())
     assert repr(received.data.data) == repr((Decimal(text), Decimal(text), 3.0))
     assert seen == [{"data": {"data": [float(text), float(text), 3.0]}}, float(text)]

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError, EncodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._cli.output import CommandError, Exit, put, put_text, to_json
-from rpcfw._core.codec.limits.expansion import parser_of
+from rpcfw._core.codec.limits.protobuf import parser_of
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.custom_types.messages import JSON_TYPES, _fields_by_key, _known
 from rpcfw._protocols.grpc.client.reflection import ReflectionClient

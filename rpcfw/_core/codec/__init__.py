@@ -1,18 +1,18 @@
-"""Serialization of values to and from msgpack, based on their type annotations."""
+"""Encodes and decodes values as their declared types, in msgpack and JSON, and prepares them for protobuf.
 
-from rpcfw._core.codec.containers import GUARDED_BYTES
-from rpcfw._core.codec.encoders import Buffer, Encoded
-from rpcfw._core.codec.models import encode_revealing, encode_value
-from rpcfw._core.codec.plan import (
-    ArgumentsPlan,
-    Plan,
-    fitting_items,
-    plan_of,
-    plan_of_arguments,
-    plan_of_items,
-    size_of,
-)
-from rpcfw._core.codec.problems import MessageError
+pydantic creates models and writes their JSON, and msgspec does everything around them. For msgpack and protobuf, rpcfw
+reads the fields of a model itself. All parts learn about types from `rpcfw._core.tree`.
+
+Each of these imports only those after it: `plan` and `arguments`, `send`, `receive`, `limits`, `common`.
+"""
+
+from rpcfw._core.codec.arguments import ArgumentsPlan, plan_of_arguments
+from rpcfw._core.codec.common.errors import MessageError, MessageTooLarge
+from rpcfw._core.codec.common.functions import Buffer, Encoded
+from rpcfw._core.codec.common.packing import encode_revealing, encode_value
+from rpcfw._core.codec.limits.bounds import GUARDED_BYTES
+from rpcfw._core.codec.plan import Plan, fitting_items, json_encoder, plan_of, plan_of_items, size_of
+from rpcfw._core.codec.send.json import encode_json
 
 __all__ = [
     "GUARDED_BYTES",
@@ -20,10 +20,13 @@ __all__ = [
     "Buffer",
     "Encoded",
     "MessageError",
+    "MessageTooLarge",
     "Plan",
+    "encode_json",
     "encode_revealing",
     "encode_value",
     "fitting_items",
+    "json_encoder",
     "plan_of",
     "plan_of_arguments",
     "plan_of_items",

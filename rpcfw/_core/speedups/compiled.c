@@ -8,7 +8,7 @@ while the handler runs. If the handler suspends, its carrier stays with it and b
 
 #include "objects.h"
 
-#define ABI_VERSION 25 /* Must match choice.py. Increment both when the interface between Python and C changes. */
+#define ABI_VERSION 26 /* Must match choice.py. Increment both when the interface between Python and C changes. */
 #define HEADER_BYTES 16
 #define DIRECT_BYTES 4096 /* must match plain.py */
 #define COPIED_BYTES (16 * 1024)
@@ -18,7 +18,7 @@ while the handler runs. If the handler suspends, its carrier stays with it and b
 #define KNOWN_METADATA_BYTES 4096
 #define METADATA_HEAD_BYTES 4 /* as in rpcfw/_protocols/native/wire/frames.py */
 
-#define GUARDED_BYTES 65536 /* as in rpcfw/_core/codec/containers.py */
+#define GUARDED_BYTES 65536 /* as in rpcfw/_core/codec/limits/bounds.py */
 #define TICKS_PER_S 1e5     /* as in rpcfw/_protocols/native/wire/frames.py */
 
 enum { REQUEST = 1, REPLY = 2, CHUNK = 9 };

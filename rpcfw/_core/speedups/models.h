@@ -25,7 +25,7 @@ static inline int put(Output *out, unsigned head, uint64_t number, int width, si
     return 1;
 }
 
-/* Write a string. `is_marked` adds the marker from rpcfw/_core/codec/unset.py. */
+/* Write a string. `is_marked` adds the marker from rpcfw/_core/codec/common/marks.py. */
 static inline int put_text(Output *out, PyObject *value, int is_marked) {
     if (PyUnicode_GET_LENGTH(value) > MAX_TEXT) return 0;
     Py_ssize_t length;

@@ -58,7 +58,7 @@ static void shape_free(Shape *shape) {
     memset(shape, 0, sizeof *shape);
 }
 
-/* Build a shape from a `Shape` of rpcfw/_core/codec/compiled_decoder.py. */
+/* Build a shape from a `Shape` of rpcfw/_core/codec/receive/compiled.py. */
 static int shape_read(Shape *shape, PyObject *from) {
     PyObject *item, *cls, *fields, *state, *validate;
     if (!PyArg_ParseTuple(from, "IOOO!O!Op", &shape->scalars, &item, &cls, &PyTuple_Type, &fields, &PyTuple_Type, &state,
@@ -207,7 +207,7 @@ static int add_state(PyObject *record, const Shape *shape, uint64_t unset) {
 }
 
 /* Read the name of the field at `place`. Returns 0 if the next value is something else, 1 if it is the name, and 2 if
-   it is the name with the marker from rpcfw/_core/codec/unset.py. */
+   it is the name with the marker from rpcfw/_core/codec/common/marks.py. */
 static inline int read_key(Input *in, const Shape *shape, Py_ssize_t place) {
     uint64_t size, eight;
     if (has(in, 8)) {
@@ -397,6 +397,7 @@ static PyTypeObject Decoder_Type = {
 
 /* Encoders */
 
+#include "exact.h"
 #include "models.h"
 #include "protobuf.h"
 #include "snapshots.h"
@@ -410,30 +411,6 @@ static PyObject *encode_arguments(PyObject *module, PyObject *const *given, Py_s
     PyObject *encoded = PyObject_CallOneArg(given[1], record);
     Py_DECREF(record);
     return encoded;
-}
-
-/* Return whether `value` is exactly of type `cls`, and each item of its list is exactly of type `row`. */
-static int has_rows(PyObject *cls, PyObject *get, PyObject *row, PyObject *value) {
-    if ((PyObject *)Py_TYPE(value) != cls) return 0;
-    PyObject *rows = PyObject_CallOneArg(get, value);
-    if (rows == NULL) {
-        if (!PyErr_ExceptionMatches(PyExc_AttributeError)) return -1;
-        PyErr_Clear(); /* the field is not set */
-        return 1;
-    }
-    int fits = PyList_CheckExact(rows);
-    for (Py_ssize_t i = 0; fits && i < PyList_GET_SIZE(rows); i++)
-        fits = (PyObject *)Py_TYPE(PyList_GET_ITEM(rows, i)) == row;
-    Py_DECREF(rows);
-    return fits;
-}
-
-/* Encode a value with `encode` if all objects have their declared classes, and with `otherwise` if not. Takes (class,
-   get, row class, encode, otherwise, value). */
-static PyObject *encode_rows(PyObject *module, PyObject *const *given, Py_ssize_t count) {
-    if (count != 6) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
-    int fits = has_rows(given[0], given[1], given[2], given[5]);
-    return fits < 0 ? NULL : PyObject_CallOneArg(given[fits ? 3 : 4], given[5]);
 }
 
 /* Return the fields of a model, with the key from `marked` for each one that is unset. Steals `fields`. Returns the
@@ -495,8 +472,9 @@ static PyMethodDef functions[] = {
     {"decode_message", (PyCFunction)decode_message, METH_FASTCALL, "Decode a protobuf message."},
     {"encode_message", (PyCFunction)encode_message, METH_FASTCALL, "Encode a protobuf message."},
     {"encode_arguments", (PyCFunction)encode_arguments, METH_FASTCALL, "Encode a tuple of arguments."},
-    {"encode_rows", (PyCFunction)encode_rows, METH_FASTCALL, "Encode a message with a list of rows."},
     {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "Return the fields of a pydantic model as a dict."},
+    {"if_exact", (PyCFunction)if_exact, METH_FASTCALL, "Pass a value to one of two functions, depending on its classes."},
+    {"is_exact", (PyCFunction)is_exact, METH_FASTCALL, "Return whether a value has exactly the expected classes."},
     {"snapshot", (PyCFunction)snapshot, METH_FASTCALL, "Copy the mutable parts of a value."},
     {"without_defaults", (PyCFunction)without_defaults, METH_FASTCALL, "Remove unset fields that have their default."},
     {NULL},

@@ -8,8 +8,11 @@ from __future__ import annotations
 import functools
 import ipaddress
 import pathlib
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, ParamSpec, TypeVar, cast
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _SENT_AS_TEXT = frozenset({"AnyUrl", "MongoDsn", "NatsDsn", "PostgresDsn", "NameEmail"})
 ADDRESSES_AND_PATHS = (
@@ -21,7 +24,12 @@ ADDRESSES_AND_PATHS = (
 )
 
 
-@functools.lru_cache(maxsize=4096)
+def per_class(function: Callable[P, T]) -> Callable[P, T]:
+    """Cache a function of classes. Unlike `functools.lru_cache` alone, this keeps its signature for type checkers."""
+    return cast("Callable[P, T]", functools.lru_cache(maxsize=4096)(function))
+
+
+@per_class
 def pydantic_names(cls: type) -> tuple[str, ...]:
     """Return the names of the classes in `cls.__mro__` that pydantic defines."""
     return tuple(base.__name__ for base in cls.__mro__ if str(base.__module__).startswith("pydantic."))
@@ -34,8 +42,7 @@ def is_secret_class(cls: type) -> bool:
 
 def mask_of(secret: object) -> str:
     """Return the placeholder, such as ``**********``, that pydantic writes to JSON instead of a secret."""
-    cls: type = type(secret)
-    if "SecretBytes" in pydantic_names(cls):
+    if "SecretBytes" in pydantic_names(type(secret)):
         return str(secret).removeprefix("b").strip("'")
     return str(secret)
 
@@ -85,6 +92,12 @@ def has_validators(cls: type, name: str = "") -> bool:
     return any(not name or applies_to(each, name) for each in _field_validators(cls))
 
 
+def has_own_model_validate(cls: type) -> bool:
+    """Return whether a program's model overrides `model_validate`."""
+    module = getattr(getattr(cls, "model_validate", None), "__module__", "pydantic.")
+    return not module.startswith(("pydantic.", "sqlmodel."))
+
+
 def _field_validators(cls: type) -> list[Any]:
     decorators = decorators_of(cls)
     return [*decorators.field_validators.values(), *decorators.validators.values()]
@@ -96,7 +109,7 @@ def has_writers(cls: type) -> bool:
     return bool(found and (found.computed_fields or found.field_serializers or found.model_serializers))
 
 
-@functools.lru_cache(maxsize=4096)
+@per_class
 def changes_writers(subclass: type, model: type) -> bool:
     """Return whether a subclass overrides a method or class variable that the serializers of a model may read."""
     if subclass is model or not issubclass(subclass, model) or not has_writers(model):

@@ -9,12 +9,13 @@ import types
 import typing
 import uuid
 import weakref
+from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal, NewType, TypeVar, get_args, get_origin
 
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.custom_types.described import TEXT_LIKE
 from rpcfw._core.custom_types.registered import on_registration
-from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, UnresolvedAnnotation, aliased, is_alias
+from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, UnresolvedAnnotation, aliased, is_alias, rebuilt
 from rpcfw._core.hints.shape import is_pydantic_dataclass, sort_of
 from rpcfw._core.hints.variables import completed
 from rpcfw._core.references import is_reference
@@ -62,6 +63,17 @@ def node_of(annotation: object) -> Node:
     node = _shared.setdefault(key, node)
     _recent[id(annotation)] = (annotation, node)
     return node
+
+
+def rewritten(node: Node, replace: Callable[[Node], object]) -> object:
+    """Return a node's annotation with each part replaced: the type inside its outermost wrapper, or its arguments."""
+    if node.wrapped:
+        inner = replace(node.wrapped)
+        return Annotated[(inner, *node.outer_notes)] if node.outer_notes else inner
+    if not node.arguments or not node.children or isinstance(node, nodes.Record):
+        return node.declared
+    parts = [argument if argument is Ellipsis else replace(node_of(argument)) for argument in node.arguments]
+    return rebuilt(node.declared, tuple(parts))
 
 
 @on_registration

@@ -49,7 +49,7 @@ _FOREIGN_KINDS = {
 
 def is_instance_of(note: object, *names: str) -> bool:
     """Return whether an item of `Annotated` metadata is one of some pydantic classes, or an instance of one."""
-    cls: Any = note if isinstance(note, type) else type(note)
+    cls = note if isinstance(note, type) else type(note)
     return any(name in names for name in pydantic_names(cls))
 
 

@@ -10,9 +10,10 @@ import asyncio
 import traceback
 from typing import TypeGuard
 
+from rpcfw._core.tree import node_of
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.instances import instance_maker
-from rpcfw._core.codec.projection import projection_of
+from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
 from rpcfw._core.text.logs import get_logger
@@ -151,8 +152,8 @@ def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
     cls = declared.error
     if declared.plan is not None:
         has_own_text = cls.__str__ not in (ServiceError.__str__, Exception.__str__)
-        is_exact = type(error) is cls and (has_own_text or projection_of(cls).passes(error))
-        narrowed: Exception = error if is_exact else instance_maker(cls)(error)
+        is_exact = type(error) is cls and (has_own_text or is_sent_as_it_is(node_of(cls), error))
+        narrowed: Exception = error if is_exact else instance_maker(node_of(cls))(error)
         return narrowed
     if type(error) is cls:
         return error

@@ -16,13 +16,13 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments
-from rpcfw._core.codec.instances import instance_maker
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import check_representable, encode_json, json_encoder
-from rpcfw._core.codec.limits.json_limits import check_json
-from rpcfw._core.codec.problems import MessageTooLarge
-from rpcfw._core.codec.serializers import serializer_of
-from rpcfw._core.codec.walker import same
+from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.codec.send.json import check_representable
+from rpcfw._core.codec import encode_json, json_encoder
+from rpcfw._core.codec.limits.json import check_json
+from rpcfw._core.codec import MessageTooLarge
+from rpcfw._core.codec.send.serializers import serializer_of
+from rpcfw._core.codec.common.functions import same
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.tree import Choice, node_of
@@ -89,8 +89,8 @@ class OperationCodec:
         self._encodings = encodings
         spec, in_url = method.spec, (*operation.in_path, *operation.in_query)
         self._body_plan = _plan_of(operation.in_body)
-        self._decode_body = json_decoder(self._body_plan)
-        self._decode_url = json_decoder(_plan_of(in_url)) if in_url else None
+        self._decode_body = self._body_plan.json_decoder()
+        self._decode_url = _plan_of(in_url).json_decoder() if in_url else None
         self._from_text = [(each.name, _identifier(each), _text_reader(each)) for each in in_url]
         self._query_model = model = query_model(operation)
         owner = model.type if model else type(None)
@@ -119,7 +119,7 @@ class OperationCodec:
         self._body_fields = _field_owners(operation.in_body, taken)
         self._misplaced_in_body = misplaced_in_body(operation)
         self._decoder_at = functools.cache(
-            lambda index: json_decoder(plan_of(self._parameters[index].type, reveal=True))
+            lambda index: plan_of(self._parameters[index].type, reveal=True).json_decoder()
         )
         given = () if operation.rule or operation.is_form else spec.parameters
         declared = [operation.aliases.get(name, name) for name in names]
@@ -136,13 +136,13 @@ class OperationCodec:
         self._query_types |= {name: each.type for name, each in fields.items()}
         self.is_text = members_of(spec.result) == [str]
         if not operation.is_proto:  # protobuf's JSON has its own encoder
-            check_representable(spec.result)
+            check_representable(node_of(spec.result))
             self._encode = json_encoder(spec.result)
         has_serializers = serializers_of(node_of(spec.result), is_json=False)
-        self.write_chunk = serializer_of(spec.result) if has_serializers else same
+        self.write_chunk = serializer_of(node_of(spec.result)) if has_serializers else same
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
         whole = operation.in_body[0] if operation.is_whole_body else None
-        self._decode_whole = None if whole is None else json_decoder(plan_of(whole.type, reveal=True))
+        self._decode_whole = None if whole is None else plan_of(whole.type, reveal=True).json_decoder()
         # For callers of 0.3.0, which ignored the markers, `{}` means that there are no arguments.
         self._empty_is_omitted = whole and whole.default is not REQUIRED and moved_to_query(operation)
         self._path_types = [parameter.type for parameter in in_url]
@@ -151,9 +151,9 @@ class OperationCodec:
         self._is_path_only = (
             self._is_in_order and self._is_plain_path and not (operation.in_body or operation.form)
         )
-        self.decode_item = None if stream is None else json_decoder(plan_of(stream.type, reveal=True))
+        self.decode_item = None if stream is None else plan_of(stream.type, reveal=True).json_decoder()
         array = GenericAlias(list, stream.type) if stream and accepts_array(stream) else None
-        self.decode_array = None if array is None else json_decoder(plan_of(array, reveal=True))
+        self.decode_array = None if array is None else plan_of(array, reveal=True).json_decoder()
 
     def arguments(
         self,
@@ -211,7 +211,7 @@ class OperationCodec:
         """Validate a part of an uploaded body as an item of the stream. Raises RpcError INVALID_ARGUMENT."""
         assert self.stream is not None
         try:
-            return instance_maker(self.stream.type)(chunk)
+            return instance_maker(node_of(self.stream.type))(chunk)
         except MessageError as error:
             raise self.invalid(error, f"{self.stream.name}: ") from None
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from rpcfw._core.budget import LARGE_BYTES
-from rpcfw._core.codec.json_writer import encode_json
+from rpcfw._core.codec import encode_json
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import ServedMethod

@@ -12,7 +12,7 @@ from typing import Any, NoReturn, Self
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Traffic
 from rpcfw._core.codec import MessageError, Plan, fitting_items
-from rpcfw._core.codec.containers import ContainersError
+from rpcfw._core.codec.limits.bounds import LimitError
 from rpcfw._core.codec.plan import halves_of
 from rpcfw._core.items import Batch, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
@@ -372,7 +372,7 @@ class ItemReceiver:
         try:
             items: list[Any] = self._plan.decode(body)
         except Exception as error:
-            if may_split and isinstance(error, ContainersError) and (halves := halves_of(body)):
+            if may_split and isinstance(error, LimitError) and (halves := halves_of(body)):
                 self._batches.appendleft((halves[1], 0, 0))  # the limits apply to each item
                 return self._decoded(halves[0], may_split=True)
             problem = self._misfit(error, body)

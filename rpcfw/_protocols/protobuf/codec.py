@@ -17,12 +17,13 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan
-from rpcfw._core.codec.choices import types_at
-from rpcfw._core.codec.limits.expansion import parser_of, size_guard
-from rpcfw._core.codec.models import data_converter
-from rpcfw._core.codec.problems import explain_conversion
-from rpcfw._core.codec.unset import with_prefixes, without_marks
-from rpcfw._core.codec.validators import BUILT_IN, MARKED
+from rpcfw._core.tree.paths import nodes_at
+from rpcfw._core.codec.limits.protobuf import parser_of, size_guard
+from rpcfw._core.codec.common.packing import data_converter
+from rpcfw._core.codec.receive.explanations import explain_conversion
+from rpcfw._core.codec.common.marks import with_prefixes, without_marks
+from rpcfw._core.codec.receive.models import BUILT_IN, MARKED
+from rpcfw._core.codec.common.functions import then
 from rpcfw._core.custom_types import MessageType
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import node_of
@@ -61,9 +62,12 @@ def message_codec(
         except Exception as error:
             raise _decoding_error(descriptor, error) from None
 
-    # The compiled functions call the ones in Python if they do not handle a value.
+    # A compiled function passes the values that it does not handle to another function. The encoder gets a second
+    # attempt once dicts and rows have become instances, and everything else is left to the functions in Python.
     if choice.records is not None and layouts.encoding is not None:
-        encode = functools.partial(choice.records.encode_message, layouts.encoding, encode)
+        compiled = functools.partial(choice.records.encode_message, layouts.encoding)
+        conform = _explaining(plan.conformer(reveal=direction.is_request), form, plan)
+        encode = functools.partial(compiled, then(conform, functools.partial(compiled, encode)))
     if choice.records is not None and layouts.decoding is not None:
         decode = functools.partial(choice.records.decode_message, layouts.decoding, decode, unchecked, check)
     return encode, decode
@@ -82,26 +86,13 @@ def _python_codec(
     converter = Converter(plain=True, direction=direction)
     write_plain, read_plain = build(converter)
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)
-    reduce, convert, convert_marked = (
-        plan.reducer(with_prefixes, reveal=direction.is_request),
-        plan.converter(BUILT_IN),
-        plan.converter(MARKED),
-    )
-
+    to_data = _explaining(then(plan.reducer(with_prefixes, reveal=direction.is_request), as_data), form, plan)
+    convert = plan.converter(BUILT_IN)
+    convert_marked = plan.converter(MARKED)
     is_recursive = any(part.is_recursive for part in form.walk())
 
     def encode_plain(value: Any) -> bytes:
-        try:
-            data = as_data(reduce(value))
-        except Exception as error:
-            problem = plan.encoding_error(error, value)
-            found = _protobuf_message_in(value)
-            if found is not None and not any(part.cls is type(found) for part in form.walk()):
-                name = f"{type(found).__module__}.{type(found).__name__}"
-                problem = MessageError(
-                    f"{problem}; {name} is a protobuf message, use the interface's own class"
-                )
-            raise problem from None
+        data = to_data(value)
         fields = None
         try:
             fields = write_plain(data)
@@ -119,12 +110,12 @@ def _python_codec(
             return plain
         is_plain = converter.last_mark is mark
         if is_recursive and not is_plain:  # an untyped value can have marks outside of models
-            plain = without_marks(plain, [*types_at(node.inner, [])])
+            plain = without_marks(plain, list(nodes_at(node)))
         try:
             return convert(plain) if is_plain else convert_marked(plain)
         except Exception as error:
             plain = plain if is_plain else without_marks(plain)
-            problem = explain_conversion(error, plain, plan.type, convert, has_secrets=holds_secrets(node))
+            problem = explain_conversion(error, plain, node, convert, has_secrets=holds_secrets(node))
         raise problem  # outside of the handler, because the original error may show a secret
 
     if any(part.needs_validation for part in form.walk()):
@@ -164,6 +155,23 @@ def passing_codec(custom: MessageType) -> Codec:
             raise _decoding_error(custom.descriptor, error) from None
 
     return encode, decode
+
+
+def _explaining(convert: Convert, form: Form, plan: Plan) -> Convert:
+    """Wrap a step of encoding so that it raises a MessageError that names the invalid part of the value."""
+
+    def convert_or_explain(value: object) -> object:
+        try:
+            return convert(value)
+        except Exception as error:
+            problem = plan.encoding_error(error, value)
+            found = _protobuf_message_in(value)
+            if found is not None and not any(part.cls is type(found) for part in form.walk()):
+                name = f"{type(found).__module__}.{type(found).__name__}"
+                problem = MessageError(f"{problem}; {name} is a protobuf message, use the interface's own class")
+            raise problem from None
+
+    return convert_or_explain
 
 
 def _protobuf_message_in(value: Any) -> Message | None:

@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from google.protobuf.descriptor import FieldDescriptor
 
-from rpcfw._core.codec import compiled_decoder
-from rpcfw._core.codec.compiled_decoder import MAX_FIELDS, Shape, is_simple
+from rpcfw._core.codec.receive.compiled import model_shape
+from rpcfw._core.codec.receive.compiled import MAX_FIELDS, Shape, is_simple
 from rpcfw._core.custom_types.messages import oneofs_of
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import (
@@ -207,19 +207,6 @@ def _can_encode(record: Record) -> bool:
     return True
 
 
-@per_node
-def _validating_shape(model: Model) -> Shape | None:
-    """Return the shape with a model's validators, or None unless its validation runs no user code."""
-    try:
-        shape = compiled_decoder._ExtendedReader(iter(range(compiled_decoder._MAX_PLACES))).shape_of(
-            model.cls
-        )
-    except (compiled_decoder._UnsupportedError, TypeError):
-        return None
-    # A message that turns out not to fit is decoded again, but a user's validator must run only once.
-    return shape if compiled_decoder._without_user_code(shape) == shape else None
-
-
 def _is_constant(cls: Any, name: str) -> bool:
     """Return whether a field of a dataclass is required, or has an immutable default."""
     field = cls.__dataclass_fields__[name]
@@ -278,7 +265,7 @@ class _Builder:
         if not isinstance(record, Model):
             _require(not form.needs_validation)
         elif self._decodes:
-            shape = _validating_shape(record)
+            shape = model_shape(record)
         if shape is None:
             raise _UnsupportedError
         kind = _MODEL if isinstance(record, Model) else _RECORD

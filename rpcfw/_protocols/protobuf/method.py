@@ -13,9 +13,9 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import MessageError, Plan, plan_of
-from rpcfw._core.codec.limits.expansion import json_costs
-from rpcfw._core.codec.limits.json_limits import check_json
-from rpcfw._core.codec.problems import MessageTooLarge
+from rpcfw._core.codec.limits.protobuf import json_costs
+from rpcfw._core.codec.limits.json import check_json
+from rpcfw._core.codec import MessageTooLarge
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.custom_types.messages import message_type
 from rpcfw._core.hints.shape import UNKNOWN
@@ -319,7 +319,7 @@ def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction
 
 
 def _from_json(descriptor: Any, types: tuple[Any, ...], data: bytes) -> bytes:
-    check_json(data, json_costs((descriptor, *types)))
+    check_json(data, json_costs(descriptor, types))
     try:
         serialized: bytes = parse_json(descriptor, data).SerializeToString()
     except Exception as error:

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from rpcfw._core.codec.unset import PREFIX
+from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._protocols.protobuf.well_known import read_value
 
 Convert = Callable[[Any], Any]

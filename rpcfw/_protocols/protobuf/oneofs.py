@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from rpcfw._core.codec.unset import PREFIX
+from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._core.tree.unions import MEMBER_KEY, VALUE_KEY, named_member
 from rpcfw._protocols.protobuf.forms import Form
 from rpcfw._protocols.protobuf.records import Convert

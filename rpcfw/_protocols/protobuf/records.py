@@ -11,7 +11,7 @@ from typing import Any, Final
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.codec.models import data_converter
+from rpcfw._core.codec.common.packing import data_converter
 from rpcfw._core.custom_types.messages import FieldError, check_oneofs, oneofs_of
 from rpcfw._core.hints.shape import UNKNOWN
 from rpcfw._protocols.protobuf.forms import Form, Member

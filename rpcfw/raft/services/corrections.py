@@ -23,7 +23,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.walker import same
+from rpcfw._core.codec.common.functions import same
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.tree.classes import is_secret_class

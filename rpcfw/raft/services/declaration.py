@@ -15,7 +15,7 @@ import msgspec
 import rpcfw
 from rpcfw._core.checks.function_bodies import awaits
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.pydantic_types import nested_schemas
+from rpcfw._core.codec.common.core_schemas import nested_schemas
 from rpcfw._core.custom_types.messages import MessageType
 from rpcfw._core.hints import ARRAYS, SETS, class_hints, class_of
 from rpcfw._core.hints.annotations import NO_NAMES

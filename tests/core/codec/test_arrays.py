@@ -16,8 +16,7 @@ from numpy.typing import NDArray
 import rpcfw
 from rpcfw import InterfaceError
 from rpcfw._core.codec import MessageError, plan_of, plan_of_arguments
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface.versions.compatibility import compare
 from rpcfw._core.method_codec import codec_of
 from tests.core.codec.custom_samples import Open, comparable, echo_service, echoing
@@ -147,7 +146,7 @@ def test_annotations_of_object_arrays_are_rejected(scalar):
     ],
 )
 def test_json_has_nested_lists(declared, text, array):
-    assert comparable(json_decoder(plan_of(declared))(text)) == comparable(array)
+    assert comparable(plan_of(declared).json_decoder()(text)) == comparable(array)
     assert json_encoder(declared)(array) == text
 
 
@@ -167,7 +166,7 @@ def test_json_has_nested_lists(declared, text, array):
 )
 def test_invalid_lists_are_rejected(declared, text, message):
     with pytest.raises(MessageError, match=message):
-        json_decoder(plan_of(declared))(text)
+        plan_of(declared).json_decoder()(text)
 
 
 @pytest.mark.parametrize("name", ["not finite", "complex"])
@@ -179,7 +178,7 @@ def test_items_that_json_cannot_represent_are_rejected(name):
         with pytest.raises(ValueError, match="JSON cannot represent"):
             json_encoder(declared)(value)
     with pytest.raises(TypeError, match=r"JSON cannot represent the items of ndarray\[complex64\]"):
-        json_decoder(plan_of(NDArray[np.complex64]))
+        plan_of(NDArray[np.complex64]).json_decoder()
 
 
 @dataclasses.dataclass
@@ -287,7 +286,7 @@ def test_strict_models_and_field_serializers():
     day, plan = datetime.date(2026, 1, 1), plan_of(Scan)
     scan, expected = Scan(day=day, pixels=np.array([1, 2])), Scan(day=day, pixels=np.array([1]))
     assert comparable(plan.decode(plan.encode(scan))) == comparable(expected)
-    assert comparable(json_decoder(plan)(json_encoder(Scan)(scan))) == comparable(expected)
+    assert comparable(plan.json_decoder()(json_encoder(Scan)(scan))) == comparable(expected)
 
 
 def test_changing_the_dtype_is_reported():

@@ -16,8 +16,7 @@ from typing_extensions import TypedDict
 
 import rpcfw
 from rpcfw._core.codec import GUARDED_BYTES, encode_value, fitting_items, plan_of, plan_of_items
-from rpcfw._core.codec.containers import LIMITS, unchecked_bytes
-from rpcfw._core.codec.json_reader import json_decoder
+from rpcfw._core.codec.limits.bounds import LIMITS, unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from rpcfw._core.codec.limits.free_memory import free_bytes
@@ -64,7 +63,7 @@ def test_the_decoder_for_small_replies_applies_the_limit():
 def test_many_small_records_do_not_pay_for_a_wide_class_next_to_them():
     value = Mixed([Wide()], [Small(1, 2)] * 10_000)
     plan = plan_of(Mixed)
-    assert plan.decode(plan.encode(value)) == json_decoder(plan)(msgspec.json.encode(value)) == value
+    assert plan.decode(plan.encode(value)) == plan.json_decoder()(msgspec.json.encode(value)) == value
 
 
 def test_a_repeated_key_does_not_hide_a_value():
@@ -72,7 +71,7 @@ def test_a_repeated_key_does_not_hide_a_value():
     with pytest.raises(ValueError, match=TOO_LARGE):
         plan.decode(b"\x82\xa4wide" + encode_value(rows) + b"\xa4wide\x90")
     with pytest.raises(ValueError, match=TOO_LARGE):
-        json_decoder(plan)(b'{"wide":' + msgspec.json.encode(rows) + b',"wide":[]}')
+        plan.json_decoder()(b'{"wide":' + msgspec.json.encode(rows) + b',"wide":[]}')
 
 
 def test_a_rejected_batch_is_not_decoded_item_by_item():
@@ -228,21 +227,21 @@ def test_missing_fields_are_priced_if_a_model_calls_its_own_validator():
 
 def test_a_recursive_union_is_decoded_in_linear_time():
     value, plan = repeated(lambda inner: Sum(left=Product(left=inner)), None, 20), plan_of(Sum)
-    assert plan.decode(plan.encode(value)) == json_decoder(plan)(value.model_dump_json().encode()) == value
+    assert plan.decode(plan.encode(value)) == plan.json_decoder()(value.model_dump_json().encode()) == value
 
 
 def test_a_recursive_union_accepts_values_without_a_tag():
-    assert json_decoder(plan_of(Sum))(b'{"left": {"left": {}}}') == Sum(left=Sum(left=Sum()))
+    assert plan_of(Sum).json_decoder()(b'{"left": {"left": {}}}') == Sum(left=Sum(left=Sum()))
 
 
 def test_a_large_invalid_json_document_has_a_detailed_error():
-    decode = json_decoder(plan_of(model("Large", 1, (list[Literal["a"]], ...))))
+    decode = plan_of(model("Large", 1, (list[Literal["a"]], ...))).json_decoder()
     with pytest.raises(ValueError, match=r"f0\[9000\]: Input should be 'a', got 'b'"):
         decode(msgspec.json.encode({"f0": ["a"] * 9000 + ["b"]}))
 
 
 def test_a_missing_field_in_a_large_json_document_is_reported_without_its_object():
-    decode = json_decoder(plan_of(Ten))
+    decode = plan_of(Ten).json_decoder()
     with pytest.raises(ValueError, match=r"^f0: .*valid integer.*; f1: Field required, got nothing"):
         decode(msgspec.json.encode({"f0": "a", "junk": "a" * 20_000}))
 
@@ -366,7 +365,7 @@ def test_the_copies_of_missing_fields_are_priced_if_the_validator_cannot_be_copi
     rpcfw.set_message_limits(max_decoded_bytes=64 << 20)
     row = model("Row", 30, (int, ...), __config__={"strict": True, "alias_generator": alias})
     outer = pydantic.create_model("Outer", rows=list[row], free=(pydantic.JsonValue, None))
-    decode, names = json_decoder(plan_of(outer)), [f"f{n}" for n in range(30)]
+    decode, names = plan_of(outer).json_decoder(), [f"f{n}" for n in range(30)]
     assert not fails_fast(outer)
     wrong = {**dict.fromkeys(names if alias else (), 1), "junk": [{"a": 1}] * 20_000}
     with pytest.raises(ValueError, match="max_decoded_bytes"):

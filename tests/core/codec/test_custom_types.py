@@ -16,8 +16,7 @@ from typing_extensions import TypeAliasType, TypedDict
 import rpcfw
 from rpcfw import Code, InterfaceError, RpcError
 from rpcfw._core.codec import MessageError, plan_of
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec import json_encoder
 from rpcfw._protocols.http.schemas.json_schema import Schemas
 from rpcfw.middleware.idempotency.digest import digest_of
 from tests.core.codec.custom_samples import (
@@ -162,7 +161,7 @@ async def test_values_round_trip_as_arguments_results_and_items(case, scheme):
 @pytest.mark.parametrize("case", CASES)
 async def test_json_has_the_wire_form(case):
     declared, value, text = CASES[case]
-    assert comparable(json_decoder(plan_of(declared))(json.dumps(text).encode())) == comparable(value)
+    assert comparable(plan_of(declared).json_decoder()(json.dumps(text).encode())) == comparable(value)
     async with echoing(declared) as (service, _, server), HttpCaller(server.endpoint) as caller:
         assert await caller.call((service, "echo"), {"value": text}) == text
         assert await caller.call((service, "each"), items=[text]) == [text]
@@ -215,7 +214,7 @@ def test_an_invalid_field_of_a_model_is_named():
         prices: list[Money]
 
     with pytest.raises(MessageError, match=r"prices\[0\]: invalid Money: .*`currency`"):
-        json_decoder(plan_of(Order))(b'{"prices": [{"cents": 1}]}')
+        plan_of(Order).json_decoder()(b'{"prices": [{"cents": 1}]}')
 
 
 def test_idempotency_digests_tell_custom_values_apart():
@@ -313,14 +312,13 @@ def test_a_model_keeps_pydantics_json_for_a_class_that_pydantic_knows():
     script = """
 import pydantic, rpcfw
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec import json_encoder
 rpcfw.register_type(complex, tuple[float, float], encode=lambda z: (z.real, z.imag), decode=lambda z: complex(*z))
 class Signal(pydantic.BaseModel):
     peak: complex
 plan, signal = plan_of(Signal), Signal(peak=1 + 2j)
 text = json_encoder(Signal)(signal)
-print(text.decode(), json_decoder(plan)(text) == signal == plan.decode(plan.encode(signal)))
+print(text.decode(), plan.json_decoder()(text) == signal == plan.decode(plan.encode(signal)))
 """
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == '{"peak":"1+2j"} True'

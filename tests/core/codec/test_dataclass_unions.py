@@ -14,9 +14,8 @@ from numpy.typing import NDArray
 
 import rpcfw
 from rpcfw._core.codec import containers, plan_of
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import json_encoder
-from rpcfw._core.codec.problems import MessageError
+from rpcfw._core.codec import json_encoder
+from rpcfw._core.codec import MessageError
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.callers import HttpCaller
@@ -173,7 +172,7 @@ def test_subclass_and_dict_are_sent_as_the_matching_member():
 )
 def test_invalid_member_is_rejected(declared, document, message):
     with pytest.raises(MessageError, match=message):
-        json_decoder(plan_of(declared))(document)
+        plan_of(declared).json_decoder()(document)
 
 
 def test_members_without_a_field_of_their_own_are_rejected_at_declaration():
@@ -228,7 +227,7 @@ def test_value_limit_allows_embeddings_and_can_be_changed(as_json, monkeypatch):
     )  # restores it afterwards
     value, plan = Vectors(rows=[[0.5] * 1536] * 128), plan_of(Vectors)
     data = json_encoder(Vectors)(value) if as_json else plan.encode(value)
-    decode = json_decoder(plan) if as_json else plan.decode
+    decode = plan.json_decoder() if as_json else plan.decode
     assert decode(data) == value
     rpcfw.set_message_limits(max_values=100_000)
     with pytest.raises(ValueError, match=r"more than 100,000 values.*set_message_limits\(max_values"):
@@ -246,7 +245,7 @@ class CustomVectors(Vectors):
 def test_many_invalid_values_are_summarized(declared):
     document = {"rows": [[None] * 20_000]}
     with pytest.raises(MessageError, match=r"rows\[0\]\[0\]: .*and 19,999 more values are invalid"):
-        json_decoder(plan_of(declared))(
+        plan_of(declared).json_decoder()(
             msgspec.json.encode(document if declared is CustomVectors else [document])
         )
 

@@ -8,7 +8,6 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import MessageError, plan_of, plan_of_arguments
-from rpcfw._core.codec.json_reader import json_decoder
 from rpcfw._core.interface import REQUIRED
 from tests.seed import seeded_rng
 
@@ -33,7 +32,7 @@ LITERALS = [
 
 
 def decoder(model, *others):
-    return json_decoder(plan_of_arguments("arguments", [("payment", model, REQUIRED), *others], REQUIRED))
+    return plan_of_arguments("arguments", [("payment", model, REQUIRED), *others], REQUIRED).json_decoder()
 
 
 def outcome(decode, body):
@@ -66,7 +65,7 @@ class Table(pydantic.BaseModel, str_strip_whitespace=True):
 
 
 def test_a_repeated_key_does_not_hide_the_price_of_a_value():
-    decode, row = json_decoder(plan_of(Table)), json.dumps(dict.fromkeys(Row.model_fields, 1))
+    decode, row = plan_of(Table).json_decoder(), json.dumps(dict.fromkeys(Row.model_fields, 1))
     padded = json.dumps({"padding": [1.5] * 150_000, **json.loads(row)}, separators=(",", ":"))
     assert decode(f'{{"rows":{{"a":{padded}}}}}'.encode()).rows["a"].field0 == 1
     with pytest.raises(MessageError, match="max_decoded_bytes"):
@@ -89,7 +88,7 @@ def test_a_repeated_key_does_not_hide_the_depth_of_a_recursive_union():
         return b'{"parts":{"a":' * levels + inner + b"}}" * levels
 
     And.model_rebuild()
-    decode = json_decoder(plan_of(And))
+    decode = plan_of(And).json_decoder()
     assert decode(nested(11, b"{}")).parts
     with pytest.raises(MessageError, match="max_decoded_bytes"):
         decode(nested(10, b'{"parts":{"a":%b,"a":{}}}' % nested(6, b"{}")))

@@ -9,8 +9,8 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
-from rpcfw._core.codec.targets import target_of
-from rpcfw._core.codec.walker import same
+from rpcfw._core.codec.receive.targets import target_of
+from rpcfw._core.codec.common.functions import same
 from rpcfw._core.interface import REQUIRED
 
 Amount = Annotated[int, pydantic.Field(ge=1, le=100)]

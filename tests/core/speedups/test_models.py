@@ -16,8 +16,8 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, Tag
 
 from rpcfw._core.codec import plan_of, plan_of_arguments
-from rpcfw._core.codec.compiled_decoder import quick_decoder
-from rpcfw._core.codec.validators import BUILT_IN
+from rpcfw._core.codec.receive.compiled import quick_decoder
+from rpcfw._core.codec.receive.models import BUILT_IN
 from rpcfw._core.speedups import choice
 
 SEED = 20_261_218
@@ -299,7 +299,7 @@ ARGUMENTS = plan_of_arguments("pay", [("invoice", Invoice, ...), ("tip", int, 0)
 
 def test_arguments_with_constraints_and_unset_fields_are_decoded_in_the_core(monkeypatch) -> None:
     if choice.records:
-        monkeypatch.setattr("rpcfw._core.codec.plan.find_mark", None)  # the fallback decoder needs it
+        monkeypatch.setattr("rpcfw._core.codec.receive.msgpack.find_mark", None)  # the fallback decoder needs it
     assert state_of([*ARGUMENTS.decode(ARGUMENTS.encode((INVOICE, 3)))]) == state_of([INVOICE, 3])
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from rpcfw._core.codec.compiled_decoder import quick_decoder
+from rpcfw._core.codec.receive.compiled import quick_decoder
 from rpcfw._core.speedups import choice
 
 SEED = 20_261_218

@@ -13,8 +13,8 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, create_m
 from pydantic_core import PydanticUseDefault
 
 from rpcfw._core.codec import plan, plan_of
-from rpcfw._core.codec.models import encode_value
-from rpcfw._core.codec.unset import marked_name
+from rpcfw._core.codec import encode_value
+from rpcfw._core.codec.common.marks import marked_name
 from rpcfw._core.speedups import choice
 from tests.seed import SEED, seeded_rng
 

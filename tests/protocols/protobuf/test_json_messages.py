@@ -18,10 +18,10 @@ from google.protobuf.wrappers_pb2 import Int64Value
 from google.rpc.status_pb2 import Status
 
 import rpcfw
-from rpcfw._core.codec.limits.expansion import json_costs
-from rpcfw._core.codec.limits.json_limits import check_json
-from rpcfw._core.codec.problems import MessageTooLarge
-from rpcfw._core.codec.validators import JSON, read_custom
+from rpcfw._core.codec.limits.protobuf import json_costs
+from rpcfw._core.codec.limits.json import check_json
+from rpcfw._core.codec import MessageTooLarge
+from rpcfw._core.codec.receive.models import JSON, read_custom
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.interface.declare import spec_of
 from rpcfw._protocols.protobuf.json_messages import parse_json

@@ -28,8 +28,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 import rpcfw
 from rpcfw._core.codec import MessageError, plan_of
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.problems import MessageTooLarge
+from rpcfw._core.codec import MessageTooLarge
 from rpcfw._protocols.http.schemas.json_schema import Schemas
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.generic import generic_stub
@@ -176,7 +175,7 @@ async def test_a_message_arrives_unchanged(position, message):
 @positions
 @pytest.mark.parametrize("field", [CHILD, EXTENSION], ids=["field", "extension"])
 def test_the_limits_apply_to_all_messages_together(position, field, monkeypatch):
-    monkeypatch.setattr("rpcfw._core.codec.containers.LIMITS.max_containers", 66_000)
+    monkeypatch.setattr("rpcfw._core.codec.limits.bounds.LIMITS.max_containers", 66_000)
     declared, wrap, *_ = POSITIONS[position](Node)
     value = wrap(Node.FromString(field * (34_000 if position == "list" else 67_000)))
     plan, codec = plan_of(declared), grpc_codec(declared)
@@ -188,12 +187,12 @@ def test_the_limits_apply_to_all_messages_together(position, field, monkeypatch)
 
 def test_expensive_json_is_rejected():
     with pytest.raises(MessageTooLarge):
-        json_decoder(plan_of(struct_pb2.ListValue))(json.dumps([0] * 300_000).encode())
+        plan_of(struct_pb2.ListValue).json_decoder()(json.dumps([0] * 300_000).encode())
 
 
 @pytest.mark.parametrize("data", ["a", [], None, {"color": "PINK"}, {"children": ["a"]}, {"bigId": 2**63}])
 def test_invalid_json_is_rejected_and_unknown_fields_are_ignored(data):
-    decode = json_decoder(plan_of(Node))
+    decode = plan_of(Node).json_decoder()
     assert decode(b'{"big_id": 1, "children": [{"new": 1}]}') == Node(big_id=1, children=[{}])
     with pytest.raises(MessageError, match=r"t\.Node"):
         decode(json.dumps(data).encode())
@@ -209,7 +208,7 @@ def test_required_fields_are_checked_by_the_receiver():
     plan = plan_of(Strict)
     for decode, data in (
         (plan.decode, b"\xc4\0"),
-        (json_decoder(plan), b"{}"),
+        (plan.json_decoder(), b"{}"),
         (grpc_codec(Strict).decode_result, b""),
     ):
         with pytest.raises(ValueError, match="lacks the required field id"):

@@ -6,7 +6,7 @@ import enum
 import pytest
 import sqlmodel
 
-from rpcfw._core.codec.unset import PREFIX
+from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._protocols.protobuf.converter import Direction
 from tests.protocols.protobuf.peers import Peer
 

@@ -9,7 +9,7 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType, TypeVar
 
-from rpcfw._core.codec.unset import PREFIX
+from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._protocols.protobuf.lock import Lock
 from tests.protocols.protobuf.peers import Peer
 

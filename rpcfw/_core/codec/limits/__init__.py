@@ -1,1 +1,1 @@
-"""Estimates what a message costs once it is decoded, and limits the errors of its validation."""
+"""Protects a receiver from messages that are small on the wire, but huge once they are decoded or rejected."""

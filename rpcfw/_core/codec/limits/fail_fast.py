@@ -10,10 +10,24 @@ import contextlib
 import dataclasses
 import functools
 import sys
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
 
-from rpcfw._core.codec.pydantic_types import first_path, member_schemas, nested_schemas
+from rpcfw._core.codec.common.core_schemas import (
+    Schema,
+    adapter_of,
+    definitions_in,
+    field_schemas,
+    first_path,
+    member_schemas,
+    nested_schemas,
+)
+from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.tree import Node, per_node
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+    from pydantic_core import ErrorDetails, SchemaValidator
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
 _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
@@ -38,43 +52,56 @@ _NO_MEMBER = {
 _MAX_RENAMED_ERRORS = 10_000
 
 
-def fails_fast(model: Any) -> bool:
-    """Return whether the copy of a model's validator limits the errors of all parts of the model."""
+def fails_fast(node: Node) -> bool:
+    """Return whether the copy of a type's validator limits the errors of all parts of the type."""
     try:
-        return _Copy(model.__pydantic_validator__).is_complete
+        return _copy_of(node).is_complete
     except (RuntimeError, TypeError):  # pydantic cannot build the model yet
         return False
 
 
-def copies_json(model: Any) -> bool:
+def copies_json(node: Node) -> bool:
     """Return whether `json_validator` cannot prevent that each missing field's error has a copy of the JSON object."""
     try:
-        return not _Copy(model.__pydantic_validator__).is_possible
+        return not _copy_of(node).is_possible
     except (RuntimeError, TypeError):  # pydantic cannot build the model yet
         return True
 
 
-def python_validator(validator: Any) -> Callable[..., Any]:
-    """Return a replacement for the `validate_python` method of a pydantic validator."""
-    validate: Callable[..., Any] = _Copy(validator).build().validate_python
-    return validate
+@per_node
+def _copy_of(node: Node) -> _Copy:
+    return _Copy(adapter_of(node))
 
 
-def json_validator(validator: Any) -> Callable[[bytes], Any]:
-    """Return a replacement for the `validate_json` method of a pydantic validator."""
+def python_validator(node: Node) -> Callable[..., Any]:
+    """Return a replacement for the `validate_python` method of a type's pydantic validator."""
+    return _copy_of(node).build().validate_python
+
+
+def adapter_validator(adapter: TypeAdapter[Any]) -> Convert:
+    """Return a replacement for the `validate_python` method of an adapter that has its own configuration."""
+    return _Copy(adapter).build().validate_python
+
+
+@per_node
+def json_validator(node: Node) -> Convert:
+    """Return a replacement for the `validate_json` method of a type's pydantic validator."""
     # In JSON mode, the error for each missing field has a copy of the whole object. So in large documents, a required
     # field gets a `_Missing` as its default, which fails with a small error.
     from pydantic_core import ValidationError
 
-    small = _Copy(validator)
+    small = _copy_of(node)
     validate_small = small.build().validate_json
     small_bytes = min(_SMALL_JSON_BYTES, _MAX_COPIED_BYTES // max(1, small.most_missing))
     # The error of each member of a union can have a copy too, so in still larger documents they become one error.
     detailed_bytes = _MAX_COPIED_BYTES // small.most_members if small.most_members else sys.maxsize
     small_bytes = min(small_bytes, detailed_bytes)
-    large = functools.cache(lambda merges: _Copy(validator, is_large_json=True, merges_errors=merges).build())
 
-    def validate(data: bytes) -> Any:
+    @functools.cache
+    def large(merges_errors: bool) -> SchemaValidator:
+        return _Copy(adapter_of(node), is_large_json=True, merges_errors=merges_errors).build()
+
+    def validate(data: bytes) -> object:
         if len(data) <= small_bytes:
             return validate_small(data)
         try:
@@ -104,11 +131,11 @@ class _Missing:
 _Missing.__module__ = "builtins"  # otherwise, a model with `from_attributes` would accept an instance
 
 
-def _presence(value: Any) -> str | None:
+def _presence(value: object) -> str | None:
     return None if type(value) is _Missing else _PRESENT
 
 
-def _renamed(problem: Any) -> Any:
+def _renamed(problem: ErrorDetails) -> Any:
     """Return the details from which pydantic recreates an error. A `_Missing` is reported as "Field required"."""
     from pydantic_core import PydanticCustomError
 
@@ -119,7 +146,7 @@ def _renamed(problem: Any) -> Any:
     return {"type": PydanticCustomError(problem["type"], problem["msg"]), "loc": loc, "input": value}
 
 
-def _reported_path(name: str, field: Any, config: Any) -> tuple[str | int, ...]:
+def _reported_path(name: str, field: Schema, config: Schema) -> tuple[str | int, ...]:
     """Return the location of a missing field within its record."""
     path = field.get("validation_alias", field.get("alias"))
     if not (path and config.get("loc_by_alias", True) and config.get("validate_by_alias", True)):
@@ -137,39 +164,44 @@ class _Copy:
         most_members: The number of members of the widest union, or 0 if all unions are narrow.
     """
 
-    def __init__(self, validator: Any, *, is_large_json: bool = False, merges_errors: bool = False) -> None:
+    def __init__(
+        self, adapter: TypeAdapter[Any], *, is_large_json: bool = False, merges_errors: bool = False
+    ) -> None:
         from pydantic_core import SchemaValidator
 
-        self._validator, self._is_changed, self.is_possible = validator, False, False
-        self._is_large_json, self.is_complete, self.most_missing = is_large_json, False, 0
-        self._merges_errors, self.most_members = merges_errors, 0
-        built: Any = getattr(validator.validate_python, "__self__", None)  # a plugin wraps the method
+        self.is_possible = self.is_complete = False
+        self.most_missing = self.most_members = 0
+        self._validator: Any = adapter.validator
+        self._is_changed = False
+        self._is_large_json = is_large_json
+        self._merges_errors = merges_errors
+        built = getattr(self._validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
             return
         arguments: Any = built.__reduce__()[1]
         schema, self._config = arguments[:2]
-        parts = list(nested_schemas(schema))
-        self._definitions = {part["ref"]: part for part in parts if "ref" in part}
+        self._definitions = definitions_in(schema)
         # A definition without a config gets that of the outermost model, unless the nested validators are reused.
-        configs = [{**part["config"], "title": ""} for part in parts if "config" in part]
+        configs = [{**part["config"], "title": ""} for part in nested_schemas(schema) if "config" in part]
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
             self.is_possible = self.is_complete = True
             self._schema = self._copied(schema, self._config or {})
-            # It may be recursive.
-            if any(part["type"] == "definition-ref" for part in nested_schemas(shared)):
+            if _may_be_recursive(shared):
                 self.most_missing *= _MAX_NESTED_RECORDS
 
-    def build(self) -> Any:
+    def build(self) -> SchemaValidator:
         """Return a validator for the copy, or the original validator if they would be the same."""
         from pydantic_core import SchemaValidator
 
-        if not self._is_changed:
-            return self._validator
-        return SchemaValidator(self._schema, self._config, _use_prebuilt=False)
+        if self._is_changed:
+            self._validator = SchemaValidator(self._schema, self._config, _use_prebuilt=False)
+            self._is_changed = False
+        validator: SchemaValidator = self._validator
+        return validator
 
-    def _copied(self, schema: Any, config: Any) -> Any:
-        if type(schema) in (list, tuple):
+    def _copied(self, schema: object, config: Schema) -> Any:
+        if type(schema) is list or type(schema) is tuple:
             return type(schema)(self._copied(part, config) for part in schema)
         if not isinstance(schema, dict):
             return schema
@@ -185,24 +217,33 @@ class _Copy:
         if kind in _COLLECTIONS:
             copy["fail_fast"] = self._is_changed = True
         elif kind in _RECORDS:
-            fields = copy["fields"]
-            for name, field in (
-                fields.items() if isinstance(fields, dict) else ((f["name"], f) for f in fields)
-            ):
-                is_required = field.get("required", schema.get("total", True)) and field.get("init", True)
-                if is_required and field["schema"]["type"] != "default":
-                    self.most_missing += 1
-                    if self._is_large_json:
-                        self._fill(field, _Missing(name, _reported_path(name, field, config)))
-        elif kind == "union" and len(copy["choices"]) > _MAX_NARROW_MEMBERS:
-            self.most_members = max(self.most_members, len(copy["choices"]))
-            if self._merges_errors and "custom_error_type" not in copy:
-                copy, self._is_changed = copy | _NO_MEMBER, True
-        return self._tagged(copy) if kind == "union" else copy
+            self._fill_required(copy, config)
+        elif kind == "union":
+            return self._tagged(self._with_one_error(copy))
+        return copy
 
-    def _fill(self, field: dict[str, Any], missing: _Missing) -> None:
+    def _fill_required(self, record: Schema, config: Schema) -> None:
+        for name, field in field_schemas(record).items():
+            is_required = field.get("required", record.get("total", True)) and field.get("init", True)
+            if is_required and field["schema"]["type"] != "default":
+                self.most_missing += 1
+                if self._is_large_json:
+                    self._fill(field, _Missing(name, _reported_path(name, field, config)))
+
+    def _with_one_error(self, union: Schema) -> Schema:
+        """Return a wide union that reports one error instead of one for each member, if this copy should."""
+        if len(union["choices"]) <= _MAX_NARROW_MEMBERS:
+            return union
+        self.most_members = max(self.most_members, len(union["choices"]))
+        if not self._merges_errors or "custom_error_type" in union:
+            return union
+        self._is_changed = True
+        return union | _NO_MEMBER
+
+    def _fill(self, field: Schema, missing: _Missing) -> None:
         """Give a required field a default that fails validation."""
-        schema, self._is_changed = field["schema"], True
+        self._is_changed = True
+        schema = field["schema"]
         if not self._rejects_missing(schema):
             # Unlike a validator function, a discriminator passes the input on as JSON. It is slower than no check.
             schema = {"type": "tagged-union", "choices": {_PRESENT: schema}, "discriminator": _presence}
@@ -210,7 +251,7 @@ class _Copy:
         if field.get("type") == "typed-dict-field":
             field["required"] = False
 
-    def _rejects_missing(self, schema: Any, depth: int = 0) -> bool:
+    def _rejects_missing(self, schema: Schema, depth: int = 0) -> bool:
         schema = self._resolved(schema)
         kind = schema["type"]
         if kind in ("nullable", "model", "dataclass") and not schema.get("custom_init"):
@@ -225,69 +266,87 @@ class _Copy:
             return kind in _CHECKED
         return depth < _MAX_WRAPPERS and all(self._rejects_missing(part, depth + 1) for part in parts)
 
-    def _tagged(self, union: dict[str, Any]) -> dict[str, Any]:
+    def _tagged(self, union: Schema) -> Schema:
         """Return a union that tries only one member if several may be recursive, and the value has a tag."""
         choices = member_schemas(union)
-        nested = [
-            each for each in choices if any(p["type"] == "definition-ref" for p in nested_schemas(each))
-        ]
-        if sum("cls" in self._resolved(each) or "function" in self._resolved(each) for each in nested) < 2:
+        nested = [self._resolved(each) for each in choices if _may_be_recursive(each)]
+        if sum("cls" in each or "function" in each for each in nested) < 2:
             return union
-        records = [each for each in choices if self._resolved(each)["type"] == "model"]
-        tags = [self._tags(each) for each in records]
-        others = [each for each in choices if not any(each is record for record in records)]
-        is_plain = all(self._resolved(each)["type"] in _NOT_MAPS for each in others)
-        for names in tags[0] if tags and is_plain else ():
-            owners = {tag: place for place, own in enumerate(tags) for tag in own.get(names, ())}
-            if all(names in own for own in tags) and len(owners) == sum(len(own[names]) for own in tags):
-                break
-        else:
+        models = [each for each in choices if self._resolved(each)["type"] == "model"]
+        others = [each for each in choices if self._resolved(each)["type"] != "model"]
+        tag = self._common_tag(models)
+        if tag is None or any(self._resolved(each)["type"] not in _NOT_MAPS for each in others):
             self.is_complete = False
             return union
-
-        name, alias = names
-
-        def member_of(value: Any) -> Any:
-            with contextlib.suppress(KeyError, TypeError):
-                if type(value) is dict:
-                    return labels[owners[value[alias if alias in value else name]]]
-            return _ANY_MEMBER
-
         self._is_changed = True
-        titles = [self._resolved(each)["cls"].__name__ for each in records]
-        labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
-        outer = {key: union.pop(key) for key in ("ref",) if key in union}
-        if self._is_large_json and not others and all(self._requires_text(each, name) for each in records):
+        outer = {"ref": union.pop("ref")} if "ref" in union else {}
+        if self._is_large_json and not others and all(self._requires_text(each, tag.name) for each in models):
             # A function would receive the rest of the document as Python objects, again at every level.
-            by_tag = {tag: records[place] for tag, place in owners.items()}
-            return {"type": "tagged-union", "choices": by_tag, "discriminator": [[alias], [name]], **outer}
-        members = {**dict(zip(labels, records, strict=True)), _ANY_MEMBER: union}
-        return {"type": "tagged-union", "choices": members, "discriminator": member_of, **outer}
+            by_value = {value: models[place] for value, place in tag.places.items()}
+            paths = [[tag.alias], [tag.name]]
+            return {"type": "tagged-union", "choices": by_value, "discriminator": paths, **outer}
+        titles = [self._resolved(each)["cls"].__name__ for each in models]
+        labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
+        members = {**dict(zip(labels, models, strict=True)), _ANY_MEMBER: union}
+        return {"type": "tagged-union", "choices": members, "discriminator": tag.reader(labels), **outer}
 
-    def _requires_text(self, model: Any, name: str) -> bool:
+    def _common_tag(self, models: list[Schema]) -> _Tag | None:
+        """Return the Literal field whose values identify each of some models, or None."""
+        literals = [self._literals(each) for each in models]
+        for names in literals[0] if literals else ():
+            pairs = [(value, place) for place, own in enumerate(literals) for value in own.get(names, ())]
+            if all(names in own for own in literals) and len(dict(pairs)) == len(pairs):
+                return _Tag(*names, dict(pairs))
+        return None
+
+    def _requires_text(self, model: Schema, name: str) -> bool:
         """Return whether a Literal field of a model has only strings, and no default of its own."""
         schema = self._resolved(model)["schema"]["fields"][name]["schema"]
         is_required = schema["type"] != "default" or type(schema.get("default")) is _Missing
         return is_required and all(type(tag) is str for tag in self._resolved(schema)["expected"])
 
-    def _tags(self, model: Any) -> dict[tuple[str, str], list[Any]]:
+    def _literals(self, model: Schema) -> dict[tuple[str, str], list[object]]:
         """Return the values of each Literal field of a model, by its name and alias."""
-        fields = self._resolved(model)["schema"].get("fields", {})
-        schemas = {
-            (name, alias): self._resolved(field["schema"])
-            for name, field in fields.items()
-            if isinstance(alias := field.get("validation_alias", name), str)
-            and not self._resolved(model).get("custom_init")
-        }
-        return {name: each["expected"] for name, each in schemas.items() if each["type"] == "literal"}
+        model = self._resolved(model)
+        literals = {}
+        for name, field in model["schema"].get("fields", {}).items():
+            alias = field.get("validation_alias", name)
+            schema = self._resolved(field["schema"])
+            if isinstance(alias, str) and schema["type"] == "literal" and not model.get("custom_init"):
+                literals[name, alias] = schema["expected"]
+        return literals
 
-    def _resolved(self, schema: Any) -> Any:
+    def _resolved(self, schema: Schema) -> Schema:
         """Return a schema without the references and wrappers that pass their input on unchanged."""
         while schema["type"] in (*_WRAPPERS, "definition-ref"):
             schema = schema.get("schema") or self._definitions[schema["schema_ref"]]
         return schema
 
 
-def _is_pydantics(schema: Any) -> bool:
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Tag:
+    """A Literal field that identifies the models of a union. `places` has the model's position for each value."""
+
+    name: str
+    alias: str
+    places: dict[object, int]
+
+    def reader(self, labels: Sequence[object]) -> Convert:
+        """Return a discriminator that returns the label of a value's model, or `_ANY_MEMBER` if it has no tag."""
+
+        def member_of(value: object) -> object:
+            with contextlib.suppress(KeyError, TypeError):
+                if type(value) is dict:
+                    return labels[self.places[value[self.alias if self.alias in value else self.name]]]
+            return _ANY_MEMBER
+
+        return member_of
+
+
+def _may_be_recursive(schema: object) -> bool:
+    return any(part["type"] == "definition-ref" for part in nested_schemas(schema))
+
+
+def _is_pydantics(schema: Schema) -> bool:
     function = schema["function"]["function"]
     return str(getattr(getattr(function, "func", function), "__module__", "")).startswith("pydantic.")

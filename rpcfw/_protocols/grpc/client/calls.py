@@ -9,12 +9,13 @@ from collections import deque
 from collections.abc import AsyncIterable, Iterator, Mapping
 from typing import Any, Final, Protocol, Self
 
+from rpcfw._core.tree import node_of
 from rpcfw._core.budget import LARGE_BYTES, Budget
 from rpcfw._core.call import Call
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.containers import unchecked_bytes
+from rpcfw._core.codec.limits.bounds import unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
-from rpcfw._core.codec.problems import MessageTooLarge
+from rpcfw._core.codec import MessageTooLarge
 from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.calls.attempts import Unsent, source_error
@@ -342,7 +343,7 @@ class StreamingCall(ClientCall):
 
     def _decode_batch(self) -> list[Any]:
         batch, size = [], 0
-        max_size = min(LARGE_BYTES, unchecked_bytes(cost_model(self.call.method.result)))
+        max_size = min(LARGE_BYTES, unchecked_bytes(cost_model(node_of(self.call.method.result))))
         try:
             for message in self._messages:
                 batch.append(self._decode(message))

@@ -17,7 +17,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.limits.expansion import parser_of
+from rpcfw._core.codec.limits.protobuf import parser_of
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._protocols.http.schemas.proto_schema import is_map
 from rpcfw._protocols.protobuf import model_fields, well_known

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal, NotRequired, TypedDict, get_type_hints
 
 import msgspec
 
-from rpcfw._core.codec.json_writer import json_encoder
+from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import function_behind, name_of, warn_once
 from rpcfw._core.text.logs import get_logger

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from rpcfw._core.codec import plan_of
-from rpcfw._core.codec.json_reader import json_decoder
-from rpcfw._core.codec.json_writer import check_representable, json_encoder
+from rpcfw._core.codec.send.json import check_representable
+from rpcfw._core.codec import json_encoder
 from rpcfw._core.codec.structure import bare, fields_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec
 from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
@@ -110,7 +110,7 @@ def _is_available(method: MethodSpec) -> bool:
     """Return whether all types of a method can be represented in JSON, which the gateway requires."""
     try:
         for parameter in method.parameters:
-            json_decoder(plan_of(parameter.type, reveal=True))
+            plan_of(parameter.type, reveal=True).json_decoder()
         check_representable(method.result)
         json_encoder(method.result)
     except TypeError:

@@ -14,8 +14,8 @@ from google.protobuf.message import EncodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.limits.expansion import json_costs
-from rpcfw._core.codec.limits.json_limits import check_json
+from rpcfw._core.codec.limits.protobuf import json_costs
+from rpcfw._core.codec.limits.json import check_json
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher import ServedMethod
@@ -216,7 +216,7 @@ class ProtoCodec(OperationCodec):
     def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
         super().__init__(operation, method, encodings)
         self.binding = Binding(operation)
-        self._costs = json_costs((self.binding.request, self.binding.cls))
+        self._costs = json_costs(self.binding.request, [self.binding.cls])
         self._encode = self._result_as_json
         self.decode_item, self.decode_array = lambda data: self._decoded(self._parsed(data)), None
         self.is_text = False

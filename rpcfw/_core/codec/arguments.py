@@ -1,0 +1,252 @@
+"""`ArgumentsPlan`, the codec for the arguments of a call. They are a tuple in Python, and a map on the wire."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import enum
+import functools
+from collections.abc import Callable, Container, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from rpcfw._core.codec.common.arrays import sending_arrays
+from rpcfw._core.codec.common.errors import MessageError
+from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, at, same, then
+from rpcfw._core.codec.common.packing import encode_revealing, encode_value
+from rpcfw._core.codec.plan import (
+    BINARY_HEAD_BYTES,
+    LARGE_BYTES,
+    Plan,
+    binary_head,
+    built,
+    lazy_decoders,
+    reducer_for,
+)
+from rpcfw._core.codec.receive.json import json_reader
+from rpcfw._core.codec.receive.msgpack import decoders_of
+from rpcfw._core.codec.receive.targets import Dialect, converter_of
+from rpcfw._core.codec.send.conform import narrower
+from rpcfw._core.codec.send.exact import POSITIONS, if_exact
+from rpcfw._core.codec.send.json import check_representable
+from rpcfw._core.codec.send.msgpack import Reducer
+from rpcfw._core.codec.send.stand_ins import revealing
+from rpcfw._core.speedups.choice import records
+from rpcfw._core.tree import Node, node_of
+from rpcfw._core.tree.traits import is_array
+
+Arguments = tuple[Any, ...]
+
+_EMPTY_BINARY = b"\xc4\x00"
+_IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, eq=False)
+class ArgumentsPlan(Plan):
+    """Encodes and decodes the arguments of a call. Its `type` is a `msgspec.Struct` with a field for each.
+
+    Attributes:
+        names: The names of the parameters.
+        nodes: Their types.
+        binaries: The encoded name and the position of each parameter that is declared as `bytes`, longest name first.
+        decode_record: Like `decode_small`, but it returns the Struct, which is faster than a tuple.
+    """
+
+    names: tuple[str, ...] = ()
+    nodes: tuple[Node, ...] = ()
+    binaries: tuple[tuple[bytes, int], ...] = ()
+    decode_record: Convert = dataclasses.field(kw_only=True)
+
+    def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
+        """Return a function that removes undeclared fields from the arguments, and returns them by name."""
+        names = self.names
+
+        def by_name(values: Arguments) -> object:
+            return dict(zip(names, values))  # noqa: B905  # `strict` is slow
+
+        return _reducing(names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
+
+    def conformer(self, *, reveal: bool) -> Convert:
+        """Return a function that turns the dicts, rows and subclasses in the arguments into their declared classes."""
+        return _each_argument(self.names, [narrower(node) for node in self.nodes], reveal)
+
+    def converter(self, dialect: Dialect) -> Convert:
+        """Return a function that validates the built-in data of arguments by name, and returns a tuple."""
+        return then(converter_of(self.node, dialect), msgspec.structs.astuple)
+
+    def json_decoder(self) -> Convert:
+        """Return a function that parses and validates a JSON object of arguments, and returns a tuple."""
+        for node in self.nodes:
+            check_representable(node)
+        return built(lambda: json_reader(self.node, self.encoding_error, is_arguments=True), *self.nodes)
+
+    def record(self, values: Sequence[object]) -> object:
+        """Return the arguments as an instance of `type`."""
+        return self.type(**dict(zip(self.names, values, strict=True)))
+
+    def decode_parts(self, head: bytes, binary: memoryview) -> Arguments:
+        """Decode the arguments from two buffers: the content of the last one in `binary`, and the rest in `head`."""
+        before = head[:-BINARY_HEAD_BYTES]
+        for name, place in self.binaries:
+            if before.endswith(name):
+                values: Arguments = self.decode(before + _EMPTY_BINARY)
+                return (*values[:place], binary.obj, *values[place + 1 :])
+        return tuple(self.decode(head + binary))
+
+    def encoding_error(
+        self, error: Exception, value: Arguments, references: Container[int] = ()
+    ) -> MessageError:
+        """Convert an exception from `encode` to a `MessageError` that identifies the invalid argument."""
+        return Plan.encoding_error(self, error, dict(zip(self.names, value, strict=True)), references)
+
+
+class _Parameter(NamedTuple):
+    name: str
+    node: Node
+    default: object
+    default_class: type
+    """Distinguishes the defaults 1 and True in the key of a cache."""
+
+
+def plan_of_arguments(
+    name: str,
+    fields: Sequence[tuple[str, object, object]],
+    required: object,
+    *,
+    reveal: bool = True,
+    stored: bool = False,
+) -> ArgumentsPlan:
+    """Return the codec for a call's arguments. Methods with the same parameters share one.
+
+    Args:
+        name: The name to use in error messages.
+        fields: The name, declared type and default of each argument.
+        required: The sentinel that means "no default".
+        reveal: Whether to send the values of secrets.
+        stored: Whether rpcfw stores or copies the arguments for its own use, as in `plan_of`.
+    """
+    defaults = [msgspec.NODEFAULT if default is required else default for _, _, default in fields]
+    parameters = tuple(
+        _Parameter(field, node_of(declared), default, type(default))
+        for (field, declared, _), default in zip(fields, defaults, strict=True)
+    )
+    if all(default is msgspec.NODEFAULT or isinstance(default, _IMMUTABLE) for default in defaults):
+        return _shared_plan("arguments", parameters, reveal, stored)
+    return _plan(name, parameters, reveal, stored)
+
+
+def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, stored: bool) -> ArgumentsPlan:
+    names = tuple(each.name for each in parameters)
+    nodes = tuple(each.node for each in parameters)
+    are_optional = [each.default is not msgspec.NODEFAULT for each in parameters]
+    is_positional = are_optional == sorted(are_optional)
+    fields = [(each.name, each.node.declared, _field(each.default)) for each in parameters]
+    record = msgspec.defstruct(name, fields, frozen=True, kw_only=not is_positional)
+    binaries = [
+        (encode_value(each.name), place)
+        for place, each in enumerate(parameters)
+        if each.node.declared is bytes
+    ]
+    binaries.sort(key=lambda binary: -len(binary[0]))
+
+    def build_encoder() -> Convert:
+        write = encode_revealing if reveal else encode_value
+        encode = (
+            _writer(record, write)
+            if is_positional
+            else lambda values: write(dict(zip(names, values, strict=True)))
+        )
+        if binaries:
+            encode = _without_copying(names, encode, write)
+        encode = _reducing(names, nodes, reducer_for(stored), encode, encode, reveal)
+        return (
+            sending_arrays(encode, borrow=reveal) if any(node.holds(is_array) for node in nodes) else encode
+        )
+
+    decoders = lazy_decoders(lambda: decoders_of(node_of(record), is_arguments=True), *nodes)
+    return ArgumentsPlan(
+        record,
+        built(build_encoder, *nodes),
+        then(decoders.any_size, msgspec.structs.astuple),
+        then(decoders.small, msgspec.structs.astuple),
+        names=names,
+        nodes=nodes,
+        binaries=tuple(binaries),
+        decode_record=decoders.small,
+        decode_unlimited=then(decoders.unlimited, msgspec.structs.astuple),
+    )
+
+
+_shared_plan = functools.lru_cache(maxsize=4096)(_plan)
+
+
+def _field(default: object) -> object:
+    """Convert a default to a msgspec field. A mutable default is copied for each call that uses it."""
+    if isinstance(default, type(msgspec.field())):
+        return default
+    if default is msgspec.NODEFAULT or isinstance(default, _IMMUTABLE):
+        return msgspec.field(default=default)
+    return msgspec.field(default_factory=lambda: copy.deepcopy(default))
+
+
+def _writer(record: type, write: Convert) -> Convert:
+    if records is None:
+        return lambda values: write(record(*values))
+    return functools.partial(records.encode_arguments, record, write)
+
+
+def _reducing(
+    names: Sequence[str],
+    nodes: Sequence[Node],
+    reducer: Reducer,
+    exact: Convert,
+    finish: Convert,
+    reveal: bool,
+) -> Convert:
+    """Return a function that passes exact arguments to `exact`, and others to `finish` once they are reduced.
+
+    Arguments without classes in their types are not checked, because the receiver validates them.
+    """
+    checked = [reducer.may_change(node) for node in nodes]
+    if not any(checked):
+        return exact
+    expected = [
+        reducer.expected(node) if is_checked else None
+        for node, is_checked in zip(nodes, checked, strict=True)
+    ]
+    steps = [
+        reducer.of(node) if is_checked else same for node, is_checked in zip(nodes, checked, strict=True)
+    ]
+
+    return if_exact({tuple: (POSITIONS, expected)}, exact, then(_each_argument(names, steps, reveal), finish))
+
+
+def _each_argument(names: Sequence[str], steps: Sequence[Convert], reveal: bool) -> Convert:
+    def convert(values: Arguments) -> Arguments:
+        return tuple(at(f".{name}", step, value) for name, step, value in zip(names, steps, values, strict=True))
+
+    return revealing(convert) if reveal else convert
+
+
+def _without_copying(names: Sequence[str], encode: Convert, write: Callable[[object], bytes]) -> Convert:
+    """Wrap an encoder so that large `bytes` values become separate buffers.
+
+    They are placed at the end of the map, so that the receiver can avoid copying the last one too.
+    """
+    keys = [encode_value(name) for name in names]
+
+    def encode_in_parts(values: Arguments) -> Encoded:
+        if not any(isinstance(value, bytes) and len(value) >= LARGE_BYTES for value in values):
+            encoded: Encoded = encode(values)
+            return encoded
+        large: list[Buffer] = []
+        small = b"\xde" + len(values).to_bytes(2, "big")
+        for key, value in zip(keys, values, strict=True):
+            if isinstance(value, bytes) and len(value) >= LARGE_BYTES:
+                large += [key + binary_head(len(value)), value]
+            else:
+                small += key + write(value)
+        return [small, *large]
+
+    return encode_in_parts

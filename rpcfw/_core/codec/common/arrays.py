@@ -1,0 +1,174 @@
+"""Keeps the data of large arrays out of msgspec and pydantic, so that it is neither copied nor scanned.
+
+A short token takes the place of the data while a message is encoded or decoded. Tokens are never sent.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import itertools
+import secrets
+import weakref
+from contextvars import ContextVar
+from typing import Any, Final
+
+import msgspec
+
+from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded
+from rpcfw._core.codec.common.marks import LAYOUTS
+from rpcfw._core.custom_types import ArrayType, NdArray
+
+_LARGE_BYTES: Final = 64 * 1024
+_ALIGNMENT: Final = 16
+_PADDING_KEY: Final = b"\xa4_pad"
+"""The key of a binary value that aligns the data of a large array in the message. Receivers may ignore it."""
+_DATA_KEY: Final = b"\xa4data"
+_BIN8: Final = b"\xc4"
+_BIN32: Final = b"\xc6"
+_BYTES_PER_STEP: Final = 256
+"""The search for arrays visits one value for this many bytes of a message. The remaining arrays are copied."""
+
+_PREFIX: Final = secrets.token_bytes(16)
+_REUSED_SIZES: Final = range(1 << 20, (32 << 20) + 1)
+_spare = collections.deque[bytearray](maxlen=1)
+_numbers = itertools.count()
+_sending: ContextVar[dict[bytes, Buffer] | None] = ContextVar("rpcfw_arrays_out", default=None)
+_receiving: ContextVar[dict[bytes, Buffer] | None] = ContextVar("rpcfw_arrays_in", default=None)
+
+
+def pack_array(array: ArrayType, value: object) -> dict[str, object]:
+    """Return the fields to send for an array. Raises ValueError if it does not match its annotation."""
+    wire, held = array.encode(value), _sending.get()
+    if held is None or len(wire.data) < _LARGE_BYTES:
+        return {"data": wire.data, "dtype": wire.dtype, "shape": wire.shape}
+    # The data is not the last value, because that would be received as `bytes`, which is read-only.
+    return {"_pad": b"", "data": _hold(held, wire.data), "dtype": wire.dtype, "shape": wire.shape}
+
+
+def unpack_array(array: ArrayType, value: object) -> object:
+    """Return the array for received fields or nested lists. Raises ValueError if it does not match its annotation."""
+    if not isinstance(value, dict):
+        return array.from_lists(value)
+    try:
+        wire = msgspec.convert(value, NdArray)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"invalid array: {error}") from None
+    if (held := _receiving.get()) and wire.data.startswith(_PREFIX):
+        data: Any = held.pop(wire.data)
+        wire = dataclasses.replace(wire, data=data)
+    return array.decode(wire)
+
+
+def sending_arrays(encode: Convert, *, borrow: bool = False) -> Convert:
+    """Wrap an encoder so that it returns large arrays as separate buffers.
+
+    Args:
+        encode: The encoder.
+        borrow: Whether the buffers share the memory of the arrays. That is safe for arguments, because a request is
+            dropped if its call ends first. A result is sent after its handler has returned, and may be overwritten.
+    """
+
+    def encode_in_parts(value: object) -> Encoded:
+        held: dict[bytes, Buffer] = {}
+        previous = _sending.set(held)
+        try:
+            encoded: Encoded = encode(value)
+        finally:
+            _sending.reset(previous)
+        if not held:
+            return encoded
+        if not borrow:
+            held = {token: _copied(data) for token, data in held.items()}
+        first, *rest = [encoded] if isinstance(encoded, bytes) else encoded  # the rest are `bytes` arguments
+        return _with_data(bytes(first), held) + rest
+
+    return encode_in_parts
+
+
+def receiving_arrays(decode: Convert) -> Convert:
+    """Wrap a decoder so that large arrays share the memory of the message."""
+
+    def decode_in_place(message: Buffer) -> object:
+        if len(message) < _LARGE_BYTES or _receiving.get():
+            return decode(message)
+        held: dict[bytes, Buffer] = {}
+        rest = _without_data(memoryview(message), held)
+        previous = _receiving.set(held)
+        try:
+            value = decode(rest)
+        finally:
+            _receiving.reset(previous)
+        # A token is left if the receiver does not declare that value as an array.
+        return decode(bytes(message)) if held else value
+
+    return decode_in_place
+
+
+def _copied(data: Buffer) -> Buffer:
+    """Return a copy of an array's data. Large copies reuse one buffer, because mapping new pages is much slower."""
+    if len(data) not in _REUSED_SIZES:
+        return bytes(data)
+    import numpy
+
+    try:
+        spare = _spare.pop()
+    except IndexError:
+        spare = bytearray()
+    if len(spare) < len(data):
+        spare = bytearray(len(data))
+    copy = numpy.frombuffer(spare, "u1", len(data))
+    copy[:] = numpy.frombuffer(data, "u1")
+    weakref.finalize(copy, _spare.append, spare)
+    return copy.data
+
+
+def _hold(held: dict[bytes, Buffer], data: Buffer) -> bytes:
+    token = _PREFIX + next(_numbers).to_bytes(8, "big")
+    held[token] = data
+    return token
+
+
+def _short_binary(value: bytes) -> bytes:
+    return _BIN8 + bytes([len(value)]) + value
+
+
+def _with_data(message: bytes, held: dict[bytes, Buffer]) -> list[Buffer]:
+    """Split a message at its tokens, and insert the data that they represent."""
+    token_bytes = len(next(iter(held)))
+    before, *pieces = message.split(_short_binary(b"") + _DATA_KEY + _BIN8 + bytes([token_bytes]) + _PREFIX)
+    parts: list[Buffer] = []
+    size, number_bytes = 0, token_bytes - len(_PREFIX)
+    for piece in pieces:
+        data = held[_PREFIX + piece[:number_bytes]]
+        head = _DATA_KEY + _BIN32 + len(data).to_bytes(4, "big")
+        padding = -(size + len(before) + len(_short_binary(b"") + head)) % _ALIGNMENT
+        before += _short_binary(bytes(padding)) + head
+        parts += before, data
+        size, before = size + len(before) + len(data), piece[number_bytes:]
+    return [*parts, before]
+
+
+def _without_data(message: memoryview, held: dict[bytes, Buffer]) -> Buffer:
+    """Replace the data of large arrays with tokens. A malformed message is left for the decoder to reject."""
+    pieces: list[Buffer] = []
+    starts = (0, 0, 0)  # of the previous three values
+    at = copied = 0
+    for _ in range(len(message) // _BYTES_PER_STEP):
+        if len(message) - at < _LARGE_BYTES:
+            break
+        start = at
+        width, size, values = LAYOUTS[message[start]]
+        content = start + 1 + width
+        size += int.from_bytes(message[start + 1 : content], "big")
+        at = content if values else content + size
+        if (
+            _LARGE_BYTES <= size <= len(message) - content
+            and message[starts[2] : start + 1] == _DATA_KEY + _BIN32
+            and starts[1] - starts[0] == len(_PADDING_KEY)
+            and bytes(message[starts[0] : starts[1]]) == _PADDING_KEY
+        ):
+            pieces += message[copied:start], _short_binary(_hold(held, message[content:at]))
+            copied = at
+        starts = (starts[1], starts[2], start)
+    return b"".join((*pieces, message[copied:])) if pieces else message

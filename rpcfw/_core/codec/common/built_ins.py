@@ -1,0 +1,101 @@
+"""Converts values such as numpy scalars and `str` subclasses to the equivalent built-in types.
+
+A field that is declared as `str` should accept any kind of string. Classes with fields are handled elsewhere, because
+only the declared type determines which of their fields can be sent.
+"""
+
+from __future__ import annotations
+
+import datetime
+import decimal
+import functools
+import numbers
+from collections.abc import Collection, Mapping, Sequence, Set, ValuesView
+from typing import Any
+
+from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.tree.reader import SCALAR_KINDS
+
+_BINARY = (bytes, bytearray, memoryview)
+SCALARS: dict[type, tuple[type, ...]] = (
+    {cls: (cls,) for cls in SCALAR_KINDS} | {float: (float, int)} | dict.fromkeys(_BINARY, _BINARY)
+)
+"""The scalar types, and for each the classes whose values msgspec encodes as that type."""
+
+_TIMES: dict[str, type] = {
+    "datetime": datetime.datetime,
+    "date": datetime.date,
+    "time": datetime.time,
+    "timedelta": datetime.timedelta,
+}
+"""The original `datetime` classes, saved because libraries that freeze time in tests patch the `datetime` module."""
+
+
+def _datetime(value: datetime.datetime) -> object:
+    day = (value.year, value.month, value.day)
+    clock = (value.hour, value.minute, value.second, value.microsecond)
+    return _TIMES["datetime"](*day, *clock, value.tzinfo, fold=value.fold)
+
+
+def _date(value: datetime.date) -> object:
+    return _TIMES["date"](value.year, value.month, value.day)
+
+
+def _time(value: datetime.time) -> object:
+    clock = (value.hour, value.minute, value.second, value.microsecond)
+    return _TIMES["time"](*clock, value.tzinfo, fold=value.fold)
+
+
+def _timedelta(value: datetime.timedelta) -> object:
+    return _TIMES["timedelta"](value.days, value.seconds, value.microseconds)
+
+
+def _from_array_library(value: Any) -> object:
+    if value.dtype.kind in "mM":  # tolist() would return an int for nanosecond precision
+        value = value.astype(value.dtype.str[:3] + "[us]")
+    return value.tolist()
+
+
+_CONVERTERS: tuple[tuple[type, Convert], ...] = (
+    (str, str.__str__),
+    (int, int.__int__),
+    (float, float.__float__),
+    (bytes, lambda value: bytes(memoryview(value))),
+    (_TIMES["datetime"], _datetime),  # before date, its base class
+    (_TIMES["date"], _date),
+    (_TIMES["time"], _time),
+    (_TIMES["timedelta"], _timedelta),
+    (decimal.Decimal, decimal.Decimal),
+    (numbers.Integral, int),
+    (numbers.Real, float),
+    (Mapping, dict),
+    (Sequence, list),
+    (Set, list),
+    (ValuesView, list),
+)
+
+
+@functools.lru_cache(maxsize=4096)
+def built_in_converter(cls: type) -> Convert | None:
+    """Return the function that converts instances of a class to a built-in type, or None."""
+    # before float, which may be the base of a numpy scalar
+    if hasattr(cls, "dtype") and hasattr(cls, "tolist"):
+        return _from_array_library
+    if hasattr(cls, "casefold") and hasattr(cls, "encode") and not issubclass(cls, str):
+        return str  # lazy strings have the methods of str
+    for base, convert in _CONVERTERS:
+        if issubclass(cls, base):
+            return convert
+    return None
+
+
+def items_of(value: object) -> Collection[object] | None:
+    """Return the items of a value that is sent as an array, or None for any other value."""
+    if isinstance(value, list | tuple | set | frozenset):
+        return value
+    if isinstance(value, str | bytes | bytearray | memoryview | Mapping):
+        return None
+    cls: type = value.__class__
+    convert = built_in_converter(cls)
+    items = convert(value) if convert else None
+    return items if isinstance(items, list) else None

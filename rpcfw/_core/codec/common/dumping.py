@@ -1,0 +1,138 @@
+"""Lets pydantic serialize a value, and then puts back the two things that it loses: secrets and unset fields.
+
+To do so, each part of pydantic's output must be paired with the object that it came from, although a program's
+serializer may have sorted or filtered a list.
+"""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import functools
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+from rpcfw._core.codec.common.marks import with_marks
+from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.tree.classes import is_secret_class, mask_of
+
+_Column = tuple[list[str], list[str]]
+"""The values of one field in a list of objects as text, before and after serialization."""
+
+
+def dump(serializer: Any, value: object, *, marks: bool = False, **options: object) -> object:
+    """Serialize a value with pydantic in round-trip mode. Secrets such as `SecretStr` are kept as objects.
+
+    The unset fields of nested models are marked. Those of the value itself are only marked if `marks` is true.
+    """
+    return restore(value, serializer.to_python(value, by_alias=False, round_trip=True, **options), marks)
+
+
+@functools.cache
+def lost_secret() -> object:
+    """Return the placeholder for a mask that cannot be paired with its secret."""
+    from pydantic import SecretStr
+
+    return SecretStr("unknown")
+
+
+def restore(original: Any, dumped: object, marks: bool = True) -> object:
+    """Return pydantic's output with the real secrets in place of their masks, and with marks on unset fields."""
+    cls: type = type(original)
+    if isinstance(dumped, str) and _is_secret(original) and dumped == mask_of(original):
+        return original
+    if getattr(cls, "__pydantic_root_model__", False):
+        return restore(original.root, dumped)
+    if isinstance(dumped, list | tuple) and not sort_of(type(dumped)):
+        return _restore_items([*original] if isinstance(original, Collection) else [], dumped)
+    if not isinstance(dumped, dict):
+        return dumped
+    if isinstance(original, Mapping):
+        return _restore_entries(original, dumped)
+    is_model = sort_of(cls) == "model"
+    if not is_model and not dataclasses.is_dataclass(cls):
+        return dumped
+    fields = {name: restore(getattr(original, str(name), None), part) for name, part in dumped.items()}
+    return with_marks(original, fields) if marks and is_model else fields
+
+
+def _is_secret(value: object) -> bool:
+    return hasattr(type(value), "get_secret_value") and is_secret_class(type(value))
+
+
+def _restore_items(originals: list[object], dumped: Sequence[object]) -> list[object]:
+    sources = sources_of(originals, dumped)
+    if len(sources) == len(dumped):
+        return list(map(restore, sources, dumped))
+    masks = {mask_of(each) for each in sources if _is_secret(each)} - {""}
+    return [lost_secret() if type(item) is str and item in masks else item for item in dumped]
+
+
+def _restore_entries(original: Mapping[object, object], dumped: dict[object, object]) -> object:
+    if original and _is_secret(next(iter(original))):  # masked keys are all equal, so entries were lost
+        return dict(original)
+    if dumped.keys() <= original.keys():
+        return {key: restore(original[key], part) for key, part in dumped.items()}
+    if len(original) == len(dumped):  # the keys were converted to text
+        keys = map(_restore_key, original, dumped)
+        return dict(zip(keys, map(restore, original.values(), dumped.values()), strict=True))
+    return dumped
+
+
+def _restore_key(original: object, text: object) -> object:
+    """Return a number or a boolean that pydantic's JSON mode has converted to text, and any other key as it is."""
+    number = getattr(original, "value", original)
+    return number if type(number) in (bool, int, float) and str(number).lower() == text else text
+
+
+def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object]:
+    """Return a list of objects in the order of their serialized forms, which are matched by their scalar fields."""
+    if len(originals) < 2 or not sort_of(type(originals[0])) or {*map(type, dumped)} != {dict}:
+        return originals
+    columns = list(_unchanged_columns(originals, dumped, is_deep=False))
+    if not _identifies(columns, originals) or not _is_in_order(columns):
+        columns = list(_unchanged_columns(originals, dumped, is_deep=True))
+    # A serializer that numbers the items again looks like one that sorts them, so prefer the other fields.
+    numberings = [[str(number) for number in range(first, first + len(dumped))] for first in (0, 1)]
+    others = [(before, after) for before, after in columns if after not in numberings]
+    if _identifies(others, originals):
+        columns = others
+    if _is_in_order(columns):
+        return originals
+    keys_before = zip(*(before for before, _ in columns), strict=True)
+    keys_after = zip(*(after for _, after in columns), strict=True)
+    by_key = collections.defaultdict[tuple[str, ...], collections.deque[object]](collections.deque)
+    for key, original in zip(keys_before, originals, strict=True):
+        by_key[key].append(original)
+    try:
+        return [by_key[key].popleft() for key in keys_after]
+    except IndexError:  # a column was changed after all
+        return originals
+
+
+def _identifies(columns: list[_Column], originals: list[object]) -> bool:
+    return len(set(zip(*(before for before, _ in columns), strict=True))) == len(originals)
+
+
+def _is_in_order(columns: list[_Column]) -> bool:
+    return all(before == after for before, after in columns)
+
+
+def _unchanged_columns(
+    originals: list[object], dumped: Sequence[object], *, is_deep: bool
+) -> Iterator[_Column]:
+    """Yield the scalar fields whose values serialization has not changed. `is_deep` includes nested objects."""
+    first = next(each for each in dumped if type(each) is dict)
+    for name, sample in first.items():
+        if not is_deep and isinstance(sample, dict | list | tuple):
+            continue
+        held = [
+            each.get(name) if type(each) is dict else getattr(each, str(name), None) for each in originals
+        ]
+        written = [each.get(name) if type(each) is dict else None for each in dumped]
+        if is_deep and dict in map(type, written):
+            yield from _unchanged_columns(held, written, is_deep=True)
+            continue
+        before, after = list(map(str, held)), list(map(str, written))
+        if set(after) <= set(before):
+            yield before, after

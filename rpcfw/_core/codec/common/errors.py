@@ -1,0 +1,60 @@
+"""The errors that codecs raise."""
+
+from __future__ import annotations
+
+
+class MessageError(ValueError):
+    """Raised when a message does not match its declared type, or a value cannot be serialized.
+
+    The error message includes the field's path and its value.
+
+    Attributes:
+        summary: The error message without the value, for recipients that must not see it.
+    """
+
+    def __init__(self, text: str, summary: str = "") -> None:
+        super().__init__(text)
+        self.summary = summary or text
+
+
+class MessageTooLarge(MessageError):
+    """Raised for a message that would use too much memory when decoded."""
+
+
+class PlacedError(MessageError):
+    """An error about an invalid field or item inside a value, with a path to it such as ``.items[3]``.
+
+    Args:
+        problem: A description of the problem.
+        found: A suffix for the message that shows the value.
+        path: The path to the part, made of steps such as ``.name`` and ``[3]``.
+    """
+
+    def __init__(self, problem: str, found: str = "", path: str = "") -> None:
+        summary = f"{path.removeprefix('.') or 'the value'}: {problem}"
+        super().__init__(summary + found, summary)
+        self._parts = problem, found, path
+
+    def within(self, step: str) -> PlacedError:
+        """Return a copy of this error with `step` prepended to its path."""
+        problem, found, path = self._parts
+        return PlacedError(problem, found, step + path)
+
+    def without_value(self) -> PlacedError:
+        """Return a copy of this error that does not show the value."""
+        problem, _, path = self._parts
+        return PlacedError(problem, "", path)
+
+
+def mismatch(expected: str, value: object) -> PlacedError:
+    """Return the error for a value that does not match its declared type."""
+    if value is None or type(value) in (bool, int, float, str):  # in the words of the receiver's validation
+        wire = {"a list": "array", "a dict": "object"}.get(expected, expected)
+        return PlacedError(f"expected `{wire}`, got `{'null' if value is None else type(value).__name__}`")
+    return PlacedError(f"expected {expected}, got {type(value).__name__}")
+
+
+def shown(value: object) -> str:
+    """Return the `repr` of a value, shortened for an error message."""
+    text = repr(value)
+    return text if len(text) <= 60 else f"{text[:57]}..."

@@ -1,0 +1,56 @@
+"""Combines the functions that codecs are made of. Each takes one value, and returns its converted form."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from rpcfw._core.codec.common.errors import PlacedError
+
+T = TypeVar("T")
+Convert = Callable[[Any], Any]
+Buffer = bytes | bytearray | memoryview
+Encoded = bytes | list[Buffer]
+"""One buffer, or a list of buffers to send in order, which avoids copying large payloads."""
+
+
+def same(value: T) -> T:
+    """Return the value unchanged. Builders test for this function to leave out the steps that do nothing."""
+    return value
+
+
+def then(first: Convert, second: Convert) -> Convert:
+    """Return a function that passes the result of `first` to `second`."""
+    if first is same:
+        return second
+    if second is same:
+        return first
+    return lambda value: second(first(value))
+
+
+def at(step: str, convert: Convert, value: object) -> object:
+    """Convert a part of a value, and prepend `step` to the path of a PlacedError."""
+    try:
+        return convert(value)
+    except PlacedError as error:
+        raise error.within(step) from None
+
+
+def on_first_use(build: Callable[[], Convert]) -> Convert:
+    """Return a function that calls `build` when it is first needed, and from then on is the result of `build`.
+
+    This allows recursive types, and saves a server from building the codecs that it never uses.
+    """
+    built: list[Convert] = []
+
+    def first_call(value: object) -> object:
+        built.append(build())
+        target = built[0]  # if two threads get here, both must install the same function
+        parts = target if type(target) is functools.partial else functools.partial(target)
+        # A wrapper in Python would slow down every later call, so the partial is pointed at the new function.
+        lazy.__setstate__((parts.func, parts.args, parts.keywords, None))  # type: ignore[attr-defined]
+        return target(value)
+
+    lazy = functools.partial(first_call)
+    return lazy

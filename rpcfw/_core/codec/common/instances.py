@@ -1,0 +1,42 @@
+"""Creates instances of dataclasses and similar classes from values that have already been validated."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.common.errors import PlacedError
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN
+from rpcfw._core.tree import Record
+
+
+def blank(cls: type) -> Any:
+    """Return an instance of a dataclass without any attributes."""
+    if issubclass(cls, OSError):
+        return OSError.__new__(cls)
+    return BaseException.__new__(cls) if issubclass(cls, BaseException) else object.__new__(cls)
+
+
+def construct(node: Record, values: Mapping[str, object]) -> object:
+    """Create an instance from its attributes as msgspec does, with `__post_init__` but without `__init__`.
+
+    Raises PlacedError if `__post_init__` rejects the values.
+    """
+    try:
+        if node.sort != "dataclass":
+            return node.cls(**values)
+        instance = blank(node.cls)
+        for field in node.fields:
+            if field.name in values:
+                value = values[field.name]
+            else:
+                value = field.factory() if field.factory else field.default
+            if value is not REQUIRED:  # otherwise, `__post_init__` sets it
+                object.__setattr__(instance, field.name, msgspec.UNSET if value is UNKNOWN else value)
+        if hasattr(node.cls, "__post_init__"):
+            instance.__post_init__()
+    except (ValueError, TypeError) as error:
+        raise PlacedError(str(error)) from error
+    return instance

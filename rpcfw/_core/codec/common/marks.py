@@ -1,0 +1,183 @@
+"""Tells the receiver of a pydantic model which fields the sender did not set.
+
+Such a field is sent with its value like any other, but its name is encoded as msgpack's str 32, which encoders
+otherwise use only for text of 64 KiB or more. Other receivers read an ordinary map.
+
+msgspec does not report how a name was encoded. So `expose_marks` replaces the mark with a prefix on the name, which
+`receive.defaults` removes before pydantic validates the model.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import re
+import secrets
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.tree import Node, PydanticClass
+from rpcfw._core.tree.paths import nodes_at
+from rpcfw._core.tree.unions import is_untagged
+
+_MARK = b"\xdb\0\0\0"
+find_mark = re.compile(re.escape(_MARK)).search
+"""Searches a message for the byte sequence that flags an unset field. A match inside a value is a false positive."""
+PREFIX = secrets.token_hex(8)
+"""The prefix for the names of unset fields. It is random so that it cannot collide with keys sent by a peer."""
+_PREFIX_BYTES = PREFIX.encode()
+
+
+class _MarkedName(enum.Enum):
+    """Base class for dict keys that tell the receiver that a pydantic field was not set explicitly."""
+
+    # The keys are enum members because msgspec encodes an enum as its value, and `msgspec.Raw` is not hashable.
+
+    __hash__ = object.__hash__
+
+
+@functools.lru_cache(maxsize=4096)
+def marked_name(name: str) -> object:
+    """Return the dict key that msgspec encodes as the marked name of an unset field."""
+    text = name.encode()
+    make: Any = _MarkedName
+    return make("MarkedName", {"KEY": msgspec.Raw(b"\xdb" + len(text).to_bytes(4, "big") + text)}).KEY
+
+
+class _SetName(str):
+    """A key while a user's serializer can read and move it. Its class says that it needs no mark."""
+
+    __slots__ = ()
+
+
+class _UnsetName(str):
+    """The name of an unset field while a user's serializer can read and move it."""
+
+    __slots__ = ()
+
+
+def as_text_key(key: object) -> object:
+    """Return a key as a string from which `as_marked_key` restores it, if it is a string or from `marked_name`."""
+    if isinstance(key, _MarkedName):
+        return _UnsetName(_name_in(bytes(key.value)))
+    return _SetName(key) if type(key) is str else key
+
+
+def as_marked_key(key: object) -> object:
+    """Reverse `as_text_key`."""
+    if type(key) is _UnsetName:
+        return marked_name(str(key))
+    return str(key) if type(key) is _SetName else key
+
+
+def _name_in(marked: bytes) -> str:
+    return marked[len(_MARK) + 1 :].decode()
+
+
+def with_marks(model: Any, fields: object, mark: Callable[[str], object] = marked_name) -> object:
+    """Return the serialized fields of a pydantic model, with a marked name for each one that is not set."""
+    given = getattr(model, "__pydantic_fields_set__", None)  # an ORM may create instances without it
+    declared = type(model).__pydantic_fields__
+    if given is None or not isinstance(fields, dict) or declared.keys() <= given:
+        return fields
+    return {
+        name if name in given or name not in declared or type(name) is _SetName else mark(name): value
+        for name, value in fields.items()
+    }
+
+
+def with_prefixes(value: object) -> object:
+    """Return a copy of serialized data in which the names of unset fields are strings that start with `PREFIX`."""
+    if type(value) is list or type(value) is tuple:
+        return [with_prefixes(item) if type(item) in (list, tuple, dict) else item for item in value]
+    if type(value) is not dict:
+        return value
+    return {_prefixed(key): with_prefixes(part) for key, part in value.items()}
+
+
+def _prefixed(key: object) -> object:
+    return PREFIX + _name_in(bytes(key.value)) if isinstance(key, _MarkedName) else key
+
+
+def _layout(head: int) -> tuple[int, int, int]:
+    """Return how the size of a msgpack value is encoded, given the value's first byte."""
+    # The result is a tuple of three numbers: the size of the length field in bytes, the fixed part of the length, and
+    # the number of nested values per element (1 for arrays, 2 for maps and 0 otherwise).
+    if 0xA0 <= head <= 0xBF:
+        return 0, head & 0x1F, 0
+    if 0x80 <= head <= 0x9F:
+        return 0, head & 0x0F, 2 if head <= 0x8F else 1
+    with_length = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+    extensions = {0xC7: 1, 0xC8: 2, 0xC9: 4}
+    containers = {0xDC: (2, 0, 1), 0xDD: (4, 0, 1), 0xDE: (2, 0, 2), 0xDF: (4, 0, 2)}
+    fixed = dict(zip(range(0xCA, 0xD9), (4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 2, 3, 5, 9, 17), strict=True))
+    if head in extensions:
+        return extensions[head], 1, 0
+    return containers.get(head, (with_length.get(head, 0), fixed.get(head, 0), 0))
+
+
+LAYOUTS = tuple(map(_layout, range(256)))
+
+
+def expose_marks(data: bytes) -> bytes | None:
+    """Add `PREFIX` to the name of each unset pydantic field in a msgpack message, and return the new message.
+
+    Returns None if the message has no unset fields or is incomplete.
+    """
+    pieces: list[bytes] = []
+    outer: list[tuple[int, bool]] = []
+    at = copied = 0
+    left, in_map = 1, False
+    try:
+        while left or outer:
+            if not left:
+                left, in_map = outer.pop()
+                continue
+            left -= 1
+            start, head = at, data[at]
+            width, size, values = LAYOUTS[head]
+            at += 1 + width
+            if width:
+                size += int.from_bytes(data[start + 1 : at], "big")
+            if values:
+                outer.append((left, in_map))
+                left, in_map = size * values, values == 2
+                continue
+            if head == _MARK[0] and size < 256 and in_map and left & 1:
+                longer = (size + len(_PREFIX_BYTES)).to_bytes(2, "big")
+                pieces += (data[copied:start], b"\xda", longer, _PREFIX_BYTES)
+                copied = at
+            at += size
+    except IndexError:
+        return None
+    return b"".join((*pieces, data[copied:])) if pieces else None
+
+
+def is_marked(key: object) -> bool:
+    """Return whether a key of decoded data is the name of an unset field."""
+    return type(key) is str and key.startswith(PREFIX)
+
+
+def unmarked(key: object) -> object:
+    """Return a key of decoded data without the prefix of an unset field."""
+    return key.removeprefix(PREFIX) if type(key) is str else key
+
+
+def without_marks(value: object, nodes: Sequence[Node] = ()) -> object:
+    """Return decoded data with its original keys. If you pass its possible types, pydantic's parts keep their marks."""
+    if type(value) not in (dict, list, tuple):
+        return value
+    if any(isinstance(node, PydanticClass) or is_untagged(node) for node in nodes):
+        return value
+
+    def part_at(step: object, part: object) -> object:
+        if not isinstance(part, dict | list | tuple):
+            return part
+        return without_marks(part, [found for node in nodes for found in nodes_at(node, [step])])
+
+    if isinstance(value, list | tuple):
+        return type(value)([part_at(place, item) for place, item in enumerate(value)])
+    assert isinstance(value, dict)
+    return {unmarked(key): part_at(unmarked(key), part) for key, part in value.items()}

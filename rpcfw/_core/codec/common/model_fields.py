@@ -1,0 +1,144 @@
+"""Decides how each field of a pydantic model is written in msgpack and protobuf.
+
+rpcfw reads most fields straight from the instance, which is much faster than pydantic's serializer. That is only called
+for the *written* fields: those with a serializer of their own, or with a type that msgpack does not have.
+"""
+
+from __future__ import annotations
+
+import fractions
+import re
+from typing import Any, Literal
+
+from rpcfw._core.hints import annotations_of
+from rpcfw._core.tree import (
+    Custom,
+    Foreign,
+    Model,
+    Node,
+    PydanticClass,
+    Reach,
+    Record,
+    Reference,
+    TypedField,
+    Unsupported,
+    per_node,
+)
+from rpcfw._core.tree.classes import applies_to, decorators_of, is_sent_as_text
+from rpcfw._core.tree.traits import has_encoding, has_note, is_described, is_open, is_secret, serializers_of
+from rpcfw._core.tree.unions import is_untagged
+
+Mode = Literal["", "json", "python"]
+"""The mode in which pydantic serializes a field, or an empty string if it does not."""
+
+_UNTYPED = re.compile(r"(?i)\b(any|object|jsonvalue|(dict|mapping|list|tuple|sequence)(?!\[))\b")
+"""Matches an annotation, quoted or not, that does not select the fields of its value."""
+
+
+@per_node
+def written_fields(model: Model) -> dict[str, Mode]:
+    """Return the fields of a model that pydantic must serialize, each with its mode."""
+    modes = {field.name: _mode_of_field(model, field) for field in model.fields}
+    return {name: mode for name, mode in modes.items() if mode}
+
+
+def _mode_of_field(model: Model, field: TypedField) -> Mode:
+    node = field.node
+    if _names_members(model, field):
+        return ""
+    if node.holds(is_described, Reach.OUTSIDE_CLASSES):
+        return mode_of_encoded(node)
+    if mode := serializer_mode(model, field):
+        return mode
+    if node.holds(Custom):  # in Python mode, pydantic leaves custom types for rpcfw to convert
+        return "python" if is_conditional(model, field) else ""
+    parts = list(node.walk(Reach.OUTSIDE_CLASSES))
+    special = [part for part in parts if _is_special(part) and not part.children]
+    has_bytes = any(part.cls is bytes for part in parts)
+    if has_bytes and special and all(is_secret(part) or is_sent_as_text(part.cls) for part in special):
+        return "python"  # JSON cannot represent binary data
+    if is_conditional(model, field) or not is_native(node):
+        return "json"
+    return mode_of_encoded(node) if node.holds(has_encoding, Reach.OUTSIDE_CLASSES) else ""
+
+
+def _names_members(model: Model, field: TypedField) -> bool:
+    """Return whether a field has untagged unions that rpcfw can write. pydantic would not name their members."""
+    if not field.node.holds(is_untagged) or serializer_mode(model, field) or is_conditional(model, field):
+        return False
+    parts = field.node.walk(Reach.OUTSIDE_CLASSES)
+    return not any(
+        part.cls in (re.Pattern, fractions.Fraction) for part in parts
+    )  # only pydantic writes these
+
+
+def _is_special(node: Node) -> bool:
+    return isinstance(node, Foreign | Custom | Reference | Unsupported)
+
+
+def is_native(node: Node) -> bool:
+    """Return whether a type consists only of scalars, enums, collections and classes with fields."""
+    return not node.holds(_is_special, Reach.OUTSIDE_CLASSES)
+
+
+def is_plain_field(model: Model, field: TypedField) -> bool:
+    """Return whether msgpack can hold every value of a field without pydantic's serializer."""
+    if is_conditional(model, field) or field.node.holds(has_encoding, Reach.OUTSIDE_CLASSES):
+        return False
+    return is_native(field.node) and not is_open(field.node)
+
+
+def mode_of_encoded(node: Node) -> Mode:
+    """Return the mode for `Base64Bytes` or a similar type. It is "python" if possible, because JSON has no bytes."""
+    parts = list(node.walk(Reach.OUTSIDE_CLASSES))
+    if modes := {part.described.mode for part in parts if isinstance(part, Foreign) and part.described}:
+        return "json" if "json" in modes else "python"
+    is_import = any(has_note(part, "ImportString") for part in parts)
+    return "python" if is_native(node) and not is_import else "json"
+
+
+def is_conditional(model: Model, field: TypedField) -> bool:
+    """Return whether a field has `exclude_if`."""
+    return model.cls.model_fields[field.name].exclude_if is not None
+
+
+def serializer_mode(model: PydanticClass, field: TypedField) -> Mode:
+    """Return the mode of the serializer that a program has defined for a field, or for a part of its type."""
+    for serializer in decorators_of(model.cls).field_serializers.values():
+        if applies_to(serializer, field.name):
+            return mode_for(serializer.info.when_used)
+    for part in field.node.walk(Reach.OUTSIDE_CLASSES):
+        for serializer in serializers_of(part):
+            return mode_for(serializer.when_used)
+    return ""
+
+
+def mode_for(when_used: str) -> Mode:
+    """Return the mode in which a serializer takes effect."""
+    return "json" if when_used.startswith("json") else "python"
+
+
+def writes_own_classes(node: Node) -> bool:
+    """Return whether pydantic may write the objects in a type with the fields of their own classes."""
+    as_any = has_note(node, "SerializeAsAny", "SkipValidation", "InstanceOf", "PlainValidator")
+    if (as_any or serializers_of(node)) and node.holds(Record):
+        return True
+    if not isinstance(node, Model):
+        return False
+    if decorators_of(node.cls).model_serializers or node.cls.model_config.get("polymorphic_serialization"):
+        return True
+    if untyped_computed_fields(node):
+        return True
+    return any(field.node.holds(Record) and serializer_mode(node, field) for field in node.fields)
+
+
+@per_node
+def untyped_computed_fields(model: Model) -> frozenset[str]:
+    """Return the computed fields of a model whose types do not limit what pydantic writes."""
+
+    def hint(info: Any) -> str:
+        getter = getattr(info.wrapped_property, "fget", None) or getattr(info.wrapped_property, "func", None)
+        return str(annotations_of(getter).get("return", info.return_type))
+
+    computed = model.cls.model_computed_fields
+    return frozenset(name for name, info in computed.items() if _UNTYPED.search(hint(info)))

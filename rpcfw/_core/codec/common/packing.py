@@ -1,0 +1,227 @@
+"""The msgspec encoders, and their hooks for the objects that msgspec does not know, such as pydantic models.
+
+These encoders write every field of an object's own class. `send` decides what may be passed to them.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import msgspec
+
+import rpcfw._core.speedups  # noqa: F401  # before its submodules, or threads can deadlock
+from rpcfw._core.codec.common.built_ins import built_in_converter
+from rpcfw._core.codec.common.core_schemas import adapter_of
+from rpcfw._core.codec.common.dumping import dump, lost_secret
+from rpcfw._core.codec.common.errors import MessageError
+from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.common.json_text import UnsetRemover, holds_json_models
+from rpcfw._core.codec.common.marks import PREFIX, marked_name, with_marks, with_prefixes
+from rpcfw._core.codec.common.model_fields import is_conditional, mode_for, serializer_mode, written_fields
+from rpcfw._core.custom_types import MessageType, custom_of
+from rpcfw._core.speedups.choice import records
+from rpcfw._core.tree import Anything, Foreign, Items, Model, Node, Union, node_of, per_node
+from rpcfw._core.tree.classes import decorators_of, is_secret_class, is_sent_as_text, mask_of, per_class
+
+_MISSING = object()
+_MAX_CACHED = 4096
+
+
+class _DirectModel(NamedTuple):
+    """A model whose `__dict__` can be sent as it is. `fields_of_model` in records.c reads this tuple.
+
+    Attributes:
+        marked_names: The key for each field if it is unset.
+        is_simple: Whether the C extension can encode the model without msgspec.
+        is_nested: Whether such a model contains other models.
+    """
+
+    names: tuple[str, ...]
+    marked_names: tuple[object, ...]
+    is_simple: bool = False
+    is_nested: bool = False
+
+
+# The C extension borrows the entries, so they must never be replaced.
+_direct: dict[type, _DirectModel] = {}
+_direct_with_prefixes: dict[type, _DirectModel] = {}
+
+
+@per_node
+def packer_of(model: Model, skipped: frozenset[str] = frozenset(), *, writes_extra: bool = True) -> Convert:
+    """Return a function that converts an instance of a model, or of a subclass, to a map of the model's fields.
+
+    Args:
+        model: The declared class.
+        skipped: The fields that bypass their serializers. If there are any, the model's own serializer is bypassed too.
+        writes_extra: Whether extra fields with a declared type are converted. Otherwise, the caller does that.
+    """
+    serialize = functools.partial(dump, model.cls.__pydantic_serializer__)
+    if (serializers := decorators_of(model.cls).model_serializers) and not skipped:
+        *_, serializer = serializers.values()  # pydantic uses the last
+        return functools.partial(serialize, mode=mode_for(serializer.info.when_used))
+    written = {name: mode for name, mode in written_fields(model).items() if name not in skipped}
+    if model.shape.is_wrapper:
+        return functools.partial(serialize, mode=written["root"]) if written else lambda value: value.root
+    if not written and not model.shape.allows_extra and not skipped and len(_direct) < _MAX_CACHED:
+        _direct.setdefault(model.cls, _direct_model(model))
+    return _Packer(model, dict(written), writes_extra).pack
+
+
+class _Packer:
+    """Reads the fields of a model, and lets pydantic serialize the written ones."""
+
+    def __init__(self, model: Model, written: dict[str, str], writes_extra: bool) -> None:
+        self._serialize: Callable[..., Any] = functools.partial(dump, model.cls.__pydantic_serializer__)
+        self._read = dict.fromkeys(field.name for field in model.fields if field.name not in written)
+        self._by_mode = {
+            mode: {name for name in written if written[name] == mode} for mode in written.values()
+        }
+        self._allows_extra = model.shape.allows_extra
+        self._converts_extra = writes_extra and not isinstance(model.extra, Anything)
+        self._customized = {
+            field.name
+            for field in model.fields
+            if serializer_mode(model, field) or is_conditional(model, field)
+        }
+        self._texts = {
+            field.name: UnsetRemover(field.node)
+            for field in model.fields
+            if field.name in written.keys() - self._customized and holds_json_models(field.node)
+        }
+
+    def pack(self, value: Any) -> object:
+        state = value.__dict__
+        extra = value.__pydantic_extra__ if self._allows_extra else None
+        if not self._by_mode and not extra and state.keys() == self._read.keys():
+            return state
+        packed = {}
+        for name in self._read:
+            field = state[name] if name in state else getattr(value, name, _MISSING)  # an ORM may load it now
+            if field is not _MISSING:
+                packed[name] = field
+        for mode, names in self._by_mode.items():
+            # pydantic does not validate defaults, so the serializer of the field's type may not accept them.
+            unset = names - getattr(value, "__pydantic_fields_set__", names) - self._customized
+            empty = {name: None for name in unset if state.get(name, _MISSING) is None}
+            packed |= empty | self._serialize(
+                value, mode=mode, include=names - empty.keys(), warnings=not unset
+            )
+        for name in self._texts.keys() & packed.keys():
+            packed[name] = self._texts[name].remove(getattr(value, name), packed[name])
+        if extra and self._converts_extra:  # pydantic removes the fields of subclasses
+            extra = self._serialize(value, mode="python", include=set(extra))
+        return packed | extra if extra else packed
+
+
+def _direct_model(model: Model) -> _DirectModel:
+    names = tuple(field.name for field in model.fields)
+    models: set[type] = set()
+    is_simple = _is_simple(model, models)
+    return _DirectModel(names, tuple(map(marked_name, names)), is_simple, is_simple and len(models) > 1)
+
+
+def _is_simple(node: Node, models: set[type]) -> bool:
+    """Return whether a type consists only of numbers, strings, lists and models. It adds those to `models`."""
+    if node.is_alias or node.cls in models:  # it may be recursive
+        return False
+    if node.wrapped:
+        return _is_simple(node.wrapped, models)
+    if isinstance(node, Model):
+        models.add(node.cls)
+        has_serializers = written_fields(node) or decorators_of(node.cls).model_serializers
+        has_own_getter = node.cls.__getattribute__ is not object.__getattribute__
+        if has_serializers or has_own_getter or node.shape.is_wrapper or node.shape.allows_extra:
+            return False
+    elif not isinstance(node, Union) and not (isinstance(node, Items) and node.cls is list):
+        return node.cls in (type(None), bool, int, float, str)
+    return all(_is_simple(child, models) for child in node.children)
+
+
+def _marking_packer(model: Model) -> Convert:
+    pack = packer_of(model)
+    return pack if model.shape.is_wrapper else lambda value: with_marks(value, pack(value))
+
+
+def _prefixing_packer(model: Model) -> Convert:
+    pack, pack_marked, mark = packer_of(model), _marking_packer(model), PREFIX.__add__
+    if model.cls not in _direct:
+        return lambda value: with_prefixes(pack_marked(value))
+    names = _direct[model.cls].names
+    _direct_with_prefixes.setdefault(model.cls, _DirectModel(names, tuple(map(mark, names))))
+    return lambda value: with_marks(value, pack(value), mark)
+
+
+def _reveal(secret: Any) -> object:
+    if secret is lost_secret():
+        raise MessageError(
+            "a serializer for JSON masks a list of secrets and changes its length; use a validator instead"
+        )
+    return secret.get_secret_value()
+
+
+def _other_packer(cls: type) -> Convert:
+    """Return the function for the instances of a class that is neither a model nor a secret."""
+    if convert := built_in_converter(cls):
+        return convert
+    if is_sent_as_text(cls):
+        return str
+    node = node_of(cls)
+    if isinstance(node, Foreign) and node.described:
+        return functools.partial(dump, adapter_of(node).serializer, mode=node.described.mode)
+    custom = next(filter(None, map(custom_of, cls.__mro__)), None)
+    if custom is None or isinstance(custom, MessageType):  # the receiver could not tell a message from bytes
+        raise NotImplementedError(f"objects of type {cls.__module__}.{cls.__qualname__} cannot be serialized")
+    return custom.encode
+
+
+def _hook(*, reveal: bool, prefixes: bool = False, may_encode: bool = False) -> Convert:
+    """Return an `enc_hook`.
+
+    Args:
+        reveal: Whether secrets keep their values. Otherwise, they are masked.
+        prefixes: Whether the names of unset fields start with `PREFIX`, instead of being marked for msgpack.
+        may_encode: Whether the hook may return a model that the C extension has already encoded as msgpack.
+    """
+
+    @per_class
+    def packer(cls: type) -> Convert:
+        if is_secret_class(cls):
+            return _reveal if reveal else mask_of
+        node = node_of(cls)
+        if isinstance(node, Model):
+            return _prefixing_packer(node) if prefixes else _marking_packer(node)
+        return _other_packer(cls)
+
+    def pack(value: object) -> object:
+        return packer(type(value))(value)
+
+    if records is None:
+        return pack
+    known = _direct_with_prefixes if prefixes else _direct
+    return functools.partial(records.fields_of_model, known, pack, msgspec.Raw if may_encode else None)
+
+
+pack_foreign = _hook(reveal=False)
+"""Converts a model to a map of its fields, a secret to its mask, and a numpy scalar or the like to a built-in value."""
+ENCODER = msgspec.msgpack.Encoder(enc_hook=_hook(reveal=False, may_encode=True))
+encode_value: Callable[[object], bytes] = ENCODER.encode
+"""Encodes a value as msgpack, and masks its secrets."""
+encode_revealing: Callable[[object], bytes] = msgspec.msgpack.Encoder(
+    enc_hook=_hook(reveal=True, may_encode=True)
+).encode
+"""Encodes a value as msgpack, with the real values of its secrets. This is used for requests."""
+
+
+@functools.cache
+def data_converter(*kept: type, reveal: bool) -> Convert:
+    """Return a function that copies a value as built-in data, in which the names of unset fields start with `PREFIX`.
+
+    Binary values and instances of the classes in `kept` are not converted to text.
+    """
+    hook = _hook(reveal=reveal, prefixes=True)
+    return functools.partial(
+        msgspec.to_builtins, builtin_types=(bytes, bytearray, memoryview, *kept), enc_hook=hook
+    )

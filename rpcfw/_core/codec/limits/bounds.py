@@ -1,0 +1,214 @@
+"""The limits on decoded messages, and the checks that all formats share.
+
+Each format checks a message in up to three steps, and stops when one proves it harmless: its size, the number of its
+containers and values, and its price according to `costs`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from rpcfw._core.codec.limits.costs import CostModel
+from rpcfw._core.codec.limits.free_memory import free_bytes
+from rpcfw._core.codec.limits.prices import prices_of
+
+GUARDED_BYTES = 64 * 1024
+"""Smaller messages are not counted, as they cannot hold more than 65,536 containers or values."""
+MIN_DECODED_BYTES = 64 << 20
+"""The lowest limit that can be set. A message that cannot exceed it needs no check."""
+_DECODED_BYTES = 256 << 20
+_FREE_CONTAINERS = 250_000
+_FREE_VALUES = 500_000
+"""The prices in `costs` leave out what every container and value needs. That is negligible up to these counts."""
+_FURTHER_CONTAINER_BYTES = 192
+_FURTHER_VALUE_BYTES = 64
+_UNTYPED_VALUE_BYTES = 40
+
+
+class Counts(NamedTuple):
+    """The number of lists and maps in a message, and of the items and entries in them."""
+
+    containers: int
+    values: int
+
+
+@dataclasses.dataclass(slots=True)
+class _MessageLimits:
+    """The limits that the program has set. None selects the default."""
+
+    max_containers: int | None = None
+    max_values: int | None = None
+    max_decoded_bytes: int | None = None
+
+    @property
+    def free_containers(self) -> int:
+        """The number of containers up to which a message neither pays for them nor is rejected."""
+        return self.max_containers or _FREE_CONTAINERS
+
+    @property
+    def free_values(self) -> int:
+        """The number of values up to which a message neither pays for them nor is rejected."""
+        return self.max_values or _FREE_VALUES
+
+    @property
+    def decoded_bytes(self) -> int:
+        """The limit on the price of a message. By default, it grows with the other two."""
+        growth = max(1, self.free_containers / _FREE_CONTAINERS, self.free_values / _FREE_VALUES)
+        return self.max_decoded_bytes or int(_DECODED_BYTES * growth)
+
+    @property
+    def most_containers(self) -> int:
+        """The number of containers above which every message is rejected, so that counting can stop."""
+        return self.max_containers or _FREE_CONTAINERS + self.decoded_bytes // _FURTHER_CONTAINER_BYTES + 1
+
+
+LIMITS = _MessageLimits()
+"""The limits of this process. Codecs are shared by all servers and clients, so the limits are too."""
+
+
+class LimitError(ValueError):
+    """Raised when a message exceeds one of the limits."""
+
+
+def set_message_limits(
+    *, max_values: int | None = None, max_containers: int | None = None, max_decoded_bytes: int | None = None
+) -> None:
+    """Set how much a message may contain, for all servers and clients in this process.
+
+    The limits protect against small messages that use a lot of memory when they are decoded.
+
+    Args:
+        max_values: the maximum number of values in a message that contains pydantic models. By default, only
+            `max_decoded_bytes` limits them, or 500,000 if pydantic keeps all errors of a model.
+        max_containers: the maximum number of lists, maps and objects in a message. By default, only
+            `max_decoded_bytes` limits them.
+        max_decoded_bytes: the maximum estimated memory for the objects of a message. The default is 256 MiB, and
+            grows in proportion if you set `max_values` above 500,000 or `max_containers` above 250,000.
+
+    Raises:
+        ValueError: a limit is not an integer, a count is below 65,536, or `max_decoded_bytes` is below 64 MiB.
+
+    Example:
+        ```python
+        rpcfw.set_message_limits(max_decoded_bytes=1024 * 1024 * 1024)
+        ```
+    """
+    given = {
+        "max_values": max_values,
+        "max_containers": max_containers,
+        "max_decoded_bytes": max_decoded_bytes,
+    }
+    for name, limit in given.items():
+        least = MIN_DECODED_BYTES if name == "max_decoded_bytes" else GUARDED_BYTES
+        if limit is not None and (type(limit) is not int or limit < least):
+            raise ValueError(f"{name} must be an integer of at least {least:,}, got {limit!r}")
+    for name, limit in given.items():
+        setattr(LIMITS, name, limit or getattr(LIMITS, name))
+
+
+def unchecked_bytes(model: CostModel) -> int:
+    """Return a size of at most `GUARDED_BYTES` up to which no message of a type can exceed a limit."""
+    size = GUARDED_BYTES
+    while model.at_most(size, size) > MIN_DECODED_BYTES:
+        size = size * 3 // 4
+    return size
+
+
+def price_of_counts(model: CostModel, counts: Counts) -> int:
+    """Return the price of the containers and values of a message that has more than the free ones."""
+    price = max(0, counts.containers - LIMITS.free_containers) * _FURTHER_CONTAINER_BYTES
+    if model.has_models:  # their data is decoded twice: without a type, and then by pydantic
+        price += max(0, counts.values - LIMITS.free_values) * _FURTHER_VALUE_BYTES
+    return price
+
+
+def may_exceed(model: CostModel, counts: Counts, unknown: int | None = None) -> bool:
+    """Return whether a message with at most these counts, and `unknown` unknown enum numbers, may exceed a limit."""
+    if LIMITS.max_containers and counts.containers > LIMITS.max_containers:
+        return True
+    if _limits_values(model) and counts.values > LIMITS.free_values:
+        return True
+    return is_too_expensive(model.at_most(*counts, unknown) + price_of_counts(model, counts))
+
+
+def _limits_values(model: CostModel) -> bool:
+    # If pydantic keeps an error for each invalid value, a value can take much more memory than its price.
+    return model.has_models and (LIMITS.max_values is not None or not model.fails_fast)
+
+
+def is_too_expensive(price: int) -> bool:
+    """Return whether a price exceeds the limit or the free memory."""
+    return price > MIN_DECODED_BYTES and (price > LIMITS.decoded_bytes or price > free_bytes())
+
+
+def check_counts(model: CostModel, counts: Counts, containers: str) -> None:
+    """Raise LimitError if a count exceeds its limit. `containers` is the format's name for them."""
+    if LIMITS.max_containers and counts.containers > LIMITS.max_containers:
+        raise LimitError(
+            f"the message contains more than {LIMITS.max_containers:,} {containers}; send the data as a stream, or "
+            "call rpcfw.set_message_limits(max_containers=...)"
+        )
+    if _limits_values(model) and counts.values > LIMITS.free_values:
+        raise LimitError(
+            f"the message contains more than {LIMITS.free_values:,} values, which is the limit for pydantic models; "
+            "use dataclasses, send the data as a stream, or call rpcfw.set_message_limits(max_values=...)"
+        )
+
+
+def check_prices(prices: Iterable[int]) -> None:
+    """Raise LimitError as soon as the sum of some prices exceeds the limit, or if it exceeds the free memory."""
+    limit = LIMITS.decoded_bytes
+    total = 0
+    for total in itertools.accumulate(prices):
+        if total > limit:
+            raise LimitError(
+                f"decoding the message could use more than {limit:,} bytes of memory; send the data as a stream, or "
+                "call rpcfw.set_message_limits(max_decoded_bytes=...)"
+            )
+    check_free_memory(total)
+
+
+def check_free_memory(price: int) -> None:
+    """Raise LimitError if a large price exceeds the free memory, because other calls still hold their messages."""
+    if price > MIN_DECODED_BYTES and price > free_bytes():
+        raise LimitError(
+            f"the message is within max_decoded_bytes, but decoding it could use {price:,} bytes, which is more than "
+            "the free memory; try again later, or send the data as a stream"
+        )
+
+
+def check_price(
+    model: CostModel,
+    counts: Counts,
+    decode: Callable[[], object],
+    recount: Callable[[object], Counts],
+    *,
+    is_json: bool,
+) -> None:
+    """Raise LimitError if the price of a msgpack or JSON message exceeds the limit.
+
+    Args:
+        model: The costs of the declared type.
+        counts: The counts of the message.
+        decode: Decodes the message without a type.
+        recount: Returns the counts of the result of `decode`.
+        is_json: Whether the message is JSON.
+    """
+    for_containers = price_of_counts(model, counts._replace(values=0))
+    check_prices([price_of_counts(model, counts)])
+    check_prices([for_containers, counts.values * _UNTYPED_VALUE_BYTES])  # before `decode` creates them
+    message = decode()
+
+    def prices() -> Iterable[int]:
+        yield price_of_counts(model, counts)
+        yield from prices_of(model, message, is_json=is_json)
+        # If a map repeats a key, only the last value is left. The typed decoder would create all of them.
+        left = recount(message)
+        yield model.at_most(counts.containers - left.containers, counts.values - left.values)
+        if model.branches > 1 and counts.containers > left.containers:  # each enclosing union retries them
+            yield model.at_most(*counts)
+
+    check_prices(prices())

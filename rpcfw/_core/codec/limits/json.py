@@ -1,0 +1,137 @@
+"""Checks a JSON document against the limits before it is parsed."""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import itertools
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.common.errors import MessageError, MessageTooLarge
+from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.limits.bounds import (
+    GUARDED_BYTES,
+    MIN_DECODED_BYTES,
+    Counts,
+    LimitError,
+    check_counts,
+    check_price,
+    check_prices,
+    may_exceed,
+    price_of_counts,
+)
+from rpcfw._core.codec.limits.costs import CostModel, cost_model, validated_parts
+from rpcfw._core.codec.limits.fail_fast import copies_json
+from rpcfw._core.codec.limits.prices import prices_of
+from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.tree import Node, Record, node_of
+
+MAX_DEPTH = 128
+"""The maximum nesting depth of arrays and objects."""
+
+_COPIED_VALUE_BYTES, _COPIED_CONTAINER_BYTES = 48, 128
+"""The prices of a value and of an array or object in pydantic's copy of a JSON object."""
+_SLICE_BYTES = 256 * 1024
+_NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
+_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+
+
+def check_json(data: bytes, model: CostModel | None = None) -> None:
+    """Raise MessageError if a JSON document is nested too deeply or exceeds a limit.
+
+    Args:
+        data: The document. Syntax errors may be left for the decoder to report.
+        model: The costs of the declared type. By default, the document is parsed without a type.
+    """
+    model = model or cost_model(node_of(Any))
+    if len(data) <= GUARDED_BYTES:
+        suspects = data.count(b"[") + data.count(b"{")
+        if suspects <= MAX_DEPTH and not may_exceed(model, Counts(suspects, len(data))):
+            return
+    structure = _structure(data)
+    counts = _counts(structure)
+    with _reporting_limits():
+        check_counts(model, counts._replace(values=structure.count(b",")), "arrays and objects")
+        check_prices([price_of_counts(model, counts)])
+    # An invalid document can have any number of closing brackets, but is rejected at the first surplus one.
+    steps = structure.translate(_STEPS, b",")[: 2 * counts.containers]
+    if max(itertools.accumulate(array.array("b", steps)), default=0) > MAX_DEPTH:
+        raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")
+    if may_exceed(model, counts):
+        with _reporting_limits():
+            check_price(model, counts, lambda: json.loads(data), _recount, is_json=True)  # it accepts NaN too
+
+
+@contextlib.contextmanager
+def _reporting_limits() -> Iterator[None]:
+    try:
+        yield
+    except LimitError as error:
+        raise MessageTooLarge(str(error)) from None
+    except ValueError as error:
+        raise MessageError(f"invalid JSON ({error})") from None
+
+
+def checking_copies(node: Node, parse: Convert) -> Convert:
+    """Wrap a parser so that it raises MessageTooLarge if the errors for missing fields would copy too much JSON.
+
+    Most models need no such check, because `json_validator` prevents the copies.
+    """
+    if not any(map(copies_json, validated_parts(node))):
+        return parse
+    model = cost_model(node)
+    fields = [field for part in node.walk() if isinstance(part, Record) for field in part.fields]
+    copies = sum(field.default is REQUIRED for field in fields) * (
+        MAX_DEPTH if model.root.is_recursive else 1
+    )
+    unchecked = MIN_DECODED_BYTES // max(1, copies * _copy_price(b"["))
+
+    def prices(data: bytes) -> Iterator[int]:
+        message = json.loads(data)
+        yield from prices_of(model, message, is_json=True, copy_price=_copy_price_of)
+        # pydantic validates the values that a repeated key hides.
+        if _recount(message) != _counts(_structure(data)):
+            yield copies * max(0, _copy_price(data) - _copy_price(msgspec.json.encode(message)))
+
+    def parse_checked(data: bytes) -> object:
+        if len(data) > unchecked and copies * _copy_price(data) > MIN_DECODED_BYTES:
+            with _reporting_limits():
+                check_prices(prices(data))
+        return parse(data)
+
+    return parse_checked
+
+
+def _copy_price(data: bytes) -> int:
+    containers, values = _counts(_structure(data))
+    return len(data) + containers * _COPIED_CONTAINER_BYTES + values * _COPIED_VALUE_BYTES
+
+
+def _copy_price_of(row: object) -> int:
+    return _copy_price(json.dumps(row).encode())
+
+
+def _counts(structure: bytes) -> Counts:
+    containers = structure.count(b"[") + structure.count(b"{")
+    return Counts(containers, containers + structure.count(b","))
+
+
+def _recount(value: object) -> Counts:
+    return _counts(_structure(msgspec.json.encode(value)))
+
+
+def _structure(data: bytes) -> bytes:
+    """Return the brackets and commas of a JSON document that are outside of strings."""
+    marks = (
+        data.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _NOT_STRUCTURE).replace(b'""', b"")
+    )
+    outside, in_string = [], 0
+    for start in range(0, len(marks), _SLICE_BYTES):  # in slices, to bound the size of the list
+        parts = marks[start : start + _SLICE_BYTES].split(b'"')
+        outside.append(b"".join(parts[in_string::2]))
+        in_string ^= (len(parts) - 1) % 2
+    return b"".join(outside)

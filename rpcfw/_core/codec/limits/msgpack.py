@@ -1,0 +1,147 @@
+"""Checks a msgpack message against the limits before it is decoded."""
+
+from __future__ import annotations
+
+import functools
+import re
+import sys
+
+import msgspec
+
+from rpcfw._core.codec.common.functions import Buffer, Convert
+from rpcfw._core.codec.limits.bounds import (
+    GUARDED_BYTES,
+    LIMITS,
+    MIN_DECODED_BYTES,
+    Counts,
+    check_counts,
+    check_free_memory,
+    check_price,
+    may_exceed,
+    unchecked_bytes,
+)
+from rpcfw._core.codec.limits.costs import CostModel
+
+_INT_BYTES = 48
+_NEW_INTS = bytes(range(0xE0, 0xFB))
+"""The integers from -32 to -6. Each takes one byte in msgpack and becomes a new object, which no other value does."""
+_UINT8 = 0xCC
+"""The first byte of the integers from 128 to 255, whose second byte may look like one of `_NEW_INTS`."""
+_CONTAINER_HEADS = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
+
+decode_untyped: Convert = msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode
+
+
+def guarding_small(model: CostModel, decode: Convert) -> Convert:
+    """Wrap a decoder so that it checks the messages of up to `GUARDED_BYTES`. Few types need that."""
+    return _guarded(model, decode, range(unchecked_bytes(model) + 1, GUARDED_BYTES + 1))
+
+
+def guarding_large(model: CostModel, decode: Convert) -> Convert:
+    """Wrap a decoder so that it checks the messages of more than `GUARDED_BYTES`, if they can exceed a limit."""
+    if model.per_container or model.enums:
+        return _guarded(model, decode, range(GUARDED_BYTES + 1, sys.maxsize))
+    if per_value := max(model.per_value, _INT_BYTES if model.has_ints else 0):  # a flat list of floats, say
+        return _guarded(model, decode, range(MIN_DECODED_BYTES // per_value + 1, sys.maxsize))
+    return decode
+
+
+def _guarded(model: CostModel, decode: Convert, sizes: range) -> Convert:
+    least, end = sizes.start, sizes.stop  # `in` is slower than two comparisons
+
+    def decode_guarded(data: Buffer) -> object:
+        if least <= len(data) < end:
+            check_msgpack(model, bytes(data))
+        return decode(data)
+
+    return decode_guarded if sizes else decode
+
+
+def check_msgpack(model: CostModel, data: bytes) -> None:
+    """Raise LimitError if a msgpack message exceeds a limit."""
+    size = len(data)
+    if model.has_ints and size * _INT_BYTES > MIN_DECODED_BYTES:
+        new_ints = _occurrences(data, _NEW_INTS) - data.count(_UINT8)
+        if new_ints * _INT_BYTES > MIN_DECODED_BYTES:
+            check_free_memory(min(new_ints, count_msgpack(data).values) * _INT_BYTES)
+    unknown = size - _occurrences(data, _known_numbers(model)) if model.enums else 0
+    # Counting the bytes that could start a container is much faster than parsing the message.
+    suspects = _occurrences(data, _CONTAINER_HEADS) if model.per_container else 0
+    if not may_exceed(model, Counts(suspects, size), unknown):
+        return
+    counts = count_msgpack(data)
+    check_counts(model, counts, "lists and maps")
+    if may_exceed(model, counts, unknown):
+        check_price(model, counts, lambda: decode_untyped(data), _recount, is_json=False)
+
+
+def _occurrences(data: bytes, some: bytes) -> int:
+    return len(data) - len(data.translate(None, some))
+
+
+def _recount(value: object) -> Counts:
+    return count_msgpack(msgspec.msgpack.encode(value))
+
+
+@functools.lru_cache(maxsize=4096)
+def _known_numbers(model: CostModel) -> bytes:
+    """Return the one-byte integers that every enum of a type knows. An unknown number starts with another byte."""
+    return bytes(n for n in range(128) if all(n in cls._value2member_map_ for cls in model.enums))
+
+
+@functools.cache
+def _runs() -> re.Pattern[bytes]:
+    """Return a regular expression that matches consecutive msgpack scalars, so that they can be skipped quickly."""
+    # The regex does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller must skip them.
+    one_of = "[{}]".format
+    kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
+    kinds += [one_of(_escaped(heads)) + f".{{{size}}}" for heads, size in _FIXED.items()]
+    kinds += [_escaped(bytes((0xA0 | size,))) + f".{{{size}}}" for size in range(32)]
+    for heads_of, (width, extra) in _COUNTED.items():
+        short = (_escaped(size.to_bytes(width, "big")) + f".{{{size + extra}}}" for size in range(16))
+        kinds.append(f"{one_of(_escaped(heads_of))}(?:{'|'.join(short)})")
+    return re.compile(f"(?:{'|'.join(kinds)})++".encode(), re.DOTALL)
+
+
+def _escaped(data: bytes) -> str:
+    return "".join(f"\\x{byte:02x}" for byte in data)
+
+
+_FIXED = {
+    b"\xcc\xd0": 1, b"\xcd\xd1\xd4": 2, b"\xd5": 3, b"\xca\xce\xd2": 4, b"\xd6": 5, b"\xcb\xcf\xd3": 8, b"\xd7": 9,
+    b"\xd8": 17,
+}  # fmt: skip
+"""First bytes of numbers and small extensions, with the number of bytes that follow."""
+_COUNTED = {
+    b"\xc4\xd9": (1, 0), b"\xc5\xda": (2, 0), b"\xc6\xdb": (4, 0), b"\xc7": (1, 1), b"\xc8": (2, 1), b"\xc9": (4, 1)
+}  # fmt: skip
+"""First bytes of strings, binary values and extensions, with the length field's size and any extra bytes."""
+_SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
+
+
+def count_msgpack(data: bytes, max_containers: int | None = None) -> Counts:
+    """Return the counts of a msgpack message. Counting stops once the containers exceed a limit.
+
+    Malformed messages are left for the decoder to reject.
+    """
+    max_containers = max_containers or LIMITS.most_containers
+    position = containers = values = 0
+    size = len(data)
+    run = _runs().match
+    while position < size and containers <= max_containers:
+        if passed := run(data, position):
+            position = passed.end()
+            continue
+        head = data[position]
+        if head in _SIZES:
+            width, extra = _SIZES[head]
+            length = int.from_bytes(data[position + 1 : position + 1 + width], "big")
+            position += 1 + width + extra + length
+        elif head in _CONTAINER_HEADS:
+            width = 0 if head < 0xA0 else 2 if head in (0xDC, 0xDE) else 4
+            position += 1 + width
+            values += int.from_bytes(data[position - width : position], "big") if width else head & 0x0F
+            containers += 1
+        else:
+            break
+    return Counts(containers, values)

@@ -1,0 +1,142 @@
+"""Adds up the price of a msgpack or JSON message, after it has been decoded without a type."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Callable, Iterator
+
+from rpcfw._core.codec.limits.costs import HOOK_BYTES, RETRY_BYTES, Cost, CostModel
+from rpcfw._core.hints.shape import REQUIRED, Shape
+from rpcfw._core.tree.unions import named_member
+
+_Level = collections.defaultdict[Cost, list[object]]
+"""The values at one depth of a message. Those with the same cost are priced together."""
+_Row = dict[object, object]
+
+
+def prices_of(
+    model: CostModel, message: object, *, is_json: bool, copy_price: Callable[[object], int] | None = None
+) -> Iterator[int]:
+    """Yield the price of a message in parts, so that the caller can stop early.
+
+    Args:
+        model: The costs of the declared type.
+        message: The decoded message.
+        is_json: Whether the message is JSON, in which the members of untagged unions have no names.
+        copy_price: If given, each missing field also costs the price that this function returns for its object.
+    """
+    level = {model.root: [message]}
+    while level:
+        below = _Level(list)
+        for cost, values in level.items():
+            yield from cost.unknown(values)
+            if cost.plain:
+                values = [each for each in values if type(each) not in cost.plain]
+            yield len(values) * cost.size
+            if cost.named and not is_json:
+                unnamed = _pass_named(cost, values, below)
+                yield (len(values) - len(unnamed)) * HOOK_BYTES
+                values = unnamed
+            if cost.members:
+                yield _pass_to_members(cost, values, below, model.fails_fast)
+            elif cost.items:
+                for each in values:
+                    if type(each) is list:
+                        below[cost.items] += each
+            elif cost.fields or cost.entries:
+                yield _pass_fields(cost, values, below)
+                if copy_price:
+                    yield from _copies(cost, values, copy_price)
+        level = {cost: values for cost, values in below.items() if values}
+
+
+def _pass_named(union: Cost, values: list[object], below: _Level) -> list[object]:
+    """Add the values that name their member to the level below, and return the others."""
+    unnamed = []
+    for each in values:
+        match named_member(each):
+            case (name, content) if name in union.named:
+                below[union.named[name]].append(content)
+            case _:
+                unnamed.append(each)
+    return unnamed
+
+
+def _pass_to_members(union: Cost, values: list[object], below: _Level, reads_tags: bool) -> int:
+    """Add the values of a union to each member that may validate them, and return the price of the retries."""
+    attempts = 0
+    for member, some in _by_member(union, values, reads_tags):
+        below[member] += some
+        if union.branches > 1 and member.is_recursive:
+            attempts += list(map(type, some)).count(list if member.items else dict)
+    # If the validator selects members by their tags, ordinary values need no retry, so one can cost more.
+    return max(0, attempts - len(values)) * RETRY_BYTES * (4 if reads_tags else 1)
+
+
+def _by_member(union: Cost, values: list[object], reads_tags: bool) -> Iterator[tuple[Cost, list[object]]]:
+    """Yield each member of a union with the values that it may validate."""
+    records = [member for member in union.members if member.shape]
+    tries_all = union.named or (union.branches > 1 and not reads_tags)
+    if tries_all or len(records) < 2:
+        records = []
+    taken: set[int] = set()
+    for member in union.members:
+        if member not in records:
+            yield member, values
+            continue
+        some = [each for each in values if _may_match(member, each, needs_fields=union.branches == 1)]
+        taken.update(map(id, some))
+        yield member, some
+    unmatched = [each for each in values if id(each) not in taken] if records else []
+    for member in records:
+        yield member, unmatched
+
+
+def _may_match(record: Cost, value: object, *, needs_fields: bool) -> bool:
+    shape = record.shape
+    assert shape is not None
+    row = _as_row(shape, value)
+    if not row or (shape.tag and row.get(shape.tag[0]) != shape.tag[1]):
+        return False
+    if any(key in row and row[key] not in allowed for key, allowed in record.tags.items()):
+        return False
+    required = (field for field in shape.fields if field.default is REQUIRED and not field.aliases)
+    return not needs_fields or all(field.name in row for field in required)
+
+
+def _as_row(shape: Shape | None, value: object) -> _Row | None:
+    """Return the fields of a record or the entries of a dict, or None if the value cannot be one."""
+    if type(value) is list and shape and shape.layout == "array":
+        names = [field.name for field in shape.fields]
+        return dict(zip([shape.tag[0], *names] if shape.tag else names, value, strict=False))
+    return value if type(value) is dict else None
+
+
+def _pass_fields(cost: Cost, values: list[object], below: _Level) -> int:
+    """Add the contents of some records or dicts to the level below, and return the price of their absent fields."""
+    price = 0
+    columns = collections.defaultdict[object, list[object]](list)
+    has_priced_keys = cost.entries and not cost.shape and (cost.entries[0].size or cost.entries[0].enum)
+    for value in values:
+        if (row := _as_row(cost.shape, value)) is None:
+            continue
+        price += cost.defaults
+        for key, part in row.items():
+            if key in cost.fields:
+                columns[key].append(part)
+            elif cost.entries:
+                below[cost.entries[1]].append(part)
+        if has_priced_keys:
+            below[cost.entries[0]] += row
+    for key, column in columns.items():
+        inner, saved = cost.fields[key]
+        price -= len(column) * saved
+        below[inner] += column
+    return price
+
+
+def _copies(cost: Cost, values: list[object], copy_price: Callable[[object], int]) -> Iterator[int]:
+    """Yield the price of copying each JSON object once for every required field that it lacks."""
+    for row in values:
+        if type(row) is dict and (missing := sum(map(row.keys().isdisjoint, cost.required))):
+            yield missing * copy_price(row)

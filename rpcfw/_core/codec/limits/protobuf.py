@@ -1,0 +1,389 @@
+"""A guard against protobuf messages that are small on the wire but huge in memory, such as a list of empty messages.
+
+Before such a message is parsed, its fields are counted and priced. To do so without creating them, protobuf splits the
+message one level at a time, with a descriptor that declares the nested messages as `bytes`. Protobuf is optional, so
+the functions import it.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextvars
+import copy
+import dataclasses
+import functools
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any
+
+from rpcfw._core.codec.common.errors import MessageTooLarge
+from rpcfw._core.codec.common.functions import Buffer, Convert
+from rpcfw._core.codec.limits.bounds import (
+    LIMITS,
+    Counts,
+    LimitError,
+    check_counts,
+    check_prices,
+    may_exceed,
+    price_of_counts,
+    unchecked_bytes,
+)
+from rpcfw._core.codec.limits.costs import FIELD_BYTES, RETRY_BYTES, Cost, CostModel, cost_model
+from rpcfw._core.codec.limits.prices import prices_of
+from rpcfw._core.custom_types.messages import all_fields, json_name
+from rpcfw._core.tree import Node, node_of, per_node
+from rpcfw._core.tree.traits import protobuf_types
+
+if TYPE_CHECKING:
+    from google.protobuf.descriptor import Descriptor, FieldDescriptor
+    from google.protobuf.message import Message
+
+_COLLECTION_BYTES = 128
+_MIN_MESSAGE_BYTES = 2
+_SHALLOW_DEPTH = 5
+"""A message without lists of messages cannot hold many of them if its type has fewer levels than this."""
+_MAX_DEPTH = 100
+"""Protobuf rejects messages that are nested more deeply."""
+_JSON_FIELD_BYTES = 2 * FIELD_BYTES
+"""The price of a field in JSON, whose parser visits every field of a message in Python."""
+_JSON_SCALAR_BYTES = 128
+"""The price of a list item or map value in JSON, which that parser also visits."""
+_JSON_VALUE_BYTES = 1024
+_UNTYPED = tuple(f"google.protobuf.{name}" for name in ("Value", "Struct", "ListValue", "Any", "FieldMask"))
+"""The messages whose JSON is priced without a type. A `FieldMask` is among them because it is slow to convert."""
+_ANY_JSON = Cost(_JSON_VALUE_BYTES)
+_ANY_JSON.members = (Cost(items=_ANY_JSON), Cost(entries=(Cost(), _ANY_JSON)))
+
+SizeGuard = tuple[int, Callable[[bytes], None]]
+"""The size up to which a message is within the limits, and a check that raises MessageTooLarge for a larger one."""
+
+
+def parser_of(descriptor: Descriptor, guard: SizeGuard | None = None) -> Convert:
+    """Return a function that parses a message, and raises MessageTooLarge if it exceeds a limit.
+
+    Pass a `guard` if the message is converted to another type afterwards.
+    """
+    from google.protobuf.message_factory import GetMessageClass
+
+    parse = GetMessageClass(descriptor).FromString
+    unchecked, check = guard or size_guard(descriptor)
+
+    def parse_guarded(data: bytes) -> Message:
+        if len(data) > unchecked:
+            check(data)
+        return parse(data)
+
+    return parse if unchecked == sys.maxsize else parse_guarded
+
+
+def size_guard(descriptor: Descriptor, declared: object = Any) -> SizeGuard:
+    """Return the guard of a message. `declared` is the type that the message, or its only field, is converted to."""
+    guard = _Guard(descriptor, node_of(declared))
+
+    def check(data: bytes) -> None:
+        try:
+            if guard.is_suspect(len(data)):
+                guard.check(data, _Totals())
+        except LimitError as error:
+            raise MessageTooLarge(str(error)) from None
+
+    can_expand = guard.has_lists or guard.model.has_models or guard.model.per_value or guard.model.enums
+    return unchecked_bytes(guard.model) if can_expand else sys.maxsize, check
+
+
+@dataclasses.dataclass(slots=True)
+class _Totals:
+    """The counts for all protobuf messages in one request or reply. The suspects are those of `_Guard.check`."""
+
+    messages: int = 0
+    price: int = 0
+    suspects: int = 0
+    problem: str = ""
+
+    def add(self, prices: Iterable[int]) -> None:
+        before = self.price
+        for price in prices:
+            self.price += price
+            if self.price > LIMITS.decoded_bytes:
+                break
+        # Reading the free memory is too slow to repeat for each of many small messages.
+        if self.price > LIMITS.decoded_bytes or self.price >> 20 > before >> 20:
+            check_prices([self.price])
+
+
+class _Guard:
+    """Checks the serialized messages of one type."""
+
+    def __init__(self, descriptor: Descriptor, node: Node | None = None) -> None:
+        fields = _all_nested(descriptor)
+        level = {descriptor}
+        for _ in range(_SHALLOW_DEPTH):
+            level = {inner for each in level for inner in _nested(each).values()}
+        self.has_lists = bool(level) or any(field.is_repeated for field in fields)
+        self.model = _widened(cost_model(node or node_of(Any)), fields, FIELD_BYTES)
+        self._descriptor = descriptor
+        self._tags = _first_bytes(fields) if any(field.type == field.TYPE_GROUP for field in fields) else b""
+        self._root = functools.cache(
+            lambda: _Rearranger(FIELD_BYTES).cost(descriptor, _contents([self.model.root]))
+        )
+
+    def is_suspect(self, size: int) -> bool:
+        """Return whether a message of some size may exceed a limit."""
+        containers = size // _MIN_MESSAGE_BYTES
+        if not self.has_lists:  # it can only have a few messages, however large its strings are
+            containers = min(containers, LIMITS.free_containers)
+        return may_exceed(self.model, Counts(containers, size))
+
+    def check(self, data: bytes, totals: _Totals) -> None:
+        if self._tags:  # groups cannot be split, so the bytes that could start one are counted instead
+            totals.suspects += len(data) - len(bytes(data).translate(None, self._tags))
+            counts = Counts(totals.suspects, 0)
+            check_counts(self.model, counts, "nested messages")
+            check_prices([totals.suspects * self.model.per_container, price_of_counts(self.model, counts)])
+        totals.add(self._prices(data, totals))
+
+    def _prices(self, data: bytes, totals: _Totals) -> Iterator[int]:
+        """Yield the price of a message in parts. Raises LimitError if it has too many messages or values."""
+        values = 0
+        paid = price_of_counts(self.model, Counts(totals.messages, 0))
+        # Messages with the same cost and depth are priced together. Each is validated `tries` times.
+        level = {(self._descriptor, self._root(), 1): [data]}
+        for _ in range(_MAX_DEPTH):
+            below = collections.defaultdict[tuple["Descriptor", Cost, int], list[bytes]](list)
+            for (descriptor, cost, tries), group in level.items():
+                if cost.shape:
+                    values += len(group)
+                yield len(group) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
+                for split, items in (
+                    _splitter(descriptor).FromString(b"".join(group)).ListFields()
+                ):  # this merges them
+                    field = _by_number(descriptor)[split.number]
+                    part, _ = cost.fields[split.number]
+                    if field in _nested(descriptor):
+                        totals.messages += len(items)
+                    elif field.message_type is None:
+                        values += len(items)
+                    counts = Counts(totals.messages, values)
+                    check_counts(self.model, counts, "nested messages")
+                    due = price_of_counts(self.model, counts)
+                    yield due - paid
+                    paid = due
+                    if field.message_type:
+                        yield len(items) * FIELD_BYTES
+                        branches = 1 if self.model.fails_fast else part.branches
+                        below[field.message_type, part, tries * branches] += items
+                    else:
+                        yield len(items) * part.size
+                        yield from part.unknown(items)
+                yield from _prices_of_defaults(descriptor, cost, group)
+            level = below
+
+
+def _prices_of_defaults(descriptor: Descriptor, cost: Cost, group: list[bytes]) -> Iterator[int]:
+    if len(group) * cost.defaults <= LIMITS.decoded_bytes // 8:  # too little to look at each message
+        yield len(group) * cost.defaults
+        return
+    split = _splitter(descriptor).FromString
+    for message in group:
+        present = split(message).ListFields()
+        yield cost.defaults - sum(cost.fields[field.number][1] for field, _ in present)
+
+
+def _first_bytes(fields: Iterable[FieldDescriptor]) -> bytes:
+    """Return the bytes with which the tags of some fields can start. A sender may pad a tag to several bytes."""
+    starts = {(field.number & 15) << 3 | (3 if field.type == field.TYPE_GROUP else 2) for field in fields}
+    return bytes(starts | {start | 0x80 for start in starts})
+
+
+_guard_of = functools.lru_cache(maxsize=4096)(_Guard)
+_totals: contextvars.ContextVar[_Totals | None] = contextvars.ContextVar("totals", default=None)
+
+
+def counting_messages(node: Node, decode: Convert) -> Convert:
+    """Wrap a msgpack or JSON decoder, so that the limits apply to all ``_pb2`` messages in its input together."""
+    descriptors = {each.descriptor for each in protobuf_types(node)}
+    if not descriptors:
+        return decode
+    unchecked = min(unchecked_bytes(json_costs(each)) for each in descriptors)
+
+    def decode_counting(data: Buffer) -> object:
+        if len(data) <= unchecked:
+            return decode(data)
+        token = _totals.set(totals := _Totals())
+        try:
+            return decode(data)
+        finally:
+            _totals.reset(token)
+            if totals.problem:  # msgspec and pydantic report it as an invalid value
+                raise MessageTooLarge(totals.problem) from None
+
+    return decode_counting
+
+
+def count_message(descriptor: Descriptor, data: Any, *, is_json: bool) -> None:
+    """Count a message for `counting_messages` before it is parsed. Raises ValueError."""
+    if (totals := _totals.get()) is None:
+        return
+    try:
+        if is_json:
+            totals.add(prices_of(json_costs(descriptor), data, is_json=True))
+        else:
+            _guard_of(descriptor).check(data, totals)
+    except LimitError as error:
+        totals.problem = str(error)
+        raise
+    except Exception:
+        raise ValueError(f"the data is not a valid {descriptor.full_name} message") from None
+
+
+def json_costs(descriptor: Descriptor, types: Iterable[object] = ()) -> CostModel:
+    """Return the costs of a message in protobuf's JSON format, given the types that it is converted to."""
+    return _json_costs(node_of(GenericAlias(tuple, tuple(types))), descriptor)
+
+
+@per_node
+def _json_costs(types: Node, descriptor: Descriptor) -> CostModel:
+    fields = _all_nested(descriptor)
+    model = _widened(cost_model(types), fields, _JSON_FIELD_BYTES)
+    held = _contents(cost for cost, _ in model.root.fields.values())
+    is_untyped = descriptor.full_name in _UNTYPED
+    model.root = _ANY_JSON if is_untyped else _Rearranger(_JSON_FIELD_BYTES).cost(descriptor, held)
+    model.per_value = max(model.per_value, _JSON_SCALAR_BYTES)
+    if is_untyped or any(inner.full_name in _UNTYPED for inner in fields.values()):
+        model.per_value = max(model.per_value, _JSON_VALUE_BYTES)
+    return model
+
+
+def _widened(model: CostModel, fields: dict[FieldDescriptor, Descriptor], field_bytes: int) -> CostModel:
+    """Return a copy of some costs whose highest price of a container covers the widest of some nested messages."""
+    widest = max((len(inner.fields) for inner in fields.values()), default=0)
+    most_lists = max((sum(each.is_repeated for each in inner.fields) for inner in fields.values()), default=0)
+    model = copy.copy(model)
+    model.per_container = max(model.per_container, widest * field_bytes) + most_lists * _COLLECTION_BYTES
+    return model
+
+
+@functools.lru_cache(maxsize=4096)
+def _by_number(descriptor: Descriptor) -> dict[int, FieldDescriptor]:
+    return {field.number: field for field in all_fields(descriptor)}
+
+
+def _is_map_entry(descriptor: Descriptor) -> bool:
+    return bool(descriptor.GetOptions().map_entry)
+
+
+@functools.lru_cache(maxsize=4096)
+def _nested(descriptor: Descriptor) -> dict[FieldDescriptor, Descriptor]:
+    """Return the fields that hold messages, except for maps of scalars, each with the type of those messages."""
+    return {
+        field: inner
+        for field in _by_number(descriptor).values()
+        if (inner := field.message_type) and not (_is_map_entry(inner) and not inner.fields[1].message_type)
+    }
+
+
+def _all_nested(descriptor: Descriptor) -> dict[FieldDescriptor, Descriptor]:
+    fields: dict[FieldDescriptor, Descriptor] = {}
+    pending = [descriptor]
+    while pending:
+        for field, inner in _nested(pending.pop()).items():
+            if field not in fields:
+                fields[field] = inner
+                pending.append(inner)
+    return fields
+
+
+@functools.lru_cache(maxsize=4096)
+def _splitter(descriptor: Descriptor) -> type[Message]:
+    """Return a message class in which every field is repeated, and nested messages are `bytes`."""
+    from google.protobuf import descriptor_pool
+    from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
+    from google.protobuf.message_factory import GetMessageClass
+
+    file = FileDescriptorProto(name="split.proto", syntax="proto3")
+    message = file.message_type.add(name="Split")
+    for field in _by_number(descriptor).values():
+        declared: Any = field.type
+        is_bytes = field.message_type or field.type == field.TYPE_STRING
+        message.field.add(
+            name=f"f{field.number}",
+            number=field.number,
+            type=field.TYPE_BYTES if is_bytes else field.TYPE_INT32 if field.enum_type else declared,
+            label=FieldDescriptorProto.LABEL_REPEATED,
+        )
+    pool: Any = descriptor_pool.DescriptorPool()
+    pool.Add(file)
+    return GetMessageClass(pool.FindMessageTypeByName("Split"))
+
+
+def _contents(costs: Iterable[Cost]) -> frozenset[Cost]:
+    """Return some costs, and the costs of everything inside those that are collections or unions."""
+    found, pending = set[Cost](), list(costs)
+    while pending:
+        if (cost := pending.pop()) not in found:
+            found.add(cost)
+            pending += () if cost.shape else cost.parts()
+    return frozenset(found)
+
+
+class _Rearranger:
+    """Rearranges the costs of a declared type to follow its messages. A field has its number and its JSON names."""
+
+    def __init__(self, field_bytes: int) -> None:
+        self._field_bytes = field_bytes
+        self._known: dict[tuple[Descriptor, frozenset[Cost]], Cost] = {}
+
+    def cost(self, descriptor: Descriptor, expected: frozenset[Cost]) -> Cost:
+        """Return the cost of a message that is one of the expected records, or wraps them as a map entry does."""
+        if (descriptor, expected) in self._known:
+            return self._known[descriptor, expected]
+        records = {each: fields for each in expected if (fields := _fields_of(descriptor, each)) is not None}
+        cost = copy.copy(max(records, key=lambda each: each.size + each.defaults, default=Cost()))
+        width = 0 if _is_map_entry(descriptor) else len(descriptor.fields)
+        cost.size = max(cost.size, width * self._field_bytes)
+        cost.fields = {}
+        cost.branches = max(each.branches for each in expected) if records else 1
+        self._known[descriptor, expected] = cost
+        for field in _by_number(descriptor).values():
+            own = [fields[field.number] for fields in records.values() if field.number in fields]
+            inner = _contents([each for each, _ in own] or expected - records.keys())
+            saved = min((saved for _, saved in own), default=0)
+            if field.is_repeated and own and not saved:  # it is created even if it is required and absent
+                cost.size += _COLLECTION_BYTES
+            part = self.cost(field.message_type, inner) if field.message_type else _dearest_scalar(inner)
+            cost.fields[field.number] = part, saved
+            in_json = _in_json(field, part, is_map_value=_is_map_entry(descriptor))
+            saved_in_json = saved if field.name == field.json_name else 0  # two names could save it twice
+            cost.fields |= dict.fromkeys((field.name, json_name(field)), (in_json, saved_in_json))
+        return cost
+
+
+def _dearest_scalar(costs: Iterable[Cost]) -> Cost:
+    scalars = (each for each in costs if not (each.shape or each.items or each.entries))
+    dearest = max(scalars, key=lambda each: (each.size, bool(each.enum)), default=Cost())
+    return Cost(dearest.size, dearest.enum)
+
+
+def _in_json(field: FieldDescriptor, cost: Cost, *, is_map_value: bool) -> Cost:
+    """Return the cost of a whole field in JSON, given the cost of one of its values in the binary format."""
+    if field.message_type is None:
+        if field.is_repeated or is_map_value:
+            cost = Cost(max(cost.size, _JSON_SCALAR_BYTES), cost.enum)
+    elif _is_map_entry(field.message_type):
+        value, _ = cost.fields.get("value", (Cost(), 0))
+        return Cost(entries=(Cost(), value))
+    elif field.message_type.full_name in _UNTYPED:
+        cost = _ANY_JSON
+    return Cost(items=cost) if field.is_repeated else cost
+
+
+def _fields_of(descriptor: Descriptor, cost: Cost) -> dict[int, tuple[Cost, int]] | None:
+    """Return the costs of a record's fields by number, or None if a message is not that record."""
+    if cost.shape is None or len(descriptor.fields) < len(cost.shape.fields):
+        return None
+    pairs = list(zip(descriptor.fields, cost.shape.fields, strict=False))
+    # Generated classes have Python names, such as `from_` and `user_id` for `from` and `userId`.
+    if any(a.name.replace("_", "").lower() != b.name.replace("_", "").lower() for a, b in pairs):
+        return None
+    return {a.number: cost.fields[b.name] for a, b in pairs}

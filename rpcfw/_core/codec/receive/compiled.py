@@ -1,0 +1,396 @@
+"""Determines which types the C extension can decode.
+
+The supported types are dataclasses and pydantic models whose fields are scalars, lists or other such classes.
+Fields of models may also have constraints, or types such as enums and dates, which pydantic validates one by one.
+They may also be dicts with text keys, or have validators that receive only the validated value.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import functools
+import inspect
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from rpcfw._core.codec.common.core_schemas import Schema, is_strict, member_schemas, schema_of
+from rpcfw._core.codec.common.functions import Convert, same, then
+from rpcfw._core.codec.common.model_fields import serializer_mode
+from rpcfw._core.codec.limits.bounds import GUARDED_BYTES
+from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.speedups import choice
+from rpcfw._core.tree import Items, Model, Node, PydanticClass, Record, Scalar, Union, node_of, per_node
+from rpcfw._core.tree.traits import is_unknown_to_pydantic
+from rpcfw._core.tree.unions import is_untagged
+
+_SCALARS = {type(None): 1, bool: 2, int: 4, float: 8, str: 16, bytes: 32}
+"""Bit flags for the scalar types. They must match `records.c`."""
+_DICT = 128
+"""The bit flag that makes `Shape.item` describe the values of a dict."""
+_TIMESTAMP = 64
+"""The bit flag for a msgpack timestamp, which `Shape.validate` receives as encoded bytes."""
+MAX_FIELDS = 64
+_MAX_PLACES = 1000
+"""The maximum number of nodes in a `Shape` tree.
+
+A class appears once for each field that uses it, so the tree could otherwise grow exponentially.
+"""
+
+
+class Shape(NamedTuple):
+    """A description of a type's fields and items, which tells the C extension how to decode it.
+
+    Attributes:
+        scalars: The bit flags of the allowed scalar types.
+        item: The shape of a list's items.
+        cls: The dataclass or model.
+        fields: The name and shape of each field.
+        state: The state that a model instance stores in addition to its fields, as pairs of slot and value.
+        validate: Validates and converts any value except None.
+        is_arguments: Whether `cls` holds the arguments of a call, and is called with them.
+    """
+
+    scalars: int = 0
+    item: Shape | None = None
+    cls: type | None = None
+    fields: tuple[tuple[str, Shape], ...] = ()
+    state: tuple[tuple[object, object], ...] = ()
+    validate: Convert | None = None
+    is_arguments: bool = False
+
+
+def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) -> Convert:
+    """Return the C extension's faster decoder if it supports the type, and `decode` otherwise.
+
+    `is_arguments` says that the type is the Struct for the arguments of a call.
+    """
+    if choice.records is None or node.holds(is_untagged):
+        return decode
+    places = iter(range(_MAX_PLACES))
+    try:
+        shape = _shape_of_arguments(node, places) if is_arguments else _shape_of(node, (), places)
+    except _UnsupportedError:
+        return decode
+    parts = [part for _, part in shape.fields] if is_arguments else [shape]
+    if not any(part.cls or (part.item and part.item.cls) for part in parts):  # msgspec is as fast
+        return decode
+    quick: Convert = choice.records.Decoder(shape, decode)
+    if (trial := _without_user_code(shape)) == shape:
+        return quick
+    # A message that turns out not to fit is decoded again, but its validators must run only once.
+    fits = choice.records.Decoder(trial, lambda data: None)
+    return lambda data: decode(data) if len(data) > GUARDED_BYTES or fits(data) is None else quick(data)
+
+
+class _AfterValidator(functools.partial[object]):
+    """A user's validator as `Shape.validate`. `before` is the part that runs no user code."""
+
+    before: Convert | None = None
+
+
+def _without_user_code(shape: Shape) -> Shape:
+    """Return a shape that accepts the same messages if the user's validators do."""
+    return shape._replace(
+        item=shape.item and _without_user_code(shape.item),
+        fields=tuple((name, _without_user_code(part)) for name, part in shape.fields),
+        validate=shape.validate.before if isinstance(shape.validate, _AfterValidator) else shape.validate,
+    )
+
+
+@per_node
+def model_shape(model: Model) -> Shape | None:
+    """Return the shape of a pydantic model, or None unless the C extension can validate it without the user's code."""
+    try:
+        shape = _ExtendedReader(iter(range(_MAX_PLACES))).shape_of(model)
+    except _UnsupportedError:
+        return None
+    return shape if _without_user_code(shape) == shape else None
+
+
+class _UnsupportedError(Exception):
+    """Raised when the C extension cannot decode a type, so the regular decoder must be used."""
+
+
+def _shape_of_arguments(node: Node, places: Iterator[int]) -> Shape:
+    assert isinstance(node, Record)
+    is_positional = len(node.cls.__match_args__) == len(node.fields)
+    if not is_positional or len(node.fields) > MAX_FIELDS:
+        raise _UnsupportedError
+    fields = tuple((field.name, _shape_of(field.node, (), places)) for field in node.fields)
+    return Shape(cls=node.cls, fields=fields, is_arguments=True)
+
+
+def _shape_of(node: Node, within: tuple[Node, ...], places: Iterator[int]) -> Shape:
+    """Describe a type for the C extension's decoder. `within` holds the classes around it."""
+    if next(places, None) is None or node.wrapped or node in within:  # a wrapper may add constraints
+        raise _UnsupportedError
+    match node:
+        case Scalar() if node.cls in _SCALARS:
+            return Shape(_SCALARS[node.cls])
+        case Items() if node.cls is list:
+            return Shape(item=_shape_of(node.item, within, places))
+        case Union():
+            return _union_of([_shape_of(child, within, places) for child in node.children])
+        case Model():
+            return _ExtendedReader(places).shape_of(node)
+        case Record(sort="dataclass", arguments=()) if not isinstance(node, PydanticClass) and is_simple(
+            node.cls
+        ):
+            fields = [(field.name, _shape_of(field.node, (*within, node), places)) for field in node.fields]
+            return Shape(cls=node.cls, fields=tuple(fields))
+    raise _UnsupportedError
+
+
+def _union_of(parts: list[Shape]) -> Shape:
+    scalars, item, record = 0, None, Shape()
+    for part in parts:
+        if (item and part.item) or (record.cls and part.cls):
+            raise _UnsupportedError
+        scalars |= part.scalars
+        item = item or part.item
+        record = record if record.cls else part
+    if record.cls and scalars & _DICT:  # both are maps
+        raise _UnsupportedError
+    return record._replace(scalars=scalars, item=item)
+
+
+def is_simple(cls: type) -> bool:
+    """Return whether a class's constructor only assigns the fields and runs no other code."""
+    fields = dataclasses.fields(cls)
+    return (
+        0 < len(fields) <= MAX_FIELDS
+        and all(field.init for field in fields)
+        and inspect.getattr_static(cls, "__new__") is object.__new__
+        and not hasattr(cls, "__post_init__")
+        and not hasattr(cls, "__del__")  # it would run for discarded objects
+        and not inspect.isabstract(cls)
+    )
+
+
+# ------------------------------------------------------------------------------------------------ pydantic models
+
+_SCALAR_KINDS = {"none": 1, "bool": 2, "int": 4, "float": 8, "str": 16, "bytes": 32}
+"""The bit flag of each scalar type, keyed by its name in pydantic's core schema."""
+_CONVERTED_KINDS = {
+    **dict.fromkeys(("date", "time", "timedelta", "decimal", "uuid"), _SCALARS[str]),
+    "datetime": _SCALARS[str] | _TIMESTAMP,
+    "enum": _SCALARS[str] | _SCALARS[int],
+}
+"""The types that pydantic creates from scalars, with the bit flags of those scalars."""
+_CONSTRAINTS = frozenset(
+    {"gt", "ge", "lt", "le", "multiple_of", "allow_inf_nan", "min_length", "max_length", "pattern"}
+)
+"""The core schema keys that may reject a value, but never change it."""
+_ANYWHERE = frozenset({"type", "schema", "ref", "metadata", "serialization", "strict"})
+_HARMLESS = {
+    **dict.fromkeys((*_SCALAR_KINDS, "nullable"), _ANYWHERE),
+    "union": _ANYWHERE | {"choices"},
+    "list": _ANYWHERE | {"items_schema"},
+    "default": _ANYWHERE | {"default", "default_factory", "default_factory_takes_data", "validate_default"},
+    "definitions": _ANYWHERE | {"definitions"},
+    "definition-ref": _ANYWHERE | {"schema_ref"},
+    "model": _ANYWHERE | {"cls", "config", "custom_init", "frozen", "generic_origin", "root_model"},
+    "model-fields": _ANYWHERE | {"computed_fields", "fields", "model_name"},
+    "model-field": _ANYWHERE | {"frozen", "serialization_alias", "serialization_exclude", "validation_alias"},
+    "config": _ANYWHERE
+    | {"title", "extra_fields_behavior", "from_attributes", "revalidate_instances", "validate_default"}
+    | {"hide_input_in_errors", "serialize_by_alias", "validate_by_alias", "validate_by_name"},
+}
+"""The core schema keys that do not affect values that have exactly their declared types."""
+
+
+class _ModelReader:
+    """Converts pydantic core schemas to type descriptions for the C extension's decoder.
+
+    The C extension decodes models whose validators run no user code. Other models, and unrecognized schemas, are left
+    to pydantic.
+    """
+
+    def __init__(self, places: Iterator[int]) -> None:
+        self._places = places
+        self._definitions: dict[str, Schema] = {}
+        self._is_strict = False
+        self._conversions = 0
+
+    def shape_of(self, model: Model) -> Shape:
+        """Describe a pydantic model for the C extension's decoder. Raises _UnsupportedError if that is not possible."""
+        try:
+            schema = schema_of(model)
+        except TypeError as error:  # such as a name that is defined later
+            raise _UnsupportedError from error
+        self._is_strict = is_strict(schema)
+        return self._shape_in(schema, ())
+
+    def _shape_in(self, schema: Schema, within: tuple[str, ...]) -> Shape:
+        """Convert a pydantic core schema to a `Shape` for the C decoder."""
+        # `within` holds the names of the enclosing schema definitions, and is used to detect recursion.
+        if next(self._places, None) is None:
+            raise _UnsupportedError
+        if schema.get("type") in (*_CONVERTED_KINDS, "literal") or not _CONSTRAINTS.isdisjoint(schema):
+            return self._validated_shape(schema, within)
+        kind = _checked(schema)["type"]
+        if kind in _SCALAR_KINDS:
+            return Shape(_SCALAR_KINDS[kind])
+        if kind == "model":
+            return self._shape_of_fields(schema, within)
+        if kind == "list":
+            return Shape(item=self._shape_in(schema.get("items_schema", {}), within))
+        if kind == "union":
+            parts = [self._shape_in(member, within) for member in member_schemas(schema)]
+            if any(map(_is_validated, parts)):  # pydantic would try the other members too
+                raise _UnsupportedError
+            return _union_of(parts)
+        if kind == "definition-ref":
+            name = schema["schema_ref"]
+            if name in within:
+                raise _UnsupportedError
+            return self._shape_in(self._definitions[name], (*within, name))
+        self._definitions |= {part["ref"]: part for part in schema.get("definitions", ())}
+        conversions = self._conversions
+        inner = self._shape_in(schema["schema"], within)
+        if not _keeps_default(schema, is_converted=self._conversions > conversions):
+            raise _UnsupportedError
+        return _union_of([Shape(_SCALARS[type(None)]), inner]) if kind == "nullable" else inner
+
+    def _validated_shape(self, schema: Schema, within: tuple[str, ...]) -> Shape:
+        """Describe a scalar or a list that the C decoder passes to a pydantic validator."""
+        from pydantic_core import SchemaValidator
+
+        kind = schema["type"]
+        if self._is_strict or "missing" in schema:  # an enum's `_missing_` method is user code
+            raise _UnsupportedError
+        if kind in _CONVERTED_KINDS:
+            self._conversions += 1
+            shape = Shape(_CONVERTED_KINDS[kind])
+        elif kind == "literal":
+            shape = _union_of([_shape_of(node_of(type(tag)), (), self._places) for tag in schema["expected"]])
+        elif kind in (*_SCALAR_KINDS, "list"):
+            shape = self._shape_in({key: schema[key] for key in schema.keys() - _CONSTRAINTS}, within)
+        else:
+            raise _UnsupportedError
+        own = {key: schema[key] for key in schema.keys() - {"items_schema"}}
+        validate = SchemaValidator(own).validate_python
+
+        def validate_datetime(value: str | bytes) -> object:
+            return validate(msgspec.msgpack.decode(value) if isinstance(value, bytes) else value)
+
+        return shape._replace(validate=validate_datetime if kind == "datetime" else validate)
+
+    def _shape_of_fields(self, schema: Schema, within: tuple[str, ...]) -> Shape:
+        from pydantic_core import SchemaValidator
+
+        cls, fields = schema["cls"], _checked(schema["schema"]).get("fields", {})
+        config = _checked({"type": "config", **schema.get("config", {})})
+        attributes = {name for base in cls.__mro__ for name in vars(base)}
+        if (
+            schema.get("custom_init")
+            or schema.get("root_model")
+            or config.get("extra_fields_behavior") == "allow"
+            or cls.__new__ is not object.__new__
+            or hasattr(cls, "__del__")
+            or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin observes validation
+            or _serializes_defaults(cls)
+            or not 0 < len(fields) <= MAX_FIELDS
+            or not attributes.isdisjoint(fields)  # they may be descriptors
+            or not all(inspect.ismemberdescriptor(getattr(cls, name, None)) for name in _empty_state())
+        ):
+            raise _UnsupportedError
+        shapes = tuple((name, self._shape_in(_checked(fields[name])["schema"], within)) for name in fields)
+        state = tuple(
+            (getattr(cls, name), set(fields) if isinstance(part, set) else part)
+            for name, part in _empty_state().items()
+        )
+        return Shape(cls=cls, fields=shapes, state=state)
+
+
+class _ExtendedReader(_ModelReader):
+    """Also describes dicts with text keys, and the "after" validators of values that contain no model."""
+
+    def __init__(self, places: Iterator[int]) -> None:
+        super().__init__(places)
+        self._is_extended, self._has_plain_defaults = False, True
+
+    def shape_of(self, model: Model) -> Shape:
+        shape = super().shape_of(model)
+        if self._is_extended and (not self._has_plain_defaults or model.holds(is_unknown_to_pydantic)):
+            raise _UnsupportedError
+        return shape
+
+    def _shape_in(self, schema: Schema, within: tuple[str, ...]) -> Shape:
+        kind, keys = schema.get("type"), schema.keys() - _ANYWHERE
+        if kind == "dict" and keys == {"keys_schema", "values_schema"}:
+            if self._shape_in(schema["keys_schema"], within) != Shape(_SCALARS[str]):
+                raise _UnsupportedError
+            self._is_extended = True
+            return Shape(_DICT, self._shape_in(schema["values_schema"], within))
+        if kind == "function-after" and keys == {"function"} and schema["function"]["type"] == "no-info":
+            self._is_extended = True
+            return self._followed_by(schema["function"]["function"], self._shape_in(schema["schema"], within))
+        shape = super()._shape_in(schema, within)
+        if kind == "default":
+            self._has_plain_defaults &= _has_plain_default(schema, shape)
+        return shape
+
+    def _followed_by(self, function: Convert, shape: Shape) -> Shape:
+        part = shape
+        while part.item and not part.cls:
+            part = part.item
+        if part.cls or shape.scalars & _SCALARS[type(None)] or self._is_strict:  # None is not validated
+            raise _UnsupportedError
+        first = shape.validate
+        validate = _AfterValidator(then(first or same, function))
+        validate.before = first.before if isinstance(first, _AfterValidator) else first
+        return shape._replace(validate=validate)
+
+
+def _has_plain_default(schema: Schema, shape: Shape) -> bool:
+    """Return whether decoding a field's default results in the same value, without running a user's validator."""
+    default, factory = schema.get("default"), schema.get("default_factory")
+    if _without_user_code(shape) != shape:  # a validator may also raise PydanticUseDefault
+        return False
+    if factory is not None:
+        return factory in (list, dict) or shape.item is None
+    is_scalar = type(default) in _SCALARS or isinstance(default, enum.Enum)
+    return is_scalar or (type(default) in (list, dict) and not default)
+
+
+def _serializes_defaults(cls: type) -> bool:
+    """Return whether an unset field may be sent as another value than its default, which must then be restored."""
+    model = node_of(cls)
+    assert isinstance(model, Model)
+    return any(serializer_mode(model, field) for field in model.fields if field.default is not REQUIRED)
+
+
+def _checked(schema: Schema) -> Schema:
+    """Return a core schema if the C decoder supports all of its options, and raise `_UnsupportedError` otherwise."""
+    if not schema.keys() <= _HARMLESS.get(schema.get("type", ""), frozenset()):
+        raise _UnsupportedError
+    return schema
+
+
+def _is_validated(shape: Shape) -> bool:
+    """Return whether a shape or any of its parts has a pydantic validator."""
+    parts = [part for _, part in shape.fields] + ([shape.item] if shape.item else [])
+    return shape.validate is not None or any(map(_is_validated, parts))
+
+
+def _keeps_default(schema: Schema, *, is_converted: bool) -> bool:
+    """Return whether a field's default, if any, keeps its type if it is sent and then decoded like any other value."""
+    # An unset field gets its default without validation, so `status: Status = "open"` must remain a string.
+    default, factory = schema.get("default"), schema.get("default_factory")
+    if factory in (tuple, set, frozenset):
+        return False
+    if is_converted:
+        return factory not in (str, int) and (default in (None, []) or isinstance(default, enum.Enum))
+    return not isinstance(default, enum.Enum | tuple | set | frozenset)
+
+
+@functools.cache
+def _empty_state() -> dict[str, object]:
+    """Return the attributes of a pydantic model that has no fields, by name."""
+    from pydantic import create_model
+
+    return {name: part for name, part in create_model("Empty")().__getstate__().items() if name != "__dict__"}

@@ -1,0 +1,241 @@
+"""Enforces the constraints and validators in `Annotated` metadata outside of pydantic classes.
+
+msgspec ignores the metadata of annotated_types and pydantic, so a pydantic validator checks the decoded value.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+from collections.abc import Callable
+from typing import Annotated, Any, Protocol
+
+import msgspec
+
+from rpcfw._core.codec.common.errors import PlacedError
+from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.common.marks import without_marks
+from rpcfw._core.codec.common.packing import data_converter
+from rpcfw._core.codec.limits.fail_fast import adapter_validator
+from rpcfw._core.codec.receive.defaults import UnsetFieldsAnywhere, forget_unset
+from rpcfw._core.codec.receive.explanations import explain_conversion
+from rpcfw._core.tree import Choice, Custom, Node, Reach, Record, node_of
+from rpcfw._core.tree.reader import rewritten
+from rpcfw._core.tree.traits import (
+    is_foreign,
+    is_input_validator,
+    is_instance_of,
+    serializers_of,
+    takes_input,
+)
+
+_MAKERS = ("annotated_types", "pydantic", "pydantic_core")
+_OWN = Reach.OUTSIDE_CLASSES
+NodeTest = Callable[[Node], bool]
+
+
+def has_constraints(node: Node) -> bool:
+    """Return whether a type's own metadata has a constraint or a validator."""
+    return any(map(_is_rule, node.notes))
+
+
+def _is_rule(note: object) -> bool:
+    if hasattr(note, "when_used"):  # it affects serialization only
+        return False
+    if hasattr(note, "metadata") and hasattr(
+        note, "annotation"
+    ):  # pydantic's Field, maybe with a description only
+        return bool(note.metadata)
+    cls = note if isinstance(note, type) else type(note)
+    return cls.__module__.partition(".")[0] in _MAKERS or hasattr(note, "__get_pydantic_core_schema__")
+
+
+def constraints_validator(node: Node, is_complete: NodeTest) -> Convert:
+    """Return a function that enforces the constraints of a type and its items on a decoded value, or `same`.
+
+    The function raises PlacedError. It ignores the fields of classes, and the types for which `is_complete` is true.
+
+    Raises:
+        TypeError: pydantic cannot build a validator for the constraints.
+    """
+    if not node.holds(has_constraints, _OWN):
+        return same
+    readable = _readable(node, is_complete)
+    notes = [note for part in node_of(readable).walk(_OWN) for note in part.notes]
+    has_rules = any(_is_rule(note) and not isinstance(note, _Instance) for note in notes)
+    return _validator(readable, node) if has_rules else same
+
+
+def with_validators(node: Node, convert: Convert, applied: Node | None = None) -> Convert:
+    """Return `convert` inside the validator functions of a type's own metadata, except those that `applied` has."""
+    skipped = applied.notes if applied else ()
+    notes = [note for note in node.notes if _is_rule(note) and hasattr(note, "func") and note not in skipped]
+    if not notes:
+        return convert
+    from pydantic import AfterValidator
+
+    def convert_inside(value: object) -> object:
+        try:
+            return convert(value)
+        except PlacedError as error:
+            raise _InnerError(error) from None
+
+    return _validator(Annotated[(Any, AfterValidator(convert_inside), *notes)], node)
+
+
+class ConverterFactory(Protocol):
+    """Returns the function that converts built-in data to a type, as `targets.converter_of` does."""
+
+    def __call__(self, node: Node, /, *, is_lax: bool = False) -> Convert:
+        """Return the converter."""
+        ...
+
+
+class InputValidator:
+    """Passes built-in data to the validators of a type, and converts their output to the type.
+
+    Args:
+        node: A type whose metadata has a validator that takes the input, or a serializer.
+        converter_of: Returns the converter for a type.
+        is_json: Whether the data is JSON or text from a URL.
+
+    Raises:
+        TypeError: pydantic cannot build a validator for the constraints.
+    """
+
+    def __init__(self, node: Node, converter_of: ConverterFactory, *, is_json: bool) -> None:
+        from pydantic import BeforeValidator
+
+        # msgspec enforces its own constraints, and selects the member of a union.
+        self._plain = node.bare.annotated([note for note in node.notes if isinstance(note, msgspec.Meta)])
+        rules = [note for note in node.notes if _is_rule(note) and not is_instance_of(note, "Discriminator")]
+        self._converter = functools.cache(
+            functools.partial(converter_of, self._plain)
+        )  # the type may be recursive
+        self._is_simple = not node.bare.holds(_runs_code, _OWN)
+        self._is_serialized = bool(serializers_of(node, is_json=False))
+        self._is_unchecked = not rules and self._plain.declared in (
+            int,
+            str,
+            bool,
+        )  # it only has a serializer
+        # The sender's date or UUID is text on the wire, but a validator expects what the sender passed.
+        self._has_typed_form = node.holds(Custom, _OWN) or (self._is_simple and not is_json)
+        is_lax = not is_json or takes_input(node)
+        self._pydantic_decides = is_lax and self._is_simple and _pydantic_agrees(self._plain, is_json=is_json)
+        self._is_lax = is_lax and not self._pydantic_decides
+        self._unset = UnsetFieldsAnywhere()
+        self._unmark = same if is_json else self._unset.of(node.bare)
+        first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))
+        rules.insert(first, BeforeValidator(self._convert_output))
+        readable = _readable(node.bare, _runs_code)  # `_convert_output` validates the other parts
+        self._validate = _validator(Annotated[(readable, *rules)], node, allow_inf_nan=not is_json)
+
+    def validate(self, data: object) -> object:
+        """Return the value for some data. Raises ValueError."""
+        if self._is_unchecked and type(data) is self._plain.cls:
+            return data
+        given = without_marks(self._unmark(data))
+        try:
+            value = self._validate(given if self._is_serialized else self._typed(given))
+        except Exception:  # earlier releases and stored values do not apply the serializer
+            if not self._is_serialized or (original := self._typed(given)) is given:
+                raise
+            value = self._validate(original)
+        forget_unset(value, data, self._unset.validated)
+        return value
+
+    def _typed(self, data: object) -> object:
+        if self._has_typed_form:
+            with contextlib.suppress(ValueError):
+                return self._converter()(data)
+        return data
+
+    def _convert_output(self, value: object) -> object:
+        data = value
+        if self._is_simple:  # msgspec does not accept every value that it creates, such as a Flag
+            with contextlib.suppress(NotImplementedError, TypeError):
+                data = data_converter(datetime.datetime, reveal=True)(value)
+        try:
+            return self._converter(is_lax=self._is_lax)(data)
+        except ValueError as error:
+            if self._pydantic_decides:  # it accepts more, such as "on" for True
+                return value
+            raise _InnerError(explain_conversion(error, data, self._plain)) from None
+
+
+def _runs_code(node: Node) -> bool:
+    """Return whether converting a type, without its items, may run the program's code."""
+    return has_constraints(node) or node.is_alias or isinstance(node, Record | Custom) or is_foreign(node)
+
+
+def _pydantic_agrees(node: Node, *, is_json: bool) -> bool:
+    """Return whether pydantic alone can decide whether a value is valid, once msgspec has rejected it."""
+    for part in node.walk(_OWN):
+        if part.cls in (bytes, bytearray) or any(isinstance(note, msgspec.Meta) for note in part.notes):
+            return False
+        if is_json and isinstance(part, Choice):  # pydantic does not parse its numbers from the text of a URL
+            return False
+    return True
+
+
+class _InnerError(ValueError):
+    """Carries the error of a nested value through pydantic."""
+
+    def __init__(self, error: PlacedError) -> None:
+        self.error = error
+
+
+class _Instance:
+    """An annotation that makes pydantic check the class of an object, whose fields are validated separately."""
+
+    def __init__(self, cls: type) -> None:
+        self._cls = cls
+
+    def __get_pydantic_core_schema__(self, source: object, handler: object) -> object:
+        from pydantic_core.core_schema import is_instance_schema
+
+        return is_instance_schema(self._cls)
+
+
+def _readable(node: Node, is_complete: NodeTest, aliases: tuple[Node, ...] = ()) -> object:
+    """Return an annotation for which pydantic only enforces the metadata of a type and its items."""
+    if is_complete(node) or node in aliases:
+        return Any
+    if isinstance(node, Record) and not node.wrapped:
+        return dict if node.sort == "typed dict" else Annotated[Any, _Instance(node.cls)]
+    around = (*aliases, node) if node.is_alias else aliases
+    return rewritten(node, lambda part: _readable(part, is_complete, around))
+
+
+def _validator(readable: Any, node: Node, *, allow_inf_nan: bool = True) -> Convert:
+    from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
+    from pydantic_core import SchemaError
+
+    config = ConfigDict(arbitrary_types_allowed=True)
+    if not allow_inf_nan:
+        config["allow_inf_nan"] = False
+    try:
+        validate = adapter_validator(TypeAdapter(readable, config=config))
+    except (PydanticUserError, SchemaError) as error:
+        problem = " ".join(str(error).split())
+        raise TypeError(
+            f"failed to build a validator for the constraints of {node.declared}: {problem:.300}"
+        ) from error
+
+    def check(value: object) -> object:
+        try:
+            return validate(value)
+        except ValidationError as error:
+            problem = error.errors()[0]
+            steps = "".join(f"[{step!r}]" for step in problem["loc"])
+            if isinstance(inner := problem.get("ctx", {}).get("error"), _InnerError):
+                raise inner.error.within(steps) from None
+            raise PlacedError(problem["msg"], f", got {problem['input']!r:.60}", steps) from None
+        except TypeError as error:  # for example, a length constraint on a number
+            raise PlacedError(
+                f"a constraint in the type annotation cannot be applied to this value: {error}"
+            ) from None
+
+    return check

@@ -1,0 +1,266 @@
+"""Turns the errors of msgspec and pydantic into messages that show the invalid field, its value and its type.
+
+This code only runs after an error. It decodes the message without a type, and follows the path in the library's error.
+A peer can cause errors at will, so the work is limited.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.common.built_ins import built_in_converter
+from rpcfw._core.codec.common.errors import MessageError, MessageTooLarge, PlacedError, shown
+from rpcfw._core.codec.common.functions import Buffer, Convert
+from rpcfw._core.codec.limits.bounds import LIMITS, LimitError
+from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.limits.msgpack import decode_untyped
+from rpcfw._core.codec.limits.prices import prices_of
+from rpcfw._core.tree import Choice, Node, Record
+from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
+from rpcfw._core.tree.paths import nodes_at
+from rpcfw._core.tree.traits import holds_secrets
+
+_STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
+_AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)
+_MAX_PATH_LENGTH = 1 << 16
+_MAX_SEARCHED_BYTES = 1 << 20
+_MAX_SHOWN_CHOICES = 12
+_MAX_SHOWN_ERRORS = 5
+_MAX_LISTED_ERRORS = 10_000
+_SEARCH_PRICE = 32
+"""The price of each byte that is decoded again, on top of the price of the message."""
+_ANY_KEY = "..."
+"""The placeholder that msgspec uses for a dict key in an error path."""
+
+
+def abridged(error: Exception) -> Exception:
+    """Return a pydantic error with only its first entries, or any other error as it is.
+
+    Formatting an entry takes a kilobyte of memory, and calls `repr` on all of its input.
+    """
+    invalid: Any = error
+    if not hasattr(error, "error_count") or invalid.error_count() <= _MAX_SHOWN_ERRORS:
+        return error
+    if invalid.error_count() <= _MAX_LISTED_ERRORS:
+        from pydantic_core import PydanticCustomError
+
+        problems = invalid.errors(include_url=False, include_context=False)[:_MAX_SHOWN_ERRORS]
+        kept = [each | {"type": PydanticCustomError(each["type"], each["msg"])} for each in problems]
+        shorter: Exception = invalid.from_exception_data(invalid.title, kept)
+        return shorter
+    text = invalid.json(include_url=False, include_context=False, include_input=False)
+    first, _ = json.JSONDecoder().raw_decode(text, 1)
+    more = invalid.error_count() - 1
+    return MessageError(f"{_dotted(first['loc'])}: {first['msg']}, and {more:,} more values are invalid")
+
+
+def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node) -> MessageError:
+    """Convert a decoding error to an error that includes the field path and the invalid value.
+
+    Args:
+        error: The error that `decode` raised.
+        data: The msgpack message.
+        decode: The decoder. It is called again on parts of the message to find the key of an invalid dict entry.
+        node: The type that `decode` returns.
+    """
+    error = abridged(error)
+    match error:
+        case MessageError():
+            return error
+        case MemoryError():
+            return MessageTooLarge(
+                "there is not enough memory to decode the message; send the data as a stream"
+            )
+        case RecursionError():
+            return MessageError("the message is nested too deeply; flatten it or send it as a stream")
+        case LimitError():
+            return MessageError(str(error))
+        case msgspec.ValidationError():
+            return _explain_msgspec(error, data, _rationed(decode, node), node)
+    if problems := _pydantic_problems(error):
+        places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
+        values = [shown(problem["input"]) for problem in problems]
+        text = "; ".join(f"{place}, got {value}" for place, value in zip(places, values, strict=True))
+        return MessageError(text, "; ".join(places))
+    return MessageError(f"failed to decode the message: {_without_path(error)}")
+
+
+def _explain_msgspec(error: Exception, data: Buffer, decode: Convert, node: Node) -> MessageError:
+    if isinstance(error.__cause__, PlacedError):
+        return error.__cause__.within(steps_of(str(error)))
+    path = _path_of(str(error))
+    exact_path, found = _locate(path, data, decode)
+    if problems := _pydantic_problems(error.__cause__):  # msgspec has wrapped the error of a hook
+        where = ".".join(filter(None, (exact_path, _dotted(problems[0]["loc"]))))
+        summary = f"{where or 'the value'}: {problems[0]['msg']}"
+        return MessageError(f"{summary}, got {shown(problems[0]['input'])}", summary)
+    steps = [name or (int(index) if index.isdecimal() else index) for name, index in _steps(path)]
+    expected = list(nodes_at(node, steps))
+    what = _without_path(error)
+    if what.startswith("Invalid enum value"):
+        what += _allowed_values(expected)
+    elif what.startswith("Expected `object") and (name := _class_name(expected)):
+        what = what.replace("object", name, 1)
+    summary = f"{exact_path or 'the value'}: {what[:1].lower()}{what[1:]}"
+    return MessageError(summary + found, summary)
+
+
+def _pydantic_problems(error: BaseException | None) -> list[dict[str, Any]]:
+    errors = getattr(error, "errors", None)
+    return list(errors()) if callable(errors) else []
+
+
+def _allowed_values(expected: Sequence[Node]) -> str:
+    """Return a suffix such as "; it must be 'red' or 'blue'", or nothing if there is no fixed set of values."""
+    values = [repr(value) for node in expected if isinstance(node, Choice) for value in node.values]
+    if len(values) > _MAX_SHOWN_CHOICES:
+        more = len(values) - _MAX_SHOWN_CHOICES
+        return f"; it must be one of {', '.join(values[:_MAX_SHOWN_CHOICES])} and {more} more"
+    if len(values) > 1:
+        return f"; it must be {', '.join(values[:-1])} or {values[-1]}"
+    return f"; it must be {values[0]}" if values else ""
+
+
+def _class_name(expected: Sequence[Node]) -> str:
+    """Return the name of the program's class that is expected, or an empty string unless there is exactly one."""
+    classes = [node.cls for node in expected if isinstance(node, Record) and not node.arguments]
+    names = {cls.__name__ for cls in classes if not cls.__module__.startswith("rpcfw._core.codec")}
+    return names.pop() if len(names) == 1 else ""
+
+
+def explain_conversion(
+    error: Exception, data: object, node: Node, convert: Convert = id, *, has_secrets: bool = False
+) -> PlacedError:
+    """Convert an error from validating built-in data to an error that includes the field path and the value.
+
+    If you pass `convert`, which raised the error, it is called again to find the key of an invalid dict entry.
+    """
+    if not isinstance(error, PlacedError):
+        try:
+            packed = msgspec.msgpack.encode(data, enc_hook=skip_known)
+        except (NotImplementedError, OverflowError, RecursionError, TypeError, ValueError):
+            packed = b""
+        error = _placed(explain_decoding(error, packed, lambda part: convert(decode_untyped(part)), node))
+    return error.without_value() if has_secrets else error
+
+
+def _placed(error: MessageError) -> PlacedError:
+    """Split the message of an error into its path, its problem and its value."""
+    path, _, problem = error.summary.removeprefix("failed to decode ").partition(": ")
+    if not problem:
+        return PlacedError(path)
+    found = str(error).removeprefix(error.summary) if str(error).startswith(error.summary) else ""
+    return PlacedError(problem, found, "" if path in ("the value", "the message") else _as_steps(path))
+
+
+def explained(node: Node, validate: Convert) -> Convert:
+    """Wrap a validator so that it raises a PlacedError, which names the invalid field without showing a secret."""
+
+    def convert(value: object) -> object:
+        try:
+            return validate(value)
+        except ValueError as error:
+            problem = explain_conversion(error, value, node, has_secrets=holds_secrets(node))
+        try:
+            raise problem  # outside of the handler, because the original error may show a secret
+        finally:
+            del problem  # its traceback refers to this frame
+
+    return convert
+
+
+def skip_known(value: object) -> None:
+    """An `enc_hook` that writes null for an object that rpcfw can send, and rejects any other."""
+    cls: type = value.__class__
+    is_model = hasattr(cls, "__pydantic_validator__")
+    if not (is_model or built_in_converter(cls) or is_sent_as_text(cls) or is_secret_class(cls)):
+        raise NotImplementedError(f"objects of type {type(value).__qualname__} cannot be serialized")
+
+
+def _rationed(decode: Convert, node: Node) -> Convert:
+    """Wrap a decoder so that it raises LookupError once all its messages together cost half the limit."""
+    left = LIMITS.decoded_bytes // 2
+
+    def decode_again(data: Buffer) -> object:
+        nonlocal left
+        left -= len(data) * _SEARCH_PRICE
+        for price in prices_of(cost_model(node), decode_untyped(data), is_json=False):
+            left -= price
+            if left < 0:
+                raise LookupError("the message is too large to search")
+        return decode(data)
+
+    return decode_again
+
+
+def _without_path(error: Exception) -> str:
+    match = _AT.match(str(error))
+    return match["what"] if match else str(error)
+
+
+def _path_of(message: str) -> str:
+    """Extract the field path from the end of a msgspec error message."""
+    match = _AT.match(message[-_MAX_PATH_LENGTH:])  # pydantic's part of the message can take megabytes
+    pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
+    # A value that was decoded in several stages has several paths, innermost first.
+    return "".join(reversed(pieces)).removeprefix(".")
+
+
+def steps_of(message: str) -> str:
+    """Return the path in a msgspec error message, in the form that `PlacedError.within` takes."""
+    return _as_steps(_path_of(message))
+
+
+def _as_steps(path: str) -> str:
+    return f".{path}" if path and not path.startswith("[") else path
+
+
+def _steps(path: str) -> list[tuple[str, str]]:
+    """Split a path such as ``items[3]`` into pairs of a name and an index, of which only one is set."""
+    return _STEP.findall(_as_steps(path))
+
+
+def _locate(path: str, data: Buffer, decode: Convert) -> tuple[str, str]:
+    """Return the path of an invalid value with its dict keys, and a suffix that shows the value, if it is found."""
+    if len(data) > _MAX_SEARCHED_BYTES:
+        return path, ""
+    exact = ""
+    try:
+        value = message = msgspec.msgpack.decode(data)
+        for name, index in _steps(path):
+            key = name or (int(index) if index != _ANY_KEY else _invalid_key(value, message, path, decode))
+            exact += f".{name}" if name else f"[{key!r}]"
+            value = value[key]
+    except (msgspec.MsgspecError, AttributeError, LookupError, TypeError, ValueError, RecursionError):
+        return path, ""
+    return exact.removeprefix("."), f": {shown(value)}"
+
+
+def _invalid_key(entries: dict[object, object], message: object, path: str, decode: Convert) -> object:
+    """Find the entry of a dict inside `message` that fails to decode, with a binary search. It modifies the dict."""
+    suspects = list(entries.items())
+    while True:
+        half = suspects[: (len(suspects) + 1) // 2]
+        entries.clear()
+        entries.update(half)
+        try:
+            decode(msgspec.msgpack.encode(message))
+            is_rejected = False
+        except msgspec.ValidationError as error:
+            is_rejected = _path_of(str(error)) == path
+        if len(suspects) <= 1:
+            break
+        suspects = half if is_rejected else suspects[len(half) :]
+    if not is_rejected:
+        raise LookupError("cannot determine which dict entry failed validation")
+    return suspects[0][0]
+
+
+def _dotted(location: Sequence[str | int]) -> str:
+    text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location)
+    return text.removeprefix(".")

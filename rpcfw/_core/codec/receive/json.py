@@ -1,0 +1,100 @@
+"""Decodes JSON as a declared type, with the same validation as the native format.
+
+Pydantic models read their own JSON, so aliases behave as they do in FastAPI.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+import msgspec
+
+from rpcfw._core.codec.common.errors import MessageError
+from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.limits.bounds import unchecked_bytes
+from rpcfw._core.codec.limits.costs import cost_model
+from rpcfw._core.codec.limits.fail_fast import json_validator
+from rpcfw._core.codec.limits.json import MAX_DEPTH, check_json, checking_copies
+from rpcfw._core.codec.limits.protobuf import counting_messages
+from rpcfw._core.codec.receive.explanations import abridged, explain_decoding
+from rpcfw._core.codec.receive.json_literals import COARSE, Literals
+from rpcfw._core.codec.receive.models import JSON, pydantic_reads_json
+from rpcfw._core.codec.receive.targets import decoder_of
+from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.tree import Model, Node
+from rpcfw._core.tree.traits import holds_secrets
+
+_LONG_NUMBER = b"0" * 19
+"""An integer with fewer digits than this always fits in 64 bits."""
+_MAX_EXPLAINED_BYTES = 1 << 20
+
+
+def _fields_of_model(value: object) -> object:
+    if sort_of(type(value)) != "model":
+        return None
+    return [*vars(value).values(), getattr(value, "__pydantic_extra__", None)]
+
+
+_check_range = msgspec.msgpack.Encoder(enc_hook=_fields_of_model).encode
+"""Raises OverflowError if a value has an integer that the other formats cannot carry. It runs no serializers."""
+
+
+def json_reader(
+    node: Node, explain_overflow: Callable[..., MessageError], *, is_arguments: bool
+) -> Convert:
+    """Return a function that parses and validates JSON as a type. The function raises MessageError.
+
+    Args:
+        node: The type.
+        explain_overflow: Locates an integer that is too large in a decoded value.
+        is_arguments: Whether the type is the Struct for the arguments of a method, which are returned as a tuple.
+    """
+    if isinstance(node, Model) and not node.wrapped and pydantic_reads_json(node):
+        parse = json_validator(node)
+    else:
+        parse = decoder_of(node, JSON)
+    parse = checking_copies(node, parse)
+    literals = Literals(node)
+    rewrite = literals.before
+    costs = cost_model(node)
+    unchecked = unchecked_bytes(costs)
+    has_secrets = holds_secrets(node)
+
+    def reported(problem: MessageError) -> MessageError:
+        return MessageError(problem.summary) if has_secrets else problem
+
+    def decode(data: bytes, is_first: bool = True) -> object:
+        coarse = data.translate(COARSE)
+        if len(data) > unchecked or (len(data) > MAX_DEPTH and coarse.count(b"[") > MAX_DEPTH):
+            check_json(data, costs)
+        has_digits = coarse.find(b"0000000") >= 0  # `in` first tries to convert the bytes to an integer
+        try:
+            value = parse(data if rewrite is None else rewrite(data, coarse, has_digits))
+        except Exception as error:
+            error = abridged(error)  # under the same name, so that the long error is freed
+            if is_first and "got `float`" in str(error) and (rewritten := literals.after(data)) is not data:
+                return decode(rewritten, False)
+            raise reported(_explain(error, data, parse, node)) from None
+        if is_arguments:
+            value = msgspec.structs.astuple(value)
+        if has_digits and _LONG_NUMBER in coarse:  # apply the native format's integer range
+            try:
+                _check_range(value)
+            except OverflowError as error:
+                raise reported(explain_overflow(error, value)) from None
+        return value
+
+    return counting_messages(node, decode)
+
+
+def _explain(error: Exception, data: bytes, parse: Convert, node: Node) -> MessageError:
+    if isinstance(error, msgspec.DecodeError) and not isinstance(error, msgspec.ValidationError):
+        return MessageError(f"invalid JSON ({error})")
+    packed = b""  # `explain_decoding` looks up the invalid value in a msgpack message
+    if len(data) <= _MAX_EXPLAINED_BYTES:
+        with contextlib.suppress(ValueError, OverflowError, msgspec.DecodeError):
+            packed = msgspec.msgpack.encode(msgspec.json.decode(data))
+    return explain_decoding(
+        error, packed, lambda part: parse(msgspec.json.encode(msgspec.msgpack.decode(part))), node
+    )

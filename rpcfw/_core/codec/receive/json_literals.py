@@ -1,0 +1,219 @@
+"""Rewrites the few JSON literals that msgspec or pydantic would misread, only where the declared type requires it.
+
+| Literal | Declared type | Result |
+|---|---|---|
+| ``2.0`` | `int` | ``2``, because JSON Schema counts it as an integer |
+| ``1.10`` | `Decimal` | ``"1.10"``, because a hook would receive a float |
+| ``1.5`` | `Decimal` whose validator reads the input | Unchanged, because a float has the same digits |
+| ``"NaN"`` | `Decimal` | An error, as in pydantic |
+| ``"23:59:59.9999999"`` | `time`, `datetime` | Truncated as in pydantic, because msgspec would round it to midnight |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+import decimal
+import re
+from collections.abc import Callable
+
+import msgspec
+
+from rpcfw._core.codec.common.errors import PlacedError
+from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.common.walker import Walker
+from rpcfw._core.codec.receive.targets import target_of
+from rpcfw._core.custom_types import CustomType
+from rpcfw._core.tree import Choice, Custom, Model, Node, PydanticClass, Reach, Record, TypedField, Union
+from rpcfw._core.tree.classes import reads_input
+from rpcfw._core.tree.traits import is_encoded, is_foreign, takes_input, wire_types
+from rpcfw._core.tree.unions import is_untagged
+
+MAX_REWRITTEN_BYTES = 1 << 20
+"""A larger document must write its integers without a fraction."""
+
+_ENDS, _STARTS = b"]} \t\r\n", b'"+- sS' + bytes(range(128, 256))
+COARSE = bytes.maketrans(b"123456789{EaifAIFN_" + _STARTS, b"000000000[ennnnnnnn" + b'"' * len(_STARTS))
+"""A translation after which a few searches for short strings show that most documents need no change."""
+_FINE = bytes.maketrans(b"23456789ENAIFTY" + _ENDS, b"11111111enaifty" + b"," * len(_ENDS))
+"""Leaves only the digits 0 and 1, lowercase letters, and commas after numbers, for the following patterns."""
+_INTEGRAL = (rb"\.0+,", rb"e[-+]?[01]+,")
+_INEXACT = (rb"\.[01]*0,", rb"e[-+]?[01]+,", rb"\.(?:[01]{8,}+,|(?<=[01]{8}\.)[01]++,)")
+_NOT_FINITE = (rb'nan[01]*+[",\\\x80-\xff]', rb'inf(?:inity)?[",\\\x80-\xff]', rb"\\u00[01]")
+_NANOSECONDS = (rb":[01][01]\.[01]{7}",)
+_FRACTION = re.compile(rb"\.\d++(?:[\s,\]}]|$)").search
+_WHOLE_FLOAT = re.compile(rb"(?:\.0|e\+?\d+)(?:[,\]}]|$)").search
+_EXCESS_DIGITS = re.compile(r"(?<=:\d\d\.\d{6})\d+")
+_TIMES = (datetime.datetime, datetime.time)
+
+
+def truncated(text: object) -> object:
+    """Return the text of a time or datetime with at most six digits after the seconds."""
+    return _EXCESS_DIGITS.sub("", text, 1) if type(text) is str else text
+
+
+class Literals:
+    """Rewrites the JSON documents of one type.
+
+    Attributes:
+        before: Rewrites a document if necessary, before it is decoded. It is None if that is never necessary.
+            It takes the document, its translation with `COARSE`, and whether it has seven digits in a row.
+        after: Rewrites a document in which the decoder found a float in place of an integer.
+    """
+
+    def __init__(self, node: Node) -> None:
+        types = [node, *wire_types(node)]
+        outside = [part for each in types for part in each.walk(Reach.OUTSIDE_MODELS)]
+        has_hooks = (
+            node.holds(Custom) or node.holds(PydanticClass) or target_of(node).type is not node.declared
+        )
+        # Without such code, a document can simply be decoded again. With it, validators would run twice.
+        has_code = has_hooks or any(hasattr(part.cls, "__post_init__") for part in outside)
+        self._has_decimals = any(each.holds(_is_decimal) for each in types)
+        self._has_times = any(part.cls in _TIMES for part in outside)
+        self._may_be_nan = any(map(_is_decimal, outside))
+        patterns: set[bytes] = set()
+        if has_code and any(map(_is_integer, outside)):
+            patterns.update(_INTEGRAL)
+        if has_hooks and self._has_decimals:
+            patterns.update(_INEXACT)
+        self._has_numbers = bool(patterns)
+        if self._may_be_nan:
+            patterns.update(_NOT_FINITE)
+        if self._has_times:
+            patterns.update(_NANOSECONDS)
+        self._searches = [re.compile(pattern).search for pattern in patterns]
+        self._is_only_for_integers = patterns <= set(_INTEGRAL)
+        self._rewrite = _Rewriter(in_model=False).of(node)
+        self.before: Callable[[bytes, bytes, bool], bytes] | None = self._if_suspect if patterns else None
+        self.after: Callable[[bytes], bytes] = same if has_code else self._if_small
+
+    def _if_suspect(self, data: bytes, coarse: bytes, has_digits: bool) -> bytes:
+        if not (  # `find` is faster than `in`
+            (has_digits and self._has_times)
+            or (self._may_be_nan and (coarse.find(b'"nnn') >= 0 or data.find(b"\\") >= 0))
+            or (self._has_numbers and (coarse.find(b"0e") >= 0 or _FRACTION(data)))
+        ):
+            return data
+        folded = data.translate(_FINE, b"_") + b","
+        for search in self._searches:
+            if search(folded):
+                return self._if_small(data) if self._is_only_for_integers else self._rewritten(data)
+        return data
+
+    def _if_small(self, data: bytes) -> bytes:
+        return self._rewritten(data) if len(data) <= MAX_REWRITTEN_BYTES else data
+
+    def _rewritten(self, data: bytes) -> bytes:
+        """Raises PlacedError. Syntax errors are left for the decoder to report."""
+        keeps_digits = self._has_decimals or len(data) <= MAX_REWRITTEN_BYTES
+        try:
+            document = msgspec.json.Decoder(float_hook=msgspec.Raw if keeps_digits else None).decode(data)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return data
+        return msgspec.json.encode(self._rewrite(document))
+
+
+def exact_encoder(node: Node) -> Convert:
+    """Return a function that encodes parsed JSON for pydantic, which would read ``2.0`` as ``Decimal("2")``.
+
+    `Literals` leaves such a number unchanged if an enclosing type has a validator that reads the input.
+    """
+    if not node.holds(_is_decimal):
+        return msgspec.json.encode
+    parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(repr(float(text)))).decode
+    rewrite = _Rewriter(in_model=True).of(node)
+
+    def encode(value: object) -> bytes:
+        data = msgspec.json.encode(value)
+        return msgspec.json.encode(rewrite(parse(data))) if _WHOLE_FLOAT(data) else data
+
+    return encode
+
+
+def _is_decimal(node: Node) -> bool:
+    return node.cls is decimal.Decimal
+
+
+def _is_integer(node: Node) -> bool:
+    return node.cls is int or (isinstance(node, Choice) and any(type(value) is int for value in node.values))
+
+
+@dataclasses.dataclass(frozen=True)
+class _Rewriter(Walker):
+    """Rewrites a parsed document, in which numbers with a fraction or an exponent are `msgspec.Raw`.
+
+    Attributes:
+        in_model: Whether pydantic reads the data, instead of msgspec.
+        is_input: Whether a validator receives the data before it is converted.
+    """
+
+    in_model: bool
+    is_input: bool = False
+
+    def of(self, node: Node) -> Convert:
+        if takes_input(node) and not self.is_input:
+            return dataclasses.replace(self, is_input=True).of(node)
+        if isinstance(node, Custom):
+            return (
+                _Rewriter(in_model=False).of(node.wire) if isinstance(node.conversion, CustomType) else same
+            )
+        if is_encoded(node):
+            return same
+        if not self.in_model and (is_foreign(node) or is_untagged(node)):
+            return dataclasses.replace(self, in_model=True).of(node)
+        if _is_decimal(node):
+            convert = _as_text if self.in_model else _as_finite_text
+            return (lambda value: value if _is_float(value) else convert(value)) if self.is_input else convert
+        if node.cls in _TIMES:
+            return same if self.in_model else truncated
+        if _is_integer(node):
+            return same if self.in_model else _as_integer
+        return self.inside(node) if node.children else same
+
+    def field(self, owner: Record, field: TypedField) -> Convert:
+        if not isinstance(owner, PydanticClass):
+            return self.of(field.node)
+        return _Rewriter(True, self.is_input or reads_input(owner.cls, field.name)).of(field.node)
+
+    def key(self, node: Node) -> Convert:
+        return self.of(node)
+
+    def union(self, node: Union) -> Convert:
+        convert = super().union(node)
+        numeric = [member for member in node.members if _is_decimal(member)]
+        numeric += [member for member in node.members if _is_integer(member)]
+        numeric += [
+            member for member in node.members if isinstance(member, Model) and member.shape.is_wrapper
+        ]
+        has_float = any(member.cls is float for member in node.members)
+        number = self.of(numeric[0]) if numeric and not has_float else same
+        return lambda value: number(value) if type(value) is msgspec.Raw else convert(value)
+
+
+def _is_float(value: object) -> bool:
+    """Return whether a number keeps its digits as a float."""
+    if type(value) is not msgspec.Raw:
+        return False
+    shortest = repr(float(text := bytes(value).decode()))
+    return shortest == text or ("e-" in shortest and f"{decimal.Decimal(shortest):f}" == text)
+
+
+def _as_text(value: object) -> object:
+    return bytes(value).decode() if type(value) is msgspec.Raw else value
+
+
+def _as_finite_text(value: object) -> object:
+    with contextlib.suppress(ArithmeticError):
+        if type(value) is str and not decimal.Decimal(value).is_finite():
+            raise PlacedError("expected a finite number", f", got {value!r:.60}")
+    return _as_text(value)
+
+
+def _as_integer(value: object) -> object:
+    with contextlib.suppress(ArithmeticError):
+        number = decimal.Decimal(bytes(value).decode()) if type(value) is msgspec.Raw else None
+        if number is not None and number.adjusted() < 20 and number == number.to_integral_value():
+            return int(number)
+    return value

@@ -1,0 +1,354 @@
+"""The hooks that create pydantic models, registered classes and arrays from the built-in data of each format.
+
+Before pydantic validates a model, its data is prepared in up to three steps, which most models do not need:
+
+1. `_NamedMembers` creates the values of untagged unions, so that pydantic does not have to guess their members.
+2. `UnsetFields` removes the marks of unset fields.
+3. `_ModelInput` creates the values that pydantic cannot create, such as arrays and the columns of tables.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any, Optional
+
+import msgspec
+
+from rpcfw._core.codec.common.arrays import unpack_array
+from rpcfw._core.codec.common.core_schemas import is_known_to_pydantic, is_strict, schema_of
+from rpcfw._core.codec.common.errors import PlacedError, shown
+from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
+from rpcfw._core.codec.common.marks import PREFIX, without_marks
+from rpcfw._core.codec.common.model_fields import serializer_mode
+from rpcfw._core.codec.common.walker import Walker
+from rpcfw._core.codec.limits.fail_fast import json_validator, python_validator
+from rpcfw._core.codec.limits.protobuf import count_message
+from rpcfw._core.codec.receive.constraints import has_constraints
+from rpcfw._core.codec.receive.defaults import UnsetFields
+from rpcfw._core.codec.receive.explanations import abridged, explain_conversion, explained
+from rpcfw._core.codec.receive.json_literals import exact_encoder
+from rpcfw._core.codec.receive.schema_walker import Aliases, needs_aliases
+from rpcfw._core.codec.receive.targets import Dialect, Placeholder, converter_of
+from rpcfw._core.custom_types import ArrayType, MessageType
+from rpcfw._core.custom_types.message_json import read_message
+from rpcfw._core.tree import (
+    Anything,
+    Choice,
+    Custom,
+    Entries,
+    Items,
+    Model,
+    Node,
+    Positions,
+    PydanticClass,
+    Record,
+    Reference,
+    Scalar,
+    TypedField,
+    Union,
+    node_of,
+    per_node,
+)
+from rpcfw._core.tree.traits import has_note, is_encoded, is_foreign, is_table, is_unknown_to_pydantic
+from rpcfw._core.tree.unions import LITERAL_NAME, is_untagged, member_names, named_member
+
+_KEPT_IN_DATA = (bool, int, float, str)
+"""The scalar types whose values are the same in built-in data."""
+
+
+def _hook(
+    validator_for: Callable[[Node], Convert], nested: Callable[[], Dialect]
+) -> Callable[[type, object], object]:
+    """Return the function with which msgspec creates the types that it does not support.
+
+    Args:
+        validator_for: Returns the function for a type that pydantic validates.
+        nested: Returns the dialect of the data inside other types. It is a function, as the hook is part of it.
+    """
+
+    @functools.lru_cache(maxsize=4096)
+    def reader_for(cls: type) -> Convert:
+        if isinstance(cls, type) and issubclass(cls, Placeholder):
+            return validator_for(cls.node) if cls.reader is None else _nesting(cls.reader(nested()))
+        match node := node_of(cls):
+            case PydanticClass():
+                return validator_for(node)
+            case Anything():
+                return same
+            case Reference():
+                decode: Convert = node.cls.decode
+                return decode
+            case Custom():
+                return functools.partial(read_custom, node, nested())
+        raise NotImplementedError(f"{cls!r} cannot be serialized")
+
+    def create(cls: type, data: object) -> object:
+        try:
+            return reader_for(cls)(data)
+        except ValueError as error:
+            raise abridged(error) from error.__cause__
+
+    return create
+
+
+class _NestedError(ValueError):
+    """A validation error at a placeholder. It has the `errors` method of pydantic's error if a model was invalid."""
+
+    def __init__(self, error: msgspec.ValidationError) -> None:
+        super().__init__(str(error))
+        self.errors = getattr(error.__cause__, "errors", None)
+
+
+def _nesting(convert: Convert) -> Convert:
+    """Wrap a converter so that msgspec adds the outer path to its errors, which it omits for its own error class."""
+
+    def convert_nested(data: object) -> object:
+        try:
+            return convert(data)
+        except msgspec.ValidationError as error:
+            raise _NestedError(error) from error
+
+    return convert_nested
+
+
+def read_custom(node: Custom, dialect: Dialect, value: object) -> object:
+    """Validate built-in data and convert it to a custom type. Raises ValueError."""
+    custom = node.conversion
+    if isinstance(value, custom.cls):  # from a validator, or from a dict that was passed in place of a model
+        return custom.decode(custom.encode(value)) if isinstance(custom, ArrayType) else value
+    if dialect is MARKED:
+        return read_custom(node, BUILT_IN, without_marks(value))
+    if isinstance(custom, ArrayType):
+        return unpack_array(custom, value)
+    if isinstance(custom, MessageType) and dialect.is_json:
+        count_message(custom.descriptor, value, is_json=True)
+        return read_message(custom, value)
+    try:
+        wire = _converter(node.wire, dialect)(value)
+    except ValueError as error:
+        summary = explain_conversion(error, value, node.wire).summary
+        raise ValueError(f"invalid {custom.name}: {summary.removeprefix('the value: ')}") from None
+    if isinstance(custom, MessageType):
+        count_message(custom.descriptor, wire, is_json=False)
+    return custom.decode(wire)
+
+
+@per_node
+def _converter(node: Node, dialect: Dialect) -> Convert:
+    return on_first_use(lambda: converter_of(node, dialect))  # the type may be recursive
+
+
+@per_node
+def validator_of(node: Node) -> Convert:
+    """Return a function with which pydantic validates built-in data, whose keys are field names, as some type."""
+    return then(_NamedMembers(BUILT_IN).of(node), _unnamed_validator(node))
+
+
+@per_node
+def _marked_validator(node: Node) -> Convert:
+    return then(_NamedMembers(MARKED).of(node), UnsetFields(schema_of(node)).around(_unnamed_validator(node)))
+
+
+@per_node
+def _unnamed_validator(node: Node) -> Convert:
+    schema = schema_of(node)
+    validate: Convert = functools.partial(python_validator(node), by_alias=False, by_name=True)
+    if needs_aliases(schema):
+        validate = then(Aliases(schema).convert, python_validator(node))
+    return then(_ModelInput(BUILT_IN, is_strict(schema)).of(node), validate)
+
+
+def pydantic_reads_json(node: Node) -> bool:
+    """Return whether pydantic can create all parts of a type in its JSON mode."""
+    return not node.holds(is_unknown_to_pydantic) and not node.holds(is_table)
+
+
+@per_node
+def _json_validator(node: Node, is_deferred: bool = False) -> Convert:
+    if pydantic_reads_json(node):
+        return then(exact_encoder(node) if is_deferred else msgspec.json.encode, json_validator(node))
+    prepare = _ModelInput(_DEFERRED_JSON if is_deferred else JSON, is_strict(schema_of(node)))
+    return then(prepare.of(node), python_validator(node))
+
+
+BUILT_IN: Dialect = Dialect(_hook(validator_of, lambda: BUILT_IN))
+"""The data of a msgpack or protobuf message."""
+MARKED: Dialect = Dialect(_hook(_marked_validator, lambda: MARKED))
+"""Like `BUILT_IN`, but the names of fields that are not in `model_fields_set` start with `marks.PREFIX`."""
+JSON: Dialect = Dialect(_hook(_json_validator, lambda: _DEFERRED_JSON), is_json=True)
+"""Parsed JSON. Models use their aliases and pydantic's JSON mode."""
+_DEFERRED_JSON: Dialect = Dialect(
+    _hook(lambda node: _json_validator(node, True), lambda: _DEFERRED_JSON), is_json=True
+)
+"""Like `JSON`, inside a placeholder. There, a Decimal may have remained a float for a validator."""
+
+
+@dataclasses.dataclass(frozen=True)
+class _NamedMembers(Walker):
+    """Replaces the data of each untagged union with a value of the member that the sender has named."""
+
+    dialect: Dialect
+
+    def of(self, node: Node) -> Convert:
+        return self.inside(node) if node.holds(is_untagged) and not has_note(node, "Json") else same
+
+    def keys_of(self, field: TypedField) -> Iterable[str]:
+        return (field.name, PREFIX + field.name)
+
+    def union(self, node: Union) -> Convert:
+        if not is_untagged(node):
+            return super().union(node)
+        readers = {
+            name: self._reader(name, member)
+            for name, member in zip(member_names(node), node.members, strict=True)
+        }
+
+        def read(data: object) -> object:
+            if (named := named_member(data)) is None:
+                return data  # pydantic selects the member
+            name, content = named
+            if name not in readers:
+                raise PlacedError(f"the union has no member {shown(name)}; expected {' or '.join(readers)}")
+            return readers[name](content)
+
+        return read
+
+    def _reader(self, name: str, member: Node) -> Convert:
+        # pydantic applies the member's own metadata afterwards.
+        if name == LITERAL_NAME or is_encoded(member):
+            return same
+        if isinstance(member, Model):
+            return explained(member.bare, functools.partial(self.dialect.hook, member.cls))
+        return explained(member.bare, _converter(member.bare, self.dialect))
+
+
+@dataclasses.dataclass(frozen=True)
+class _ModelInput(Walker):
+    """Creates the custom types in a model's input, and for strict mode also dates, tuples and so on."""
+
+    dialect: Dialect
+    is_strict: bool
+
+    def container(self, declared: type) -> type:
+        return declared if self.is_strict else list
+
+    def of(self, node: Node) -> Convert:
+        if isinstance(node, Custom):
+            is_pydantics = self.dialect.is_json and is_known_to_pydantic(node.bare)
+            return same if is_pydantics else functools.partial(self._read, node)
+        if is_untagged(node) and not self.dialect.is_json:  # `_NamedMembers` has created the value
+            return same
+        if is_encoded(node):  # pydantic's JSON mode writes such bytes as text
+            has_bytes = any(member.cls is bytes for member in node.members)
+            return _as_bytes if self.is_strict and has_bytes else same
+        if isinstance(node, Model) and node.is_table:
+            return on_first_use(lambda: self._table(node))
+        if is_unknown_to_pydantic(node) or _is_skipped(node):
+            return self._if_valid(node.bare)
+        if self.is_strict:
+            return self._for_strict_mode(node)
+        if _is_ambiguous(node) and not self.dialect.is_json:
+            return dataclasses.replace(self, is_strict=True).inside(node)
+        return self.inside(node) if node.holds(_needs_preparation) else same
+
+    def _for_strict_mode(self, node: Node) -> Convert:
+        match node:
+            case Record(sort="named tuple"):
+                return then(self.inside(node), lambda items: tuple(items) if type(items) is list else items)
+            case Items() if node.cls in (set, frozenset) and not has_constraints(node.item):
+                return self._if_valid(node.bare)  # the items must be hashable, so they cannot remain data
+            case Union() | Model() | Record(sort="typed dict") | Items() | Positions() | Entries():
+                return self.inside(node)
+            case Anything():
+                return same
+        return same if node.cls in _KEPT_IN_DATA else self._if_valid(node.bare)
+
+    def field(self, owner: Record, field: TypedField) -> Convert:
+        convert = self.of(field.node)
+        if convert is not same and isinstance(owner, Model) and serializer_mode(owner, field):
+            return _if_possible(convert)  # the field's serializer may have another format
+        return convert
+
+    def key(self, node: Node) -> Convert:
+        return self.of(node)
+
+    def _if_valid(self, node: Node) -> Convert:
+        """Return a converter that passes invalid values on, so that pydantic reports the error."""
+        if is_foreign(node):
+            return _if_possible(functools.partial(python_validator(node), strict=False))
+        return _if_possible(_converter(node, self.dialect))
+
+    def _read(self, node: Custom, value: object) -> object:
+        try:
+            return read_custom(node, self.dialect, value)
+        except ValueError as error:
+            raise PlacedError(str(error)) from None
+
+    def _table(self, node: Model) -> Convert:
+        """Return a function that validates the columns in a table's data, which its constructor stores unchecked."""
+        columns = _columns_model(node)
+        validate = explained(columns, functools.partial(self.dialect.hook, columns.cls))
+        known = {key for field in node.fields for key in self.keys_of(field)}
+
+        def validate_columns(data: object) -> object:
+            if not isinstance(data, dict):
+                return data
+            row = validate(data)
+            others = {key: part for key, part in data.items() if key not in known}
+            return others | {name: part for name, part in vars(row).items() if name in row.model_fields_set}
+
+        return validate_columns
+
+
+@per_node
+def _columns_model(table: Model) -> Node:
+    """Return a model with the columns of a table. Each may be None or absent, as in a row that is not saved yet."""
+    from pydantic import ConfigDict, Field, create_model
+
+    infos = table.cls.model_fields
+    columns: dict[str, Any] = {
+        field.name: (Optional[field.type], Field(None, validation_alias=infos[field.name].validation_alias))  # noqa: UP045
+        for field in table.fields
+    }
+    config = ConfigDict(arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=())
+    return node_of(create_model(table.cls.__name__, __config__=config, **columns))
+
+
+def _needs_preparation(node: Node) -> bool:
+    return is_unknown_to_pydantic(node) or is_table(node) or _is_ambiguous(node) or _is_skipped(node)
+
+
+def _is_ambiguous(node: Node) -> bool:
+    """Return whether pydantic could choose the wrong member of a union, such as `int` for the text of a Decimal."""
+    scalars = [
+        member.cls
+        for member in node.members
+        if isinstance(member, Scalar) or (isinstance(member, Choice) and not member.is_literal)
+    ]
+    return len(scalars) > 1 and not set(scalars) <= {*_KEPT_IN_DATA, bytes} and not is_untagged(node)
+
+
+def _is_skipped(node: Node) -> bool:
+    """Return whether pydantic ignores data of a type: it has `SkipValidation`, or a field with ``init=False``."""
+    if has_note(node, "SkipValidation"):
+        return True
+    is_dataclass = (
+        isinstance(node, Record) and node.sort == "dataclass" and not isinstance(node, PydanticClass)
+    )
+    return is_dataclass and not all(field.init for field in dataclasses.fields(node.cls))
+
+
+def _as_bytes(value: object) -> object:
+    return value.encode() if type(value) is str else value
+
+
+def _if_possible(convert: Convert) -> Convert:
+    def convert_or_keep(value: object) -> object:
+        with contextlib.suppress(ValueError, NotImplementedError):  # pydantic may support the type
+            return convert(value)
+        return value
+
+    return convert_or_keep

@@ -1,0 +1,539 @@
+"""Turns a dict, an ORM row or an instance of a subclass into an instance of exactly the declared class.
+
+All formats share this step. Validators run when an instance is created. An object that is already an instance is
+not validated again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import decimal
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.common.built_ins import SCALARS
+from rpcfw._core.codec.common.core_schemas import adapter_of
+from rpcfw._core.codec.common.errors import PlacedError, mismatch
+from rpcfw._core.codec.common.functions import Convert, at, same, then
+from rpcfw._core.codec.common.instances import blank, construct
+from rpcfw._core.codec.common.marks import without_marks
+from rpcfw._core.codec.common.model_fields import untyped_computed_fields, writes_own_classes
+from rpcfw._core.codec.common.walker import Walker
+from rpcfw._core.codec.receive.constraints import with_validators
+from rpcfw._core.codec.receive.explanations import explained
+from rpcfw._core.codec.receive.models import BUILT_IN, validator_of
+from rpcfw._core.codec.receive.targets import converter_of
+from rpcfw._core.codec.send.rows import has_aliases, is_flat_dataclass, reads_its_input, rows_converter
+from rpcfw._core.codec.send.stand_ins import (
+    ABSENT,
+    as_data,
+    as_plain_data,
+    as_scalar_input,
+    as_sent,
+    copy_unset,
+    given_fields,
+    reject_unrelated,
+)
+from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw._core.tree import (
+    Anything,
+    Choice,
+    Custom,
+    Entries,
+    Items,
+    Model,
+    Node,
+    Positions,
+    PydanticClass,
+    Reach,
+    Record,
+    Reference,
+    Scalar,
+    Union,
+    node_of,
+    per_node,
+)
+from rpcfw._core.tree.classes import changes_writers, has_own_model_validate, is_secret_class
+from rpcfw._core.tree.traits import (
+    holds_encoded,
+    holds_messages,
+    holds_secrets,
+    is_array,
+    is_encoded,
+    is_secret,
+)
+from rpcfw._core.tree.unions import is_untagged
+
+_HAS_PARTS = (Union, Record, Items, Positions, Entries)
+_BINARY = (bytes, bytearray, memoryview)
+_Converters = Mapping[str, Convert]
+
+
+@per_node
+def instance_maker(node: Node) -> Convert:
+    """Return a function that validates a value and converts it to a type. The function raises PlacedError."""
+    return _Conformer().of(node)
+
+
+@per_node
+def writable_maker(node: Node, *, fixes_scalars: bool = False) -> Convert:
+    """Return an `instance_maker` for pydantic's JSON, which keeps the subclasses that override a model's methods.
+
+    They are only kept if pydantic writes every class as declared, because their fields would be sent otherwise.
+    """
+    return _Conformer(keeps_subclasses=not node.holds(writes_own_classes), fixes_scalars=fixes_scalars).of(
+        node
+    )
+
+
+def narrower(node: Node) -> Convert:
+    """Return a function that only converts the objects in a value to their declared classes, and validates nothing else."""
+    return _Conformer(validates=False).of(node)
+
+
+def narrowing(node: Node, serialize: Convert) -> Convert:
+    """Wrap a pydantic serializer so that it only receives instances of exactly the declared classes."""
+    return then(narrower(node), serialize)
+
+
+def secret_maker(cls: type) -> Convert:
+    """Return a function that wraps a plain value in a secret class, so that it is masked like a secret."""
+    return lambda value: value if value is None or is_secret_class(type(value)) else cls(value)
+
+
+def is_scalar(node: Node) -> bool:
+    """Return whether all values of a type, which may be a union, are scalars that are sent as they are."""
+    return all(isinstance(member, Scalar | Choice) and not holds_encoded(member) for member in node.members)
+
+
+def scalar_fixer(node: Node) -> Convert:
+    """Return a function that converts a value of another class to a scalar type, or else returns it unchanged.
+
+    A program can store anything in an instance, such as a float in a `Decimal` field, but JSON must have the form that
+    the declared type promises.
+    """
+    members = [member for member in node.members if member.cls not in _BINARY and member.cls is not object]
+    accepted = {cls for member in node.members for cls in SCALARS.get(member.cls, (member.cls,))}
+    accepted |= {
+        type(each) for member in node.members for each in member.arguments
+    }  # the values of a Literal
+
+    def fix(value: object) -> object:
+        if value is None or type(value) in accepted:
+            return value
+        with contextlib.suppress(NotImplementedError, TypeError):
+            data = int(value) if type(value) is bool else as_data(value)
+            for strict in (True, False):
+                for member in members:
+                    with contextlib.suppress(msgspec.ValidationError):
+                        return msgspec.convert(data, member.cls, strict=strict)
+        return value
+
+    return fix
+
+
+def is_fragile_union(node: Node) -> bool:
+    """Return whether pydantic would skip the serializers in a union because of a number in a `Decimal` field."""
+    return len(node.members) > 1 and holds_encoded(node) and node.holds(_is_decimal, Reach.OUTSIDE_MODELS)
+
+
+def _is_decimal(node: Node) -> bool:
+    return node.cls is decimal.Decimal
+
+
+def _is_opaque(node: Node) -> bool:
+    """Return whether the values of a type are passed on unchanged, because each format converts them itself."""
+    return isinstance(node, Anything | Custom | Reference) or is_encoded(node)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Conformer(Walker):
+    """Replaces the objects that are passed in place of classes with instances of exactly those classes.
+
+    Attributes:
+        validates: Whether all other values are validated too. That is not the case inside an instance.
+        in_field: Whether the value is a field of a stand-in, whose validators must run.
+        keeps_subclasses: Whether a model keeps a subclass that overrides the methods that its serializers use.
+        fixes_scalars: Whether `scalar_fixer` is applied inside instances.
+    """
+
+    rejects_objects = True
+
+    validates: bool = True
+    in_field: bool = False
+    keeps_subclasses: bool = False
+    fixes_scalars: bool = False
+
+    def container(self, declared: type) -> type:
+        return declared
+
+    def key(self, node: Node) -> Convert:
+        return self.of(node)
+
+    def unfit(self, expected: str, value: object) -> object:
+        if self.validates:
+            raise mismatch(expected, value)
+        return super().unfit(expected, value)
+
+    def of(self, node: Node) -> Convert:
+        if is_encoded(node):  # the value of `Json[User]` is an instance
+            return dataclasses.replace(self, validates=False).inside(node) if node.holds(Record) else same
+        if isinstance(node, Reference):
+            return same
+        return self._validating(node) if self.validates else self._keeping(node)
+
+    def _keeping(self, node: Node) -> Convert:
+        if is_secret(node):
+            return secret_maker(node.cls)
+        if self.fixes_scalars and is_scalar(node):
+            return scalar_fixer(node)
+        if not isinstance(node, _HAS_PARTS) or any(isinstance(member, Anything) for member in node.members):
+            return same
+        return (
+            self.inside(node) if self.fixes_scalars or holds_messages(node) or holds_secrets(node) else same
+        )
+
+    def _validating(self, node: Node) -> Convert:
+        if _is_opaque(node):
+            check = self._with_validators(node, same)
+            if check is not same and isinstance(node, Custom) and is_array(node):
+                return then(then(node.conversion.encode, node.conversion.decode), check)
+            return check
+        # msgspec would change such parts if it validated the value as a whole.
+        has_special_parts = (
+            holds_secrets(node) or node.holds(_is_opaque, Reach.OUTSIDE_CLASSES) or node.holds(is_untagged)
+        )
+        if not isinstance(node, _HAS_PARTS) or not (has_special_parts or holds_messages(node)):
+            return _whole_validator(node)
+        convert = self.inside(node)
+        if isinstance(node, Entries) and not holds_messages(
+            node
+        ):  # an instance can be passed for such a dict
+            convert = then(lambda value: as_plain_data(value) if sort_of(type(value)) else value, convert)
+        return self._with_validators(node, convert)
+
+    def _with_validators(self, node: Node, convert: Convert) -> Convert:
+        return with_validators(node, convert) if self.in_field else convert
+
+    def items(self, node: Items) -> Convert:
+        return then(rows_converter(node), super().items(node))
+
+    def union(self, node: Union) -> Convert:
+        if not self.validates and not self.fixes_scalars and is_fragile_union(node):
+            return dataclasses.replace(self, fixes_scalars=True).union(node)
+        convert = super().union(node)
+        return (lambda value: None if value is None else convert(value)) if node.is_nullable else convert
+
+    def record(self, node: Record) -> Convert:
+        keeping = dataclasses.replace(self, validates=False)
+        converters = {field.attribute: keeping.of(field.node) for field in node.fields}
+        nested = {name: convert for name, convert in converters.items() if convert is not same}
+        if isinstance(node, Model):
+            return _ModelMaker(node, nested, dataclasses.replace(self, validates=True)).create
+        if node.sort == "typed dict" and not self.validates:
+            return lambda value: _converted(nested, given_fields(node, value))
+        if isinstance(node, PydanticClass):
+            from_stand_in = then(_ModelData().of(node), explained(node, validator_of(node)))
+        else:
+            from_stand_in = dataclasses.replace(self, validates=True, in_field=True)._field_by_field(node)
+        if node.sort == "typed dict":
+            return from_stand_in
+
+        def create(value: object) -> object:
+            if not isinstance(value, node.cls):
+                value = from_stand_in(value)
+                if not isinstance(node, PydanticClass):
+                    return value
+            return value if type(value) is node.cls and not nested else _copy(node, value, nested)
+
+        return create
+
+    def _field_by_field(self, node: Record) -> Convert:
+        """Return a function that validates each field of a stand-in, and constructs the class from them."""
+        is_flat = is_flat_dataclass(node)
+        steps = [(field, self.of(field.node)) for field in node.fields]
+        derived = set()  # the fields that `__post_init__` sets
+        if node.sort == "dataclass" and hasattr(node.cls, "__post_init__"):
+            derived = {field.name for field in dataclasses.fields(node.cls) if not field.init}
+
+        def create(value: object) -> object:
+            if is_flat and type(value) is dict:
+                try:  # `suppress` is slow
+                    return msgspec.convert(value, node.cls, builtin_types=(bytes, bytearray))
+                except msgspec.ValidationError:  # the values may need conversion
+                    pass
+            given = given_fields(node, value)
+            values = {}
+            for field, convert in steps:
+                if (part := given.get(field.attribute, msgspec.UNSET)) is not msgspec.UNSET:
+                    values[field.attribute] = at(f".{field.name}", convert, part)
+                elif field.default is REQUIRED and field.name not in derived:
+                    raise PlacedError(f"object missing required field `{field.name}`")
+            return construct(node, values)
+
+        return create
+
+
+def _whole_validator(node: Node) -> Convert:
+    """Return a function that converts a value to built-in data, and validates that as a receiver would."""
+    validate = explained(node, converter_of(node, BUILT_IN))
+    keeps_secrets = holds_secrets(node)
+    is_list = isinstance(node, Items) and node.cls is list and not node.wrapped
+    item_classes = (
+        {node.children[0].declared} if is_list and isinstance(node.children[0].declared, type) else set()
+    )
+
+    def convert(value: object) -> object:
+        if type(value) is node.declared:
+            return value
+        if item_classes and type(value) is list and set(map(type, value)) <= item_classes:
+            return value
+        return validate(without_marks(as_data(value, keeps_secrets=keeps_secrets), [node]))
+
+    return convert
+
+
+def _converted(converters: _Converters, values: dict[str, object]) -> dict[str, object]:
+    for name, convert in converters.items():
+        if values.get(name) is not None and values[name] is not msgspec.UNSET:
+            values[name] = at(f".{name}", convert, values[name])
+    return values
+
+
+def _copy(node: Record, value: Any, converters: _Converters) -> object:
+    """Return a copy with the declared class and converted fields. A dataclass's `__post_init__` does not run."""
+    values = _converted(converters, given_fields(node, value))
+    if node.sort == "struct" and type(value) is node.cls:
+        struct = value.__copy__()
+        for name, part in values.items():
+            msgspec.structs.force_setattr(struct, name, part)
+        return struct
+    if node.sort != "dataclass":
+        return node.cls(**values)
+    copy = blank(node.cls)
+    if hasattr(copy, "__dict__"):  # serializers may use the attributes that are not fields
+        others = value.__dataclass_fields__.keys() - node.cls.__dataclass_fields__.keys()
+        copy.__dict__.update((name, part) for name, part in vars(value).items() if name not in others)
+    for name, part in values.items():
+        object.__setattr__(copy, name, part)
+    if isinstance(copy, BaseException):
+        object.__setattr__(copy, "args", tuple(values.values()))
+    return copy
+
+
+class _ModelMaker:
+    """Creates the instances of one pydantic model. `nested` has the converters of the fields that need one."""
+
+    def __init__(self, node: Model, nested: _Converters, validating: _Conformer) -> None:
+        self._node = node
+        self._nested = nested
+        self._validating = validating
+        self._names = dict.fromkeys(field.name for field in node.fields).keys()
+        self._generic = node.cls.__pydantic_generic_metadata__["origin"]
+        self._as_input = _ModelData().of(node)
+        self._validate = explained(node, validator_of(node))
+        self._dropped: dict[type, frozenset[str]] = {}
+        self._parameterized: _Converters | None = None
+
+    def create(self, value: object) -> object:
+        cls = self._node.cls
+        if type(value) is cls and not self._nested and vars(value).keys() >= self._names:
+            return value
+        if isinstance(value, cls):
+            is_kept = self._validating.keeps_subclasses and changes_writers(type(value), cls)
+            return self._copy(type(value) if is_kept else cls, value, self._nested)
+        if self._generic is not None and isinstance(
+            value, self._generic
+        ):  # with another type argument, or none
+            self._parameterized = self._parameterized or self._converters_of_arguments()
+            return self._copy(cls, value, self._parameterized)
+        created = _from_row(self._node, value) if _is_row(self._node, value) else self._from_data(value)
+        copy_unset(value, created)
+        return self._copy(cls, created, self._nested) if self._nested else created
+
+    def _from_data(self, value: object) -> object:
+        data = self._as_input(value)
+        created = self._validate(data)
+        is_related = isinstance(data, dict) and not data.keys().isdisjoint(self._names)
+        if data and not is_related and not created.__pydantic_fields_set__:
+            reject_unrelated(self._node, value)
+        return created
+
+    def _converters_of_arguments(self) -> _Converters:
+        """Return converters that also validate the fields whose types depend on the model's type arguments."""
+        converters = dict(self._nested)
+        for field, generic in zip(self._node.fields, node_of(self._generic).children, strict=True):
+            if field.node is not generic:
+                convert = _leniently(field.node, self._validating.of(field.node.bare))
+                converters[field.name] = with_validators(field.node, convert, applied=generic)
+        return converters
+
+    def _copy(self, cls: type, value: Any, converters: _Converters) -> object:
+        """Return a copy with converted fields and the same `model_fields_set`, without validating it."""
+        state = dict(vars(value))
+        for name in self._dropped_from(cls, type(value)):
+            state.pop(name, None)
+        if not state.keys() >= self._names:  # an ORM may load them on access
+            loaded = {name: getattr(value, name, ABSENT) for name in self._names}
+            state |= {name: part for name, part in loaded.items() if part is not ABSENT}
+        copy: object = object.__new__(cls)
+        object.__setattr__(copy, "__dict__", _converted(converters, state))
+        explicit = getattr(value, "__pydantic_fields_set__", self._names)
+        object.__setattr__(copy, "__pydantic_fields_set__", set(explicit))
+        if not self._node.shape.is_wrapper:
+            object.__setattr__(copy, "__pydantic_extra__", getattr(value, "__pydantic_extra__", None))
+            object.__setattr__(copy, "__pydantic_private__", getattr(value, "__pydantic_private__", None))
+        return copy
+
+    def _dropped_from(self, cls: type, source: Any) -> frozenset[str]:
+        """Return the attributes that a copy omits: undeclared fields, and cached values that pydantic cannot filter."""
+        if source not in self._dropped:
+            model = node_of(cls)
+            assert isinstance(model, Model)
+            undeclared = source.model_fields.keys() - model.cls.model_fields.keys()
+            self._dropped[source] = untyped_computed_fields(model) | undeclared
+        return self._dropped[source]
+
+
+def _leniently(node: Node, convert: Convert) -> Convert:
+    """Wrap the conversion of a model's field, so that it also accepts what pydantic does, such as 1 for True."""
+    as_input = _ModelData().of(node)
+
+    def convert_leniently(value: object) -> object:
+        try:
+            return convert(value)
+        except PlacedError:
+            with contextlib.suppress(ValueError, TypeError):
+                return adapter_of(node.bare).validate_python(as_input(value), by_alias=False, by_name=True)
+            raise
+
+    return convert_leniently
+
+
+def _is_row(model: Record, value: object) -> bool:
+    """Return whether pydantic must read the attributes of an object to create a model."""
+    if not model.shape.reads_attributes or isinstance(value, Mapping):
+        return False
+    if not sort_of(type(value)) or _reads_more_than_fields(model):
+        return True
+    return not all(hasattr(value, field.name) for field in model.fields)
+
+
+def _reads_more_than_fields(model: Node) -> bool:
+    return model.holds(has_aliases) or model.holds(reads_its_input)
+
+
+@per_node
+def _row_validator(model: Record) -> Convert:
+    own = (
+        model.cls.model_validate
+        if has_own_model_validate(model.cls)
+        else adapter_of(model).validator.validate_python
+    )
+    return explained(model, functools.partial(own, from_attributes=True, by_name=True))
+
+
+def _from_row(model: Record, row: object) -> object:
+    try:
+        created = _row_validator(model)(row)
+    except (PlacedError, AttributeError, TypeError):  # a validator may expect a dict
+        if not sort_of(type(row)) or not all(hasattr(row, field.name) for field in model.fields):
+            raise
+        return instance_maker(model)(
+            given_fields(model, row)
+        )  # its values may need conversion, as a UUID does
+    if not created.__pydantic_fields_set__:
+        reject_unrelated(model, row)
+    return created
+
+
+@dataclasses.dataclass(frozen=True)
+class _ModelData(Walker):
+    """Converts the stand-in for a pydantic class, and the stand-ins inside it, to the input of its validator."""
+
+    def of(self, node: Node) -> Convert:
+        if _is_opaque(node):
+            return same
+        if isinstance(node, Entries) and not node.arguments:
+            return functools.partial(self.unfit, "a dict")
+        if isinstance(node, _HAS_PARTS):
+            return self.inside(node)
+        is_literal = isinstance(node, Choice) and node.is_literal
+        return functools.partial(
+            as_scalar_input, tuple(map(type, node.arguments)) if is_literal else (node.cls,)
+        )
+
+    def key(self, node: Node) -> Convert:
+        return self.of(node)
+
+    def unfit(self, expected: str, value: object) -> object:
+        return as_plain_data(value) if sort_of(type(value)) and expected == "a dict" else value
+
+    def record(self, node: Record) -> Convert:
+        return _RecordData(node, super().record(node)).convert
+
+
+class _RecordData:
+    """Converts the stand-in for one class to pydantic's input. `convert_fields` converts the values in that input."""
+
+    def __init__(self, node: Record, convert_fields: Convert) -> None:
+        self._node = node
+        self._convert_fields = convert_fields
+        self._known = {key for field in node.fields for key in (field.name, *field.aliases)}
+        generic = getattr(node.cls, "__pydantic_generic_metadata__", {}).get("origin")
+        self._own_class = () if node.sort in ("typed dict", "named tuple") else generic or node.cls
+        self._keeps_unknown = isinstance(node, PydanticClass) and not node.shape.closed
+        self._paths = [
+            (name, alias.search_dict_for_path)
+            for name, info in getattr(node.cls, "__pydantic_fields__", {}).items()
+            for alias in reversed(getattr(info.validation_alias, "choices", [info.validation_alias]))
+            if hasattr(alias, "search_dict_for_path")
+        ]
+        all_read_rows = all(part.shape.reads_attributes for part in node.walk() if isinstance(part, Model))
+        self._passes_rows = all_read_rows and not _reads_more_than_fields(node)
+
+    def convert(self, value: object) -> object:
+        node = self._node
+        if isinstance(value, self._own_class):
+            return instance_maker(node)(value)
+        if node.shape.is_wrapper:
+            return self._convert_fields(value)
+        is_instance = bool(sort_of(type(value)))
+        if _is_row(node, value):
+            is_related = any(hasattr(value, name) for name in self._known)
+            return value if self._passes_rows and is_related and not is_instance else _from_row(node, value)
+        is_data = isinstance(value, Mapping | tuple | list)
+        if not is_data and not is_instance:
+            return value  # a validator may accept it
+        given = given_fields(node, value)
+        if not given and not is_data:
+            return value if node.fields else {}
+        if isinstance(value, Mapping):
+            given |= self._other_entries(value)
+        elif is_instance:
+            given = as_sent(node, value, given)
+        return self._convert_fields(self._in_order(given) if node.shape.layout == "array" else given)
+
+    def _other_entries(self, value: Mapping[str, object]) -> dict[str, object]:
+        """Return the fields that an `AliasPath` finds, and the unknown keys, which a validator may read."""
+        from pydantic_core import PydanticUndefined
+
+        found = {
+            name: part for name, search in self._paths if (part := search(value)) is not PydanticUndefined
+        }
+        if self._keeps_unknown:
+            found |= {key: part for key, part in value.items() if key not in self._known}
+        return found
+
+    def _in_order(self, given: dict[str, object]) -> list[object]:
+        """Return the values of a named tuple up to the last given one, with defaults in the gaps."""
+        fields = self._node.fields
+        for field in fields:
+            if field.default is REQUIRED and field.attribute not in given:
+                raise PlacedError(f"object missing required field `{field.name}`")
+        count = max((place for place, field in enumerate(fields, 1) if field.attribute in given), default=0)
+        return [given.get(field.attribute, field.default) for field in fields[:count]]

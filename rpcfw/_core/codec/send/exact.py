@@ -1,0 +1,173 @@
+"""Tests whether a value can be passed to an encoder as it is.
+
+The test is described as data, an `Expected`, so that the C extension can run it for a long list without calling Python.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any, Final, Protocol, TypeAlias
+
+from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.speedups.choice import records
+from rpcfw._core.tree import Entries, Items, Node, Positions, Record, TypedField
+
+# The kinds of rule, with their details. The numbers must match exact.h.
+ITEMS: Final = 0
+"""An `Expected` for every item of a list, tuple or set."""
+VALUES: Final = 1
+"""An `Expected` for every value of a dict."""
+POSITIONS: Final = 2
+"""A list with the `Expected` for each item of a list or tuple of that length."""
+KEYS: Final = 3
+"""A dict with the `Expected` for each key that a dict may have."""
+ATTRIBUTES: Final = 4
+"""A list of names, each with the `Expected` for that attribute if the object has it."""
+STORED: Final = 5
+"""A list of names, each with the `Expected` for a value that must be in the object's `__dict__`."""
+
+Rule: TypeAlias = tuple[int, Any] | Callable[[Any], object] | None
+"""What an object of an expected class must satisfy: a kind of rule with its details, a function, or nothing."""
+Rules: TypeAlias = dict[type, Rule]
+Expected: TypeAlias = Rules | None
+"""The classes that a value may have, each with its rule. None allows any value."""
+
+
+def never(value: object) -> bool:
+    """A rule for a class whose instances are expected, but must always be converted."""
+    return False
+
+
+def _is_exact(expected: Expected, value: Any) -> bool:
+    if expected is None:
+        return True
+    rule = expected.get(type(value), never)
+    if rule is None:
+        return True
+    if not isinstance(rule, tuple):
+        return bool(rule(value))
+    kind, details = rule
+    if kind in (ITEMS, VALUES):
+        for part in value if kind == ITEMS else value.values():  # noqa: SIM110  # a generator is slower
+            if not _is_exact(details, part):
+                return False
+        return True
+    if kind == POSITIONS:
+        return len(value) == len(details) and all(map(_is_exact, details, value))
+    if kind == KEYS:
+        return all(key in details and _is_exact(details[key], part) for key, part in value.items())
+    if kind == STORED:
+        return all(
+            name in value.__dict__ and _is_exact(inner, value.__dict__[name]) for name, inner in details
+        )
+    return _has_exact_attributes(details, value)
+
+
+def _has_exact_attributes(attributes: list[tuple[str, Expected]], value: object) -> bool:
+    for name, expected in attributes:
+        try:
+            part = getattr(value, name)
+        except (AttributeError, KeyError):  # the field is not set; a descriptor may raise either
+            continue
+        if not _is_exact(expected, part):
+            return False
+    return True
+
+
+def _if_exact(expected: Expected, exact: Convert, otherwise: Convert, value: object) -> object:
+    return exact(value) if _is_exact(expected, value) else otherwise(value)
+
+
+is_exact: Callable[[Expected, object], bool] = records.is_exact if records else _is_exact
+"""Returns whether a value is as expected."""
+
+
+def if_exact(expected: Expected, exact: Convert, otherwise: Convert) -> Convert:
+    """Return a function that passes a value to `exact` if it is as expected, and else to `otherwise`."""
+    if expected is None:
+        return exact
+    return functools.partial(records.if_exact if records else _if_exact, expected, exact, otherwise)
+
+
+class Policy(Protocol):
+    """Decides what a format expects of each type. Equal policies share their results."""
+
+    def is_open(self, node: Node) -> bool:
+        """Return whether any value of a type can be encoded as it is."""
+        ...
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        """Add the rules for a type that is not open."""
+        ...
+
+
+@dataclasses.dataclass
+class Builder:
+    """Collects the rules of a type and of the types in it. For a recursive type, they refer to themselves."""
+
+    made: dict[tuple[Node, Policy], Rules] = dataclasses.field(default_factory=dict)
+
+    def of(self, node: Node, policy: Policy) -> Expected:
+        """Return what a policy expects of a type. The result is incomplete until `expectation` returns."""
+        if policy.is_open(node):
+            return None
+        rules: Rules | None = node.cache.get((Builder, policy), self.made.get((node, policy)))
+        if rules is None:
+            rules = self.made[node, policy] = {}
+            policy.fill(rules, node, self)
+        return rules
+
+
+def expectation(node: Node, policy: Policy) -> Expected:
+    """Return what a policy expects of a type."""
+    builder = Builder()
+    expected = builder.of(node, policy)
+    # Another thread must not find incomplete rules, because those would let undeclared fields pass.
+    for (part, its_policy), rules in builder.made.items():
+        part.cache[Builder, its_policy] = rules
+    return expected
+
+
+def fill_collection(rules: Rules, node: Items | Positions | Entries, of: Callable[[Node], Expected]) -> None:
+    """Add the rules of a collection. `of` returns what is expected of its parts."""
+    if isinstance(node, Positions):
+        positions: list[Expected] = []
+        rules |= dict.fromkeys((tuple, list), (POSITIONS, positions))
+        positions += map(of, node.children)
+    elif isinstance(node, Items):
+        item = of(node.item)
+        rules |= dict.fromkeys((list, tuple, set, frozenset), None if item is None else (ITEMS, item))
+    else:
+        value = of(node.value)
+        rules[dict] = None if value is None else (VALUES, value)
+
+
+def fill_record(
+    rules: Rules, node: Record, of: Callable[[TypedField], Expected], *, is_stored: bool = False
+) -> None:
+    """Add the rule of a class. If `is_stored` is true, an instance must have all fields in its `__dict__`."""
+    # The rule is added before its details, because a union among the fields may copy it.
+    if node.sort == "typed dict":
+        keys: dict[str, Expected] = {}
+        rules[dict] = (KEYS, keys)
+        keys |= {field.name: of(field) for field in node.fields}
+        return
+    attributes: list[tuple[str, Expected]] = []
+    rules[node.cls] = (STORED if is_stored else ATTRIBUTES, attributes)
+    for field in node.fields:
+        expected = of(field)
+        if expected is not None or is_stored:
+            attributes.append((sys.intern(field.attribute), expected))
+    if not attributes:
+        rules[node.cls] = None
+
+
+def has_class_defaults(node: Record) -> bool:
+    """Return whether a dataclass has defaults in class attributes, which msgspec omits unless an instance has them."""
+    if node.sort != "dataclass" or not node.cls.__dictoffset__:
+        return False
+    return any(field.default is not REQUIRED and field.factory is None for field in node.fields)

@@ -1,0 +1,82 @@
+"""Finds the part of a value that an encoder has rejected, because the encoder's own error does not say where it is."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import math
+from collections.abc import Container, Iterator
+
+import msgspec
+
+from rpcfw._core.codec.common.errors import MessageError, shown
+from rpcfw._core.codec.receive.explanations import skip_known
+from rpcfw._core.tree.classes import is_secret_class
+
+_MAX_DEPTH = 100
+
+
+def explain_encoding(error: Exception, value: object, references: Container[int] = ()) -> MessageError:
+    """Convert an encoding error to an error that names the first part of `value` that cannot be serialized.
+
+    `references` contains the `id` of each object that is passed by reference. These objects are not serialized.
+    """
+    # Unless the encoder has found an unsupported class, an unknown object is an ORM row whose attributes were sent.
+    has_rows = not isinstance(error, TypeError | NotImplementedError)
+    for path, part in _scalars("", value, 0, references, has_rows):
+        place = path or "the value"
+        if isinstance(part, float) and not math.isfinite(part) and "NaN" in str(error):
+            return MessageError(f"{place}: {error}")
+        try:
+            reason = _reason(part, error, has_rows)
+        except RecursionError:
+            return MessageError(f"{place}: nested too deeply, or contains itself")
+        if reason:
+            return MessageError(f"{place}: {shown(part)} {reason}", f"{place}: a value {reason}")
+    return MessageError(str(error))
+
+
+def _reason(part: object, error: Exception, has_rows: bool) -> str:
+    """Return why a scalar cannot be sent, or an empty string if it can."""
+    try:
+        msgspec.msgpack.encode(part, enc_hook=(lambda _: None) if has_rows else skip_known)
+        if isinstance(part, bytes) and "utf-8" in str(error):  # in the JSON of a model
+            part.decode()
+    except OverflowError:
+        if isinstance(part, datetime.datetime):
+            return "is out of range; the year must be between 1 and 9999 after conversion to UTC"
+        advice = "declare the field as str or decimal.Decimal to send larger integers"
+        return f"is out of range for a 64-bit integer; {advice}"
+    except (TypeError, ValueError, NotImplementedError) as problem:
+        return f"cannot be serialized: {problem}"
+    return ""
+
+
+def _scalars(
+    path: str, value: object, depth: int, skipped: Container[int], has_rows: bool
+) -> Iterator[tuple[str, object]]:
+    """Yield the scalars in a value, with their paths."""
+    if id(value) in skipped:
+        return
+    if depth <= _MAX_DEPTH and isinstance(value, list | tuple | set | frozenset):
+        for index, item in enumerate(value):
+            yield from _scalars(f"{path}[{index}]", item, depth + 1, skipped, has_rows)
+    elif depth <= _MAX_DEPTH and (fields := _fields_of(value, has_rows)) is not None:
+        for key, part in fields.items():
+            yield from _scalars(f"{path}.{key}" if path else str(key), part, depth + 1, skipped, has_rows)
+    else:
+        yield path, value
+
+
+def _fields_of(value: object, has_rows: bool) -> dict[str, object] | None:
+    if isinstance(value, dict):
+        return value
+    cls: type = type(value)
+    if names := getattr(cls, "__struct_fields__", None) or getattr(cls, "__dataclass_fields__", None):
+        return {name: getattr(value, name) for name in names}
+    attributes: dict[str, object] = getattr(value, "__dict__", {})
+    if hasattr(cls, "__pydantic_validator__"):
+        return attributes
+    if not has_rows or not attributes or isinstance(value, enum.Enum | type) or is_secret_class(cls):
+        return None
+    return {name: part for name, part in attributes.items() if not name.startswith("_")}

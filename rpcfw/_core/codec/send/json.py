@@ -1,0 +1,424 @@
+"""Encodes typed values as JSON, with only their declared fields, and in the form of their declared types.
+
+Pydantic classes write their own JSON, so aliases and computed fields behave as they do in FastAPI. msgspec writes
+everything around them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import decimal
+import functools
+import json
+import math
+import operator
+import re
+from collections.abc import Callable
+
+import msgspec
+
+from rpcfw._core.codec.common.built_ins import SCALARS
+from rpcfw._core.codec.common.core_schemas import adapter_of, is_known_to_pydantic
+from rpcfw._core.codec.common.errors import PlacedError
+from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
+from rpcfw._core.codec.common.packing import pack_foreign
+from rpcfw._core.codec.common.walker import Walker
+from rpcfw._core.codec.send.conform import (
+    instance_maker,
+    is_fragile_union,
+    is_scalar,
+    narrowing,
+    scalar_fixer,
+    secret_maker,
+    writable_maker,
+)
+from rpcfw._core.codec.send.exact import (
+    Builder,
+    Expected,
+    Rules,
+    expectation,
+    fill_collection,
+    fill_record,
+    has_class_defaults,
+    if_exact,
+    never,
+)
+from rpcfw._core.codec.send.msgpack import Reducer
+from rpcfw._core.codec.send.rows import rows_converter
+from rpcfw._core.codec.send.serializers import serializer_of
+from rpcfw._core.codec.send.stand_ins import given_fields
+from rpcfw._core.custom_types import ArrayType, MessageType, custom_of
+from rpcfw._core.custom_types.arrays import to_lists
+from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.tree import (
+    Anything,
+    Choice,
+    Custom,
+    Entries,
+    Items,
+    Model,
+    Node,
+    Positions,
+    PydanticClass,
+    Reach,
+    Record,
+    Scalar,
+    TypedField,
+    Union,
+    node_of,
+    per_node,
+)
+from rpcfw._core.tree.classes import is_sent_as_text
+from rpcfw._core.tree.traits import (
+    is_encoded,
+    is_secret,
+    is_table,
+    is_unknown_to_pydantic,
+    runs_validators,
+    serializers_of,
+    wire_types,
+)
+
+_NOT_FINITE = "JSON cannot represent NaN or infinity; return None instead, or request msgpack"
+
+
+def _write_foreign(value: object) -> object:
+    """Convert an object that msgspec cannot encode, such as a pydantic model, to one that it can."""
+    serializer = getattr(type(value), "__pydantic_serializer__", None)
+    return (
+        pack_foreign(value) if serializer is None else msgspec.Raw(serializer.to_json(value, by_alias=True))
+    )
+
+
+encode_json: Callable[[object], bytes] = msgspec.json.Encoder(enc_hook=_write_foreign).encode
+"""Encodes a value as JSON without removing any fields."""
+
+
+@per_node
+def json_writer(node: Node) -> Convert:
+    """Return a function that encodes the declared fields of a value as JSON."""
+    if not node.wrapped and _is_pydantics(node):
+        return _pydantic_writer(node)
+    # The rules check the floats of declared fields, but not those in `Any`.
+    encode_exact = _encode_finite if node.holds(Anything, Reach.OUTSIDE_MODELS) else encode_json
+    convert = then(Reducer().checker(node), _WRITER.always(node))
+    return if_exact(expectation(node, _WRITER), encode_exact, then(convert, _encode_finite))
+
+
+def _is_pydantics(node: Node) -> bool:
+    """Return whether one call of pydantic writes a type: one of its classes, or a list of one."""
+    if isinstance(node, Items) and node.cls is list:
+        return isinstance(node.item, PydanticClass) and not node.item.wrapped
+    return isinstance(node, PydanticClass)
+
+
+@per_node
+def _pydantic_writer(node: Node) -> Convert:
+    from pydantic_core import PydanticSerializationError
+
+    fallback = _in_model if node.holds(_may_be_unknown) else None
+    to_json: Callable[..., bytes] = functools.partial(
+        adapter_of(node).serializer.to_json, by_alias=True, fallback=fallback
+    )
+
+    def write(value: object) -> object:
+        try:
+            return to_json(value, warnings="error")
+        except PydanticSerializationError:  # usually, a field holds a value of another class than it declares
+            pass
+        return to_json(writable_maker(node, fixes_scalars=True)(value))
+
+    expected = {} if node.holds(is_fragile_union) else expectation(node, _CLASSES)
+    check = Reducer().checker(node) if isinstance(node, Items) else same
+    by_object = then(check, then(on_first_use(lambda: writable_maker(node)), write))
+    if isinstance(node, Items):
+        return if_exact(expected, write, then(rows_converter(node), if_exact(expected, write, by_object)))
+    return if_exact(expected, write, by_object)
+
+
+def _may_be_unknown(node: Node) -> bool:
+    return (
+        isinstance(node, Anything)
+        or is_unknown_to_pydantic(node)
+        or (isinstance(node, Model) and node.shape.allows_extra)
+    )
+
+
+class _Classes:
+    """Expects that the objects that pydantic writes have exactly their declared classes. It checks scalars itself."""
+
+    def is_open(self, node: Node) -> bool:
+        has_parts = node.holds(Record) or node.holds(is_secret)
+        return not has_parts or any(isinstance(member, Anything) for member in node.members)
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        match node:
+            case Items() | Positions() | Entries():
+                fill_collection(rules, node, lambda part: builder.of(part, self))
+            case Record():  # the columns of a table may not be loaded yet
+                fill_record(rules, node, lambda field: builder.of(field.node, self), is_stored=is_table(node))
+            case Union():
+                for member in node.children:
+                    rules |= builder.of(member, self) or dict.fromkeys(_plain_classes(member))
+            case _:
+                rules[node.cls] = None
+
+
+def _plain_classes(node: Node) -> list[type]:
+    """Return the usual classes of a type's values, unless they could also stand in for another member of a union."""
+    if isinstance(node, Choice) and node.is_literal:
+        return list(map(type, node.arguments))
+    if isinstance(node, Union):
+        return [cls for member in node.children for cls in _plain_classes(member)]
+    return [] if isinstance(node, Items | Positions | Entries) else list(SCALARS.get(node.cls, (node.cls,)))
+
+
+_CLASSES = _Classes()
+
+
+class _Writer(Walker):
+    """Converts the values that msgspec would not write as declared. It is also the `Policy` that finds them."""
+
+    rejects_objects = True
+
+    def is_open(self, node: Node) -> bool:
+        if is_encoded(node) or serializers_of(node):
+            return False
+        if isinstance(node, Union):
+            return any(map(self.is_open, node.members))
+        is_checked = isinstance(node, Scalar | Choice | Items | Positions | Entries | Record | Custom)
+        return not (is_checked or is_secret(node) or is_sent_as_text(node.cls))
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        if is_encoded(node) or serializers_of(node):
+            return
+
+        def of_field(field: TypedField) -> Expected:
+            expected = builder.of(field.node, self)
+            # A rule of a recursive type may still be incomplete, and is then only too strict.
+            return expected | {msgspec.UnsetType: None} if expected and field.may_be_absent else expected
+
+        match node:
+            case Scalar():
+                rules |= dict.fromkeys(SCALARS[node.cls])
+                if finite := {float: math.isfinite, decimal.Decimal: decimal.Decimal.is_finite}.get(node.cls):
+                    rules[node.cls] = finite
+            case Choice():
+                rules |= dict.fromkeys(_plain_classes(node))
+            case Union():
+                for member in node.children:
+                    rules |= builder.of(member, self) or {}
+            case Entries() if self.key(node.key) is not same:
+                rules[dict] = never
+            case Items() | Positions() | Entries():
+                fill_collection(rules, node, lambda part: builder.of(part, self))
+            case PydanticClass() | Custom():
+                pass
+            case Record():
+                fill_record(rules, node, of_field, is_stored=has_class_defaults(node))
+            case _:
+                rules[node.cls] = None
+
+    def of(self, node: Node) -> Convert:
+        """Return the function that converts a value if necessary."""
+        return on_first_use(lambda: if_exact(expectation(node, self), same, self.always(node)))
+
+    def always(self, node: Node) -> Convert:
+        """Return the function that converts a value without testing it first. An instance becomes its fields."""
+        if is_encoded(node):
+            return narrowing(
+                node, then(functools.partial(adapter_of(node).dump_json, by_alias=True), msgspec.Raw)
+            )
+        if serializers_of(node):
+            return serializer_of(node, self.always, parse=_parsed)
+        if isinstance(node, Custom):
+            return then(functools.partial(_custom_json, node), msgspec.Raw)
+        if is_secret(node):
+            return secret_maker(node.cls)
+        if _is_pydantics(node):
+            return then(_pydantic_writer(node.bare), msgspec.Raw)
+        if is_scalar(node):
+            return then(scalar_fixer(node), _checked_scalar)
+        if is_sent_as_text(node.cls):
+            return _checked_scalar
+        return same if self.is_open(node) and not node.holds(Record) else self.inside(node)
+
+    def key(self, node: Node) -> Convert:
+        if serializers_of(node):
+            return serializer_of(node, parse=_parsed)
+        return (lambda key: "true" if key else "false") if node.cls is bool else same
+
+    def items(self, node: Items) -> Convert:
+        return then(rows_converter(node), if_exact(expectation(node, self), same, super().items(node)))
+
+    def record(self, node: Record) -> Convert:
+        steps = [(field.name, self.of(field.node)) for field in node.fields]
+        read = _typed_dict_reader(node) if node.sort == "typed dict" else _instance_reader(node)
+        shape = node.shape
+
+        def write_fields(value: object) -> object:
+            fields = read(value)
+            for name, convert in steps:
+                try:
+                    if name in fields:
+                        fields[name] = convert(fields[name])
+                except PlacedError as error:
+                    raise error.within(f".{name}") from None
+            if shape.tag:
+                fields = {shape.tag[0]: shape.tag[1], **fields}
+            return list(fields.values()) if shape.layout == "array" else fields
+
+        return write_fields
+
+
+_WRITER = _Writer()
+
+
+def _typed_dict_reader(node: Record) -> Convert:
+    has_validators = node.holds(runs_validators)
+
+    def read(value: object) -> object:
+        fields = given_fields(node, value)
+        is_stand_in = not isinstance(value, dict) or len(value) > len(fields)
+        return instance_maker(node)(fields) if has_validators and is_stand_in else fields
+
+    return read
+
+
+def _instance_reader(node: Record) -> Convert:
+    """Return a function that returns the fields of an instance that msgspec would write."""
+    names = [field.name for field in node.fields]
+    # The further names make the result a tuple even if the class has fewer than two fields.
+    get = operator.attrgetter(*(field.attribute for field in node.fields), "__class__", "__class__")
+    optional = [field for field in node.fields if field.may_be_absent and node.shape.layout == "map"]
+    omits_defaults = node.sort == "struct" and node.cls.__struct_config__.omit_defaults
+
+    def read(value: object) -> object:
+        instance = value if isinstance(value, node.cls) else instance_maker(node)(value)
+        fields = dict(zip(names, get(instance), strict=False))
+        for field in optional:
+            part = fields[field.name]
+            if part is msgspec.UNSET or (omits_defaults and _is_default(part, field.default)):
+                del fields[field.name]
+        return fields
+
+    return read
+
+
+def _is_default(value: object, default: object) -> bool:
+    """Return whether msgspec omits a field of a Struct that has `omit_defaults`."""
+    return value is default or (
+        type(value) is type(default) and type(value) in (list, set, dict) and not value
+    )
+
+
+def _checked_scalar(value: object) -> object:
+    """Reject a value in place of a scalar if it is an object, such as a user's row, or a Decimal that is not finite."""
+    if isinstance(value, decimal.Decimal) and not value.is_finite():
+        raise PlacedError(_NOT_FINITE)
+    if type(value) not in SCALARS:
+        pending = [_parsed(value)]
+        while pending:
+            part = pending.pop()
+            if type(part) is dict:
+                raise PlacedError("expected a scalar, got an object")
+            if type(part) is list:
+                pending += part
+    return value
+
+
+def _parsed(value: object) -> object:
+    """Return the JSON of a converted value as built-in types."""
+    data = encode_json(value)
+    if b"null" in data:  # msgspec writes NaN as null, but a wrap serializer must be able to replace it
+        plain = msgspec.to_builtins(value, str_keys=True, enc_hook=lambda part: json.loads(encode_json(part)))
+        data = json.dumps(plain).encode()
+    return json.loads(data)  # unlike msgspec, it reads the `Infinity` that a model may write
+
+
+def _custom_json(node: Custom, value: object) -> bytes:
+    custom = node.conversion
+    try:
+        if isinstance(custom, ArrayType):
+            return encode_json(to_lists(custom.decode(custom.encode(value))))
+        if isinstance(custom, MessageType):
+            return encode_json(custom.to_json(value))
+        data: bytes = json_writer(node.wire)(custom.encode(value))
+    except ValueError as error:
+        raise PlacedError(str(error)) from error
+    return data
+
+
+def _in_model(value: object) -> object:
+    """Convert a value that pydantic cannot serialize, such as an array, to built-in types."""
+    if sort_of(type(value)) == "struct":
+        return msgspec.json.decode(json_writer(node_of(type(value)))(value))
+    for cls in type(value).__mro__:
+        if custom_of(cls) and isinstance(node := node_of(cls), Custom):
+            return msgspec.json.decode(_custom_json(node, value))
+    return pack_foreign(value)
+
+
+def _unless_written(value: object) -> object:
+    is_written = isinstance(value, msgspec.Raw) or hasattr(type(value), "__pydantic_serializer__")
+    return None if is_written else pack_foreign(value)
+
+
+_pack = msgspec.msgpack.Encoder(enc_hook=_unless_written).encode
+_find_non_finite = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]").search
+"""Searches msgpack for a float whose exponent has all bits set. A match inside another value is a false positive."""
+
+
+def _encode_finite(value: object) -> bytes:
+    """Encode a value, or raise ValueError for NaN and infinity. Models follow their own `ser_json_inf_nan`."""
+    data = encode_json(value)
+    if data.find(b"null") < 0:  # msgspec writes them as null; `in` is slower
+        return data
+    with contextlib.suppress(
+        OverflowError, TypeError, ValueError
+    ):  # a search is much faster than the walk below
+        if not _find_non_finite(_pack(value)):
+            return data
+    pending = [msgspec.to_builtins(value, enc_hook=_unless_written)]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, float) and not math.isfinite(part):
+            raise ValueError(_NOT_FINITE)
+        if isinstance(part, dict | list | tuple):
+            pending += part.values() if isinstance(part, dict) else part
+    return data
+
+
+def check_representable(node: Node) -> None:
+    """Raise TypeError if a type contains dict keys, a registered class or an array that JSON cannot represent."""
+    for each in (node, *wire_types(node)):
+        if each.holds(_has_bool_keys, Reach.OUTSIDE_MODELS):
+            part = next(filter(_has_bool_keys, each.walk(Reach.OUTSIDE_MODELS)))
+            raise TypeError(f"the keys of {part.inner} cannot be represented in JSON; use str or int keys")
+    check_custom_types(node)
+
+
+def _has_bool_keys(node: Node) -> bool:
+    return isinstance(node, Entries) and node.key.cls is bool
+
+
+def check_custom_types(node: Node) -> None:
+    """Raise TypeError if a type contains a registered class or an array that JSON cannot represent."""
+    if not node.holds(Custom):
+        return
+    in_models = {inner for part in node.walk() if isinstance(part, PydanticClass) for inner in part.walk()}
+    for part in node.walk():
+        if not isinstance(part, Custom):
+            continue
+        name = part.conversion.name
+        if part.conversion.json_type is None:
+            raise TypeError(f"JSON cannot represent the items of {name}; use another dtype")
+        if (
+            part in in_models
+            and issubclass(part.cls, str | bytes | int | float)
+            and not is_known_to_pydantic(part.bare)
+        ):
+            raise TypeError(
+                f"pydantic writes {name} to JSON as its base class; define __get_pydantic_core_schema__ instead of "
+                "registering it, or use a dataclass"
+            )

@@ -1,0 +1,481 @@
+"""Reduces a value to its declared fields, in a form that the msgpack encoder or the protobuf converter can write."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime
+import enum
+import functools
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.codec.common.arrays import pack_array
+from rpcfw._core.codec.common.built_ins import SCALARS, items_of
+from rpcfw._core.codec.common.core_schemas import adapter_of
+from rpcfw._core.codec.common.dumping import dump
+from rpcfw._core.codec.common.errors import PlacedError, mismatch
+from rpcfw._core.codec.common.functions import Convert, at, on_first_use, same, then
+from rpcfw._core.codec.common.json_text import UnsetRemover, holds_json_models
+from rpcfw._core.codec.common.marks import with_marks
+from rpcfw._core.codec.common.members import selector_of
+from rpcfw._core.codec.common.model_fields import is_native, mode_of_encoded, written_fields
+from rpcfw._core.codec.common.packing import encode_revealing, packer_of
+from rpcfw._core.codec.common.walker import Walker
+from rpcfw._core.codec.send import stored
+from rpcfw._core.codec.send.conform import instance_maker, narrowing, secret_maker
+from rpcfw._core.codec.send.exact import (
+    Builder,
+    Expected,
+    Rules,
+    expectation,
+    fill_collection,
+    fill_record,
+    has_class_defaults,
+    if_exact,
+    is_exact,
+    never,
+)
+from rpcfw._core.codec.send.rows import rows_converter
+from rpcfw._core.codec.send.serializers import serializer_of
+from rpcfw._core.codec.send.stand_ins import given_fields
+from rpcfw._core.custom_types import ArrayType
+from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.tree import (
+    Anything,
+    Choice,
+    Custom,
+    Entries,
+    Items,
+    Model,
+    Node,
+    Positions,
+    Reach,
+    Record,
+    Reference,
+    Scalar,
+    TypedField,
+    Union,
+    node_of,
+)
+from rpcfw._core.tree.classes import decorators_of
+from rpcfw._core.tree.reader import rewritten
+from rpcfw._core.tree.traits import (
+    holds_encoded,
+    holds_messages,
+    holds_secrets,
+    is_datetime,
+    is_encoded,
+    is_secret,
+    serializers_of,
+    takes_input,
+)
+from rpcfw._core.tree.unions import (
+    MEMBER_KEY,
+    VALUE_KEY,
+    is_untagged,
+    joins_dataclasses,
+    member_names,
+    tags_of,
+)
+
+_SCALAR_CLASSES = tuple(SCALARS)
+
+
+class Purpose(enum.Enum):
+    """The use of an encoded value, which determines whether serializers run."""
+
+    SEND = enum.auto()
+    STORE = enum.auto()
+    """rpcfw stores or copies the value, and decodes it again."""
+    STORE_AS_INPUT = enum.auto()
+    """Like `STORE`, but a validator or a union inspects the data, so models and datetimes keep their wire format."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Reducer(Walker):
+    """Builds the functions that reduce values. It is also the `Policy` that says which values need no reduction."""
+
+    purpose: Purpose = Purpose.SEND
+
+    def may_change(self, node: Node, *, in_model: bool = False) -> bool:
+        """Return whether the values of a type must be checked before they are encoded."""
+        return (
+            holds_messages(node)
+            or node.holds(is_untagged)
+            or (not in_model and holds_secrets(node))  # pydantic masks those of a model
+            or (self.purpose is Purpose.STORE and node.holds(is_datetime, Reach.OUTSIDE_CLASSES))
+        )
+
+    def expected(self, node: Node) -> Expected:
+        """Return what a value must be like to be encoded as it is."""
+        return expectation(node, self)
+
+    def of(self, node: Node) -> Convert:
+        """Return the function that reduces a value if necessary. Scalars are left for the receiver to validate."""
+        if self.is_open(node):
+            return same
+
+        def build() -> Convert:
+            reduce = self.always(node)
+            if self.converts_scalars(node):
+                return if_exact(self.expected(node), same, reduce)
+            return if_exact(
+                self.expected(node),
+                same,
+                lambda value: value if isinstance(value, _SCALAR_CLASSES) else reduce(value),
+            )
+
+        return on_first_use(build)
+
+    def checker(self, node: Node) -> Convert:
+        """Return a function that validates and converts a whole message, unless its class is one of the expected."""
+        expected = self.expected(node)
+        if expected is None or self.converts_scalars(node):
+            return same
+        classes = tuple(cls for cls in expected if cls not in SCALARS)  # a datetime is also a date
+
+        def check(value: object) -> object:
+            if type(value) in expected or isinstance(value, classes):
+                return value
+            if sort_of(type(value)) and not isinstance(value, tuple) and not holds_messages(node):
+                raise mismatch("a dict" if dict in expected else "a built-in value", value)
+            return instance_maker(node)(value)
+
+        return check
+
+    def always(self, node: Node) -> Convert:
+        """Return the function that reduces a value without testing it first. An instance becomes its fields."""
+        reducer = self._for(node)
+        make = reducer._special(node)
+        return make() if make else reducer.inside(node)
+
+    def converts_scalars(self, node: Node) -> bool:
+        """Return whether even a scalar value of a type may be converted."""
+        if self._for(node)._special(node):
+            return not isinstance(node, Reference)
+        return isinstance(node, Union) and any(
+            reducer.converts_scalars(each) for each, reducer in self._members(node)
+        )
+
+    def _as_input(self) -> Reducer:
+        """Return the reducer for data that is inspected before it is converted."""
+        return Reducer(Purpose.STORE_AS_INPUT) if self.purpose is Purpose.STORE else self
+
+    def _for(self, node: Node) -> Reducer:
+        return self._as_input() if takes_input(node) else self
+
+    def _members(self, node: Union) -> list[tuple[Node, Reducer]]:
+        members = node.bare.members
+        # A datetime that is stored as text could match another member.
+        for_scalars = self._for(node)._as_input() if len(members) > 1 else self._for(node)
+        return [(member, self._for(node) if member.holds(Record) else for_scalars) for member in members]
+
+    def _special(self, node: Node) -> Callable[[], Convert] | None:
+        """Return the maker of the function for a type that is not sent in its own form, or None for other types."""
+        is_stored = self.purpose is not Purpose.SEND
+        if is_encoded(node) and not (is_untagged(node) and not node.notes):
+            return lambda: _encoder(node)
+        if serializers_of(node, is_json=False):
+            if not is_stored:
+                return lambda: serializer_of(node, self._for_serializers)
+            if stored.may_need_serializer(node):
+                return lambda: stored.restorable(node, self.of(node.bare))
+        elif (
+            is_stored and serializers_of(node) and holds_secrets(node)
+        ):  # the JSON serializer needs the real value
+            return lambda: then(self.of(node.bare), lambda data: msgspec.Raw(encode_revealing(data)))
+        if is_datetime(node) and self.purpose is Purpose.STORE:
+            return lambda: stored.with_offset
+        if isinstance(bare := node.bare, Custom):
+            return lambda: self._custom(bare)
+        if is_secret(node):
+            return lambda: secret_maker(node.cls)
+        if isinstance(node, Reference):
+            return lambda: node.cls.encode
+        return (lambda: self._named(node.bare)) if is_untagged(node) else None
+
+    def _for_serializers(self, node: Node) -> Convert:
+        return self.always(node) if isinstance(node, Record) and not node.wrapped else self.of(node)
+
+    # What can be encoded as it is
+
+    def is_open(self, node: Node) -> bool:
+        """Return whether a type allows any value, as `Any | None` does."""
+        if self._for(node)._special(node):
+            return False
+        if isinstance(node, Union):
+            return any(reducer.is_open(member) for member, reducer in self._members(node))
+        return isinstance(node, Anything)
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        """Add the rules for a type."""
+        reducer = self._for(node)
+        if reducer._special(node):
+            rules |= reducer._rules_of_special(node)
+            return
+        match node:
+            case Scalar():
+                rules |= dict.fromkeys(SCALARS[node.cls])
+            case Choice(is_literal=True):
+                rules |= dict.fromkeys(map(type, (*node.arguments, *node.values)))
+            case Union():
+                self._fill_union(rules, node, builder)
+            case Entries() if reducer.key(node.key) is not same:
+                rules[dict] = never
+            case Items() | Positions() | Entries():
+                fill_collection(
+                    rules, node, lambda part: builder.of(part, reducer) if reducer.may_change(part) else None
+                )
+            case Record():
+                reducer._fill_record(rules, node, builder)
+            case _:
+                rules[node.cls] = None
+
+    def _rules_of_special(self, node: Node) -> Rules:
+        if is_encoded(node) or serializers_of(node):
+            return {}
+        if is_datetime(node):
+            return {datetime.datetime: stored.has_no_offset}
+        return {node.cls: None} if is_secret(node) else {}
+
+    def _fill_union(self, rules: Rules, node: Union, builder: Builder) -> None:
+        if node.is_nullable:
+            rules[type(None)] = None
+        for member, reducer in self._members(node):
+            if _may_lose_tag(node, member):
+                assert isinstance(member, Record)
+                reducer._fill_record(rules, member, builder, is_stored=True)
+            else:
+                rules |= builder.of(member, reducer) or {}
+
+    def _fill_record(self, rules: Rules, node: Record, builder: Builder, *, is_stored: bool = False) -> None:
+        omits_defaults = node.sort == "struct" and node.cls.__struct_config__.omit_defaults
+        if (
+            (omits_defaults and self.purpose is not Purpose.SEND)
+            or self._is_restorable(node)
+            or self._reduces_extra(node)
+        ):
+            rules[node.cls] = never
+            return
+        deep = self._deep_fields(node)
+
+        def of(field: TypedField) -> Expected:
+            return builder.of(field.node, deep[field.name]) if field.name in deep else None
+
+        fill_record(rules, node, of, is_stored=is_stored)
+
+    def _is_restorable(self, node: Record) -> bool:
+        return (
+            self.purpose is Purpose.STORE and isinstance(node, Model) and bool(stored.serialized_fields(node))
+        )
+
+    def _reduces_extra(self, node: Record) -> bool:
+        """Return whether a model's extra fields need reduction, and hold nothing that only pydantic can write."""
+        if not isinstance(node, Model) or not self.may_change(node.extra, in_model=True):
+            return False
+        parts = list(node.extra.walk(Reach.OUTSIDE_CLASSES))
+        has_other_classes = any(isinstance(part, Record) and not isinstance(part, Model) for part in parts)
+        return is_native(node.extra) and not has_other_classes and not node.extra.holds(is_untagged)
+
+    def _deep_fields(self, node: Record, skipped: frozenset[str] = frozenset()) -> dict[str, Reducer]:
+        """Return the fields of a class whose values must be checked, each with its reducer."""
+        if not isinstance(node, Model):
+            return {field.name: self for field in node.fields if self.may_change(field.node)}
+        deep = {}
+        for field in node.fields:
+            is_written = field.name in written_fields(node) and field.name not in skipped
+            if is_written and holds_encoded(field.node) and not field.node.holds(Record):
+                continue  # pydantic encodes it, and it must not be encoded twice
+            is_restored = field.name in skipped and field.node.holds(stored.is_serialized_model)
+            reducer = self._as_input() if stored.is_input(node, field) and not is_restored else self
+            if reducer.may_change(field.node, in_model=True):
+                deep[field.name] = reducer
+        return deep
+
+    # How the other values are reduced
+
+    def unfit(self, expected: str, value: object) -> object:
+        """Reject a value that is not the declared kind of collection."""
+        raise mismatch(expected, value)
+
+    def key(self, node: Node) -> Convert:
+        """Return the function for keys, which may have a serializer, or a UTC offset that must be stored."""
+        is_converted = holds_encoded(node) or (self.purpose is Purpose.STORE and is_datetime(node))
+        return self.of(node) if is_converted else same
+
+    def items(self, node: Items) -> Convert:
+        """Return the function for a list. Rows are converted together, and then usually need nothing else."""
+        by_item = super().items(node)
+        convert_rows = rows_converter(node)
+        return (
+            by_item
+            if convert_rows is same
+            else then(convert_rows, if_exact(self.expected(node), same, by_item))
+        )
+
+    def positions(
+        self, converters: Sequence[Convert], container: Callable[[Iterable[object]], object]
+    ) -> Convert:
+        """Return the function for a tuple, which must not be too short either."""
+        convert = super().positions(converters, container)
+
+        def convert_all(value: object) -> object:
+            if (items := items_of(value)) is None:
+                raise mismatch("a list", value)
+            return (
+                convert(value)
+                if len(items) == len(converters)
+                else self.unfit(f"{len(converters)} values", value)
+            )
+
+        return convert_all
+
+    def union(self, node: Union) -> Convert:
+        """Return the function that finds the member of a union, and sends only that member's fields."""
+        select = selector_of(node).select
+        members = self._members(node)
+        if_necessary = [reducer.of(member) for member, reducer in members]
+        # The member's own rule could accept an instance that `_may_lose_tag`.
+        always = [on_first_use(functools.partial(reducer.always, member)) for member, reducer in members]
+
+        def reduce(value: object) -> object:
+            is_instance = sort_of(type(value))
+            if (place := select(value)) is not None:
+                return always[place](value) if is_instance else if_necessary[place](value)
+            if is_instance or isinstance(value, dict | list | tuple):
+                raise mismatch("one of the types in the union", value)
+            return value
+
+        return reduce
+
+    def _named(self, node: Node) -> Convert:
+        select = selector_of(node).select
+        names = member_names(node)
+        reducers = [self.of(member) for member in node.members]
+
+        def reduce(value: object) -> object:
+            if value is None:
+                return None
+            if (place := select(value)) is None:
+                raise mismatch("one of the types in the union", value)
+            return {MEMBER_KEY: names[place], VALUE_KEY: reducers[place](value)}
+
+        return reduce
+
+    def _custom(self, node: Custom) -> Convert:
+        conversion = node.conversion
+        reduce_wire = self.of(node.wire)
+
+        def reduce(value: object) -> object:
+            try:
+                if isinstance(conversion, ArrayType):
+                    return pack_array(conversion, value)
+                converted = conversion.encode(value)
+            except ValueError as error:
+                raise PlacedError(str(error)) from error
+            return reduce_wire(converted)
+
+        return reduce
+
+    def record(self, node: Record) -> Convert:
+        """Return the function that returns the declared fields of an object as a dict or a list."""
+        if not isinstance(node, Model):
+            return self._plain_record(node)
+        if self._is_restorable(node):
+            return stored.RestorableModel(node, functools.partial(self._model, node)).reduce
+        return self._model(node, frozenset())
+
+    def _plain_record(self, node: Record) -> Convert:
+        deep = self._deep_fields(node)
+        parts = {field.name: self.of(field.node) for field in node.fields if field.name in deep}
+        shape = node.shape
+
+        def reduce(value: object) -> object:
+            if node.sort == "typed dict":
+                given = given_fields(node, value)
+            else:
+                instance = value if isinstance(value, node.cls) else instance_maker(node)(value)
+                given = {
+                    field.name: getattr(instance, field.attribute, msgspec.UNSET) for field in node.fields
+                }
+                if shape.layout == "map":  # an array has a value at every position
+                    given = {name: part for name, part in given.items() if part is not msgspec.UNSET}
+            for name, convert in parts.items():
+                if given.get(name, msgspec.UNSET) is not msgspec.UNSET:
+                    given[name] = at(f".{name}", convert, given[name])
+            if shape.tag:
+                given = {shape.tag[0]: shape.tag[1], **given}
+            return list(given.values()) if shape.layout == "array" else given
+
+        return reduce
+
+    def _model(self, node: Model, skipped: frozenset[str]) -> Convert:
+        """Return the function for a model. The fields in `skipped` bypass their serializers."""
+        written = written_fields(node).keys() - skipped
+        deep = self._deep_fields(node, skipped)
+        # pydantic serializes the classes in these fields, so they must be exact instances beforehand.
+        conformed = {
+            field.name for field in node.fields if field.name in written and field.node.holds(Record)
+        }
+        parts = {
+            field.name: deep[field.name].of(field.node)
+            for field in node.fields
+            if field.name in deep.keys() - conformed
+        }
+        reduce_extra = self.of(node.extra) if self._reduces_extra(node) else None
+        pack = packer_of(node, skipped, writes_extra=reduce_extra is None)
+        is_whole = decorators_of(node.cls).model_serializers and not skipped
+        is_root = node.shape.is_wrapper
+
+        def reduce(value: Any) -> object:
+            if conformed or not isinstance(value, node.cls):
+                value = instance_maker(node)(value)
+            packed = pack(value)
+            if is_whole:
+                return packed if is_root else with_marks(value, packed)
+            given = {"root": packed} if is_root else dict(packed)
+            for name, convert in parts.items():
+                try:
+                    if name in given:
+                        given[name] = at("" if is_root else f".{name}", convert, given[name])
+                except PlacedError:
+                    if name not in written:  # a serializer may return another type
+                        raise
+            if reduce_extra:
+                for name, extra in (value.__pydantic_extra__ or {}).items():
+                    given[name] = at(f".{name}", reduce_extra, extra)
+            return given["root"] if is_root else with_marks(value, given)
+
+        return reduce
+
+
+def is_sent_as_it_is(node: Node, value: object) -> bool:
+    """Return whether all objects in a value have exactly their declared classes, and need no conversion."""
+    return is_exact(Reducer().expected(node), value)
+
+
+def _may_lose_tag(union: Node, member: Node) -> bool:
+    """Return whether msgspec would omit the tag of a dataclass in a union if it is only a class-level default."""
+    if not isinstance(member, Record) or member.wrapped or not joins_dataclasses(union):
+        return False
+    return has_class_defaults(member) and bool(tags_of(member))
+
+
+def _encoder(node: Node) -> Convert:
+    """Return the function with which pydantic applies an encoding, such as that of `Base64Bytes`."""
+    serializer = adapter_of(node_of(_without_json_serializers(node))).serializer
+    write = functools.partial(dump, serializer, mode=mode_of_encoded(node))
+    if not holds_json_models(node):
+        return narrowing(node, write)
+    remover = UnsetRemover(node)
+    return narrowing(node, lambda value: remover.remove(value, write(value)))
+
+
+def _without_json_serializers(node: Node) -> object:
+    """Remove the serializers for JSON from a type. In pydantic, they disable its earlier serializers in all modes."""
+    if isinstance(node, Union) and not node.wrapped:
+        return rewritten(node, _without_json_serializers)
+    kept = [note for note in node.notes if not getattr(note, "when_used", "").startswith("json")]
+    return node.declared if len(kept) == len(node.notes) else node.bare.annotated(kept).declared

@@ -1,0 +1,180 @@
+"""Converts a whole list of dicts or database rows to models with one call of pydantic, or to dataclasses with msgspec.
+
+This is several times faster than `conform`, which prepares each row in Python. It is only an attempt: if a row is
+invalid, or needs that preparation, `conform` goes through the list again, and reports the error.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.limits.fail_fast import python_validator
+from rpcfw._core.codec.receive.targets import target_of
+from rpcfw._core.codec.send.exact import ATTRIBUTES, Builder, Rules, expectation, fill_collection, is_exact
+from rpcfw._core.codec.send.stand_ins import copy_unset, has_required_fields
+from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw._core.tree import Entries, Items, Model, Node, Positions, PydanticClass, Record, node_of, per_node
+from rpcfw._core.tree.classes import has_own_model_validate, reads_input
+from rpcfw._core.tree.traits import (
+    has_encoding,
+    holds_messages,
+    is_table,
+    is_unknown_to_pydantic,
+    runs_validators,
+    takes_input,
+)
+
+Attempt = Callable[[list[object]], object]
+"""Converts a list, or raises ValueError."""
+
+
+@per_node
+def rows_converter(node: Items) -> Convert:
+    """Return a function that converts a list of rows to the item type if it can, and returns any other value as it is."""
+    item = node.item
+    if item.wrapped or not isinstance(item, Record):
+        return same
+    if not isinstance(item, PydanticClass) and not is_flat_dataclass(item):
+        return same
+    attempt_for = functools.lru_cache(maxsize=64)(functools.partial(_attempt, item))
+
+    def convert_rows(rows: object) -> object:
+        if (
+            type(rows) is list
+            and len(classes := set(map(type, rows))) == 1
+            and (attempt := attempt_for(*classes))
+        ):
+            try:
+                return attempt(rows)
+            except (ValueError, TypeError, AttributeError):  # a validator may expect another kind of input
+                pass
+        return rows
+
+    return convert_rows
+
+
+def is_flat_dataclass(node: Node) -> bool:
+    """Return whether msgspec can create a dataclass from a dict on its own, without running the program's code."""
+    if not isinstance(node, Record) or node.sort != "dataclass" or node.arguments or runs_validators(node):
+        return False
+    if any(map(holds_messages, node.children)) or not has_required_fields(node):
+        return False
+    return target_of(node).type is node.declared
+
+
+def _attempt(item: Record, cls: type) -> Attempt | None:
+    """Return the function for a list of rows of one class, or None if its result could differ from `conform`'s."""
+    rows = node_of(list[item.declared])  # type: ignore[name-defined]
+    if not isinstance(item, PydanticClass):
+        convert = functools.partial(msgspec.convert, type=rows.declared, builtin_types=(bytes, bytearray))
+        return convert if cls is dict else None
+    if issubclass(cls, item.cls) or item.shape.is_wrapper or item.holds(_needs_preparation):
+        return None
+    if cls is dict:
+        # A validator that receives a dict may modify it, and this one belongs to the program.
+        return None if item.holds(reads_its_input) else _validator(rows, from_attributes=False)
+    if issubclass(cls, Mapping) or has_own_model_validate(item.cls):
+        return None
+    if not sort_of(cls):
+        return _validator(rows, from_attributes=True) if item.shape.reads_attributes else None
+    # The fields of another class are not input: they are decoded, and their defaults have not been validated.
+    if (
+        item.holds(runs_validators)
+        or item.holds(has_encoding)
+        or item.holds(has_aliases)
+        or issubclass(cls, tuple)
+    ):
+        return None
+    validate = _validator(rows, from_attributes=True)
+    has_unset = (
+        isinstance(source := node_of(cls), Model) and not source.is_table and item.holds(_has_defaults)
+    )
+    return _copying_unset(validate) if has_unset else validate
+
+
+def _validator(rows: Node, *, from_attributes: bool) -> Attempt:
+    validate = functools.partial(python_validator(rows), from_attributes=from_attributes, by_name=True)
+    expected = expectation(rows, _RELATED)
+
+    def attempt(values: list[object]) -> object:
+        models = validate(values)
+        if not is_exact(expected, models):
+            raise ValueError("a row may have none of the declared fields")
+        return models
+
+    return attempt
+
+
+def _copying_unset(validate: Attempt) -> Convert:
+    def attempt(values: list[object]) -> object:
+        models = validate(values)
+        assert isinstance(models, list)
+        for source, model in zip(values, models, strict=True):
+            copy_unset(source, model)
+        return models
+
+    return attempt
+
+
+def _needs_preparation(node: Node) -> bool:
+    if is_unknown_to_pydantic(node) or is_table(node):
+        return True
+    if not isinstance(node, Record):
+        return False
+    names = {field.name for field in node.fields}
+    has_crossed_aliases = any(
+        alias in names - {field.name} for field in node.fields for alias in field.aliases
+    )
+    return has_crossed_aliases or (_accepts_unrelated(node) and not isinstance(node, Model))
+
+
+def reads_its_input(node: Node) -> bool:
+    """Return whether a type, or one of its fields, has a validator that receives the raw input."""
+    if isinstance(node, PydanticClass):
+        return any(reads_input(node.cls, field.name) for field in node.fields)
+    return takes_input(node)
+
+
+def has_aliases(node: Node) -> bool:
+    """Return whether a pydantic class has a field with a validation alias."""
+    infos = node.cls.__pydantic_fields__.values() if isinstance(node, PydanticClass) else ()
+    return any(info.validation_alias for info in infos)
+
+
+def _has_defaults(node: Node) -> bool:
+    return isinstance(node, Model) and any(field.default is not REQUIRED for field in node.fields)
+
+
+def _accepts_unrelated(node: Node) -> bool:
+    """Return whether pydantic would create a class from any object, because all of its fields have defaults."""
+    return (
+        isinstance(node, Record)
+        and bool(node.fields)
+        and all(field.default is not REQUIRED for field in node.fields)
+    )
+
+
+class _Related:
+    """Expects that each model without required fields has at least one field set."""
+
+    def is_open(self, node: Node) -> bool:
+        return not node.holds(_accepts_unrelated)
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        if isinstance(node, Items | Positions | Entries):
+            fill_collection(rules, node, lambda part: builder.of(part, self))
+        elif isinstance(node, Model):
+            not_empty: Rules = {set: len}
+            attributes = [("__pydantic_fields_set__", not_empty if _accepts_unrelated(node) else None)]
+            rules[node.cls] = (ATTRIBUTES, attributes)
+            attributes += [(field.name, builder.of(field.node, self)) for field in node.fields]
+        elif not isinstance(node, Record):
+            for member in node.children:
+                rules |= builder.of(member, self) or {member.cls: None}
+
+
+_RELATED = _Related()

@@ -1,0 +1,341 @@
+"""Applies `PlainSerializer` and `WrapSerializer` outside pydantic models, for all formats.
+
+A serializer's output is written as its return type declares. Without one, the parts that still have their declared
+types are written as those, and other objects as their own classes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import dataclasses
+import datetime
+import decimal
+import enum
+import functools
+import typing
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Annotated, Any
+
+from rpcfw._core.codec.common.built_ins import SCALARS, items_of
+from rpcfw._core.codec.common.core_schemas import adapter_of, schema_of, serializing_type
+from rpcfw._core.codec.common.dumping import dump, restore
+from rpcfw._core.codec.common.functions import Convert, on_first_use, same
+from rpcfw._core.codec.common.marks import as_marked_key, as_text_key
+from rpcfw._core.codec.common.walker import Walker
+from rpcfw._core.codec.send.conform import instance_maker, narrowing
+from rpcfw._core.codec.send.stand_ins import as_plain_data
+from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.tree import Custom, Model, Node, Reach, Record, node_of
+from rpcfw._core.tree.traits import (
+    has_encoding,
+    holds_encoded,
+    holds_messages,
+    is_array,
+    is_encoded,
+    is_instance_of,
+    serializers_of,
+    takes_input,
+)
+
+if TYPE_CHECKING:
+    from pydantic import PlainSerializer, WrapSerializer
+
+    Serializer = PlainSerializer | WrapSerializer
+
+_CONVERTED = (decimal.Decimal, datetime.datetime, datetime.date, datetime.time, datetime.timedelta, uuid.UUID)
+"""The types whose values a sender may replace with text or a number."""
+
+_original_texts = ContextVar[Callable[[], set[str | bytes]]]("rpcfw_original_texts", default=set)
+"""Returns the strings and bytes in the input of the serializer whose output is being written."""
+
+Writers = Callable[[Node], Convert]
+"""Returns the function that converts a value of a type to the data of a format. An instance becomes its fields."""
+
+
+def serializer_of(node: Node, writers: Writers | None = None, *, parse: Convert | None = None) -> Convert:
+    """Return a function that applies the serializers in a type's own metadata, and returns Python objects.
+
+    Args:
+        node: A type with serializers.
+        writers: Convert the classes inside the value. Without them, pydantic does.
+        parse: For JSON, converts the result of a writer to built-in types.
+    """
+    inner = node.bare
+    note = serializers_of(node, is_json=parse is not None)[-1]  # it replaces the earlier ones
+    if parse is None:
+        needs_writers = inner.holds(has_encoding, Reach.OUTSIDE_CLASSES) or inner.holds(
+            Custom, Reach.OUTSIDE_CLASSES
+        )
+    else:  # pydantic's JSON mode writes bytes as text instead of base64
+        needs_writers = _has_bytes(inner) and not _writes_bytes_as_text(inner, note)
+    if writers and (needs_writers or inner.holds(Record)):
+        return narrowing(inner, _applied(note, node, writers, parse))
+    write = _applied_for_json(note, node) if parse else _applied_by_pydantic(node)
+    if inner.cls is float:
+        return lambda value: write(float(value) if type(value) is int else value)
+    if inner.cls in _CONVERTED or issubclass(inner.cls, enum.Enum):
+        return lambda value: write(value if isinstance(value, inner.cls) else instance_maker(inner)(value))
+    return narrowing(inner, write)
+
+
+def _has_bytes(node: Node) -> bool:
+    return any(part.cls is bytes for part in node.walk(Reach.OUTSIDE_MODELS))
+
+
+def _writes_bytes_as_text(node: Node, note: Serializer) -> bool:
+    is_bytes = [member.declared for member in node.members] == [bytes]
+    return is_bytes and not _is_wrap(note) and _return_type(note).declared is str
+
+
+def _is_wrap(note: Serializer) -> bool:
+    return is_instance_of(note, "WrapSerializer")
+
+
+def _applied_by_pydantic(node: Node) -> Convert:
+    serializer = adapter_of(serializing_type(node, is_json=False)).serializer
+    return functools.partial(dump, serializer, marks=True, mode="python")
+
+
+def _applied_for_json(note: Serializer, node: Node) -> Convert:
+    to_python = functools.partial(
+        adapter_of(serializing_type(node, is_json=True)).serializer.to_python, by_alias=True
+    )
+    is_for_json = note.when_used.startswith("json") and not _has_bytes(node)
+    if is_for_json or _takes_info(note) or _writes_bytes_as_text(node.bare, note):
+        return functools.partial(to_python, mode="json", fallback=as_plain_data)
+    return functools.partial(to_python, mode="python")
+
+
+def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | None) -> Convert:
+    """Return a function that calls a serializer without pydantic, which would write the classes in its own way."""
+    inner = node.bare
+    promised = _return_type(note)
+    is_json = parse is not None
+    filters = holds_messages(promised) and not _is_wrap(note)
+    arguments = [_info(is_json)] if _takes_info(note) else []
+    if _is_wrap(note):
+        output: _Output = _WrappedOutput(writers, is_json=is_json, filters=False)
+        write_inner = on_first_use(lambda: writers(inner))  # the type may be recursive
+        editable = parse or functools.partial(output.by_class, key=as_text_key)
+        arguments.insert(0, lambda value, index_key=None: editable(write_inner(value)))
+    else:
+        output = _Output(writers, is_json=is_json, filters=filters)
+    write = output.of(promised if filters or _is_wrap(note) else inner)
+    marks = not is_json and inner.holds(Model) and (_is_wrap(note) or not promised.holds(Model))
+    rename = _FieldNames().of(node) if marks and not filters else same
+    function: Callable[..., object] = note.func
+
+    def apply(value: object) -> object:
+        if value is None and note.when_used.endswith("unless-none"):
+            return None
+        result = function(value, *arguments)
+        if isinstance(result, Iterator):
+            result = list(result)
+        if marks and filters:  # filtering would remove the marks
+            return restore(value, write(result))
+        previous = _original_texts.set(functools.cache(lambda: set(_texts_in(value))))
+        try:
+            return write(restore(value, rename(result)) if marks else result)
+        finally:
+            _original_texts.reset(previous)
+
+    return apply
+
+
+@dataclasses.dataclass(frozen=True)
+class _FieldNames(Walker):
+    """Replaces the aliases in dumped models with the names of their fields, which MessagePack and protobuf use."""
+
+    def of(self, node: Node) -> Convert:
+        return self.inside(node) if node.holds(_names_by_alias) and not takes_input(node) else same
+
+    def record(self, node: Record) -> Convert:
+        convert = super().record(node)
+        if not isinstance(node, Model):
+            return lambda value: convert(value) if type(value) in (dict, list, tuple) else value
+        names = _names_by_alias(node) | {field.name: field.name for field in node.fields}
+
+        def rename(value: object) -> object:
+            if sort_of(type(value)):
+                return value
+            if isinstance(value, dict):
+                value = {key if names.get(key, key) in value else names[key]: value[key] for key in value}
+            return convert(value)
+
+        return rename
+
+
+def _names_by_alias(node: Node) -> dict[str, str]:
+    infos = node.cls.model_fields if isinstance(node, Model) else {}
+    return {info.serialization_alias: name for name, info in infos.items() if info.serialization_alias}
+
+
+class _Output(Walker):
+    """Converts a serializer's output, which may have any type, to the data of a format.
+
+    Args:
+        filters: Whether the type is the serializer's return type, so that undeclared fields are removed.
+    """
+
+    def __init__(self, writers: Writers, *, is_json: bool, filters: bool) -> None:
+        self._filters = filters
+        self._writers = writers
+        self._is_json = is_json
+        self._key: Convert = _json_key if is_json else as_marked_key
+        self._writer_of = functools.lru_cache(maxsize=256)(self._class_writer)
+
+    def of(self, node: Node) -> Convert:
+        is_special = serializers_of(node) or is_encoded(node) or isinstance(node, Custom)
+        if not is_special and not isinstance(node, Record):
+            return self.inside(node) if holds_messages(node) else self.by_class
+        if hasattr(node.cls, "__is_pydantic_dataclass__"):
+            return (self._filters and self._class_writer(node.cls)) or self.by_class
+        sort = node.sort if isinstance(node, Record) else ""
+        is_walked = sort in ("typed dict", "dataclass", "struct") and not (is_special or self._filters)
+        write = on_first_use(lambda: self._writers(node))
+
+        def convert(value: object) -> object:
+            if is_encoded(node) and _is_encoded_already(node, value):
+                return value.decode() if self._is_json and isinstance(value, bytes) else value
+            if is_walked and isinstance(value, dict):
+                return self.inside(node)(value)
+            return write(value) if self._is_declared(node, value) else self.by_class(value)
+
+        return convert
+
+    def _is_declared(self, node: Node, value: object) -> bool:
+        """Return whether a part of the output is written as some type, instead of as its own class."""
+        if not isinstance(node, Record):
+            return isinstance(value, node.cls)
+        if self._filters:
+            return bool(sort_of(type(value))) or isinstance(value, Mapping)
+        return isinstance(value, dict) if node.sort == "typed dict" else type(value) is node.cls
+
+    def record(self, node: Record) -> Convert:
+        # As in pydantic, a dict in place of an instance skips the serializers of the class's fields.
+        fields = {
+            field.name: self.of(field.node)
+            for field in node.fields
+            if node.sort == "typed dict" or not field.node.holds(serializers_of, Reach.OUTSIDE_CLASSES)
+        }
+        return lambda value: {
+            self._key(name): fields.get(name, self.by_class)(part) for name, part in value.items()
+        }
+
+    def key(self, node: Node) -> Convert:
+        if not holds_encoded(node):
+            return self._key
+        if self._is_json:
+            return serializer_of(node, parse=same) if serializers_of(node) else self._key
+        return self.of(node)
+
+    def unfit(self, expected: str, value: object) -> object:
+        return self.by_class(value)
+
+    def by_class(self, value: object, key: Convert | None = None) -> object:
+        """Return a copy of a value in which each object is replaced with the fields of its own class."""
+        cls: type = type(value)
+        if cls in SCALARS:
+            return value
+        if write := self._writer_of(cls):
+            return self.by_class(write(value), key)
+        if isinstance(value, Mapping):
+            return {(key or self._key)(name): self.by_class(part, key) for name, part in value.items()}
+        items = list(value) if isinstance(value, Iterator) else items_of(value)
+        if items is None:
+            return value if as_marked_key(value) is value else str(value)
+        if SCALARS.keys() >= set(map(type, items)):
+            return copy.copy(items)
+        return [self.by_class(item, key) for item in items]
+
+    def _class_writer(self, cls: Any) -> Convert | None:
+        if hasattr(cls, "__is_pydantic_dataclass__"):
+            mode = "json" if self._is_json else "python"
+            return functools.partial(cls.__pydantic_serializer__.to_python, mode=mode, by_alias=self._is_json)
+        node = node_of(cls)
+        return self._writers(node) if isinstance(node, Record | Custom) and not is_array(node) else None
+
+
+class _WrappedOutput(_Output):
+    """Converts the objects in the output of a wrap serializer. Its handler has already written the other parts."""
+
+    def of(self, node: Node) -> Convert:
+        inner = node.bare
+        if not inner.holds(Record) or hasattr(inner.cls, "__is_pydantic_dataclass__"):
+            return self.by_class
+        if not isinstance(inner, Record):
+            return self.inside(inner)
+        write = on_first_use(lambda: self._writers(inner))
+
+        def convert(value: object) -> object:
+            if isinstance(value, dict):
+                return self.inside(inner)(value)
+            is_instance = inner.sort != "typed dict" and isinstance(value, inner.cls)
+            return write(value) if is_instance else self.by_class(value)
+
+        return convert
+
+    def key(self, node: Node) -> Convert:
+        return self._key
+
+
+def _is_encoded_already(node: Node, value: object) -> bool:
+    """Return whether a serializer has applied the encoding of a type, such as `Base64Bytes`, to its input."""
+    if not isinstance(value, str | bytes) or value in (originals := _original_texts.get()()):
+        return False
+    try:
+        decoded = adapter_of(node).validate_python(value)
+    except ValueError:
+        return False
+    return decoded in originals if isinstance(decoded, str | bytes) else isinstance(decoded, dict | list)
+
+
+def _texts_in(value: object) -> Iterator[str | bytes]:
+    if isinstance(value, str | bytes):
+        yield value
+    elif isinstance(value, Mapping | list | tuple | set | frozenset):
+        for part in value.values() if isinstance(value, Mapping) else value:
+            yield from _texts_in(part)
+    elif isinstance(node := node_of(type(value)), Record):
+        for field in node.fields:
+            yield from _texts_in(getattr(value, field.attribute, None))
+
+
+def _json_key(key: object) -> object:
+    """Return the keys that msgspec rejects as pydantic writes them."""
+    if type(key) is tuple:
+        return ",".join(str(_json_key(part)) for part in key)
+    if type(key) is bool:
+        return str(key).lower()
+    return "None" if key is None else key
+
+
+def _return_type(note: Serializer) -> Node:
+    """Return the type that a serializer declares for its output, or `Any`."""
+    from pydantic_core import PydanticUndefined
+
+    declared: object = note.return_type
+    if declared is not PydanticUndefined:
+        return node_of(declared)
+    with contextlib.suppress(NameError, TypeError):
+        return node_of(typing.get_type_hints(note.func, include_extras=True).get("return", Any))
+    return node_of(Any)
+
+
+def _takes_info(note: Serializer) -> bool:
+    """Return whether pydantic passes a `SerializationInfo` to a serializer."""
+    schema = schema_of(node_of(Any).annotated([dataclasses.replace(note, return_type=Any)]))
+    return bool(schema["serialization"].get("info_arg"))
+
+
+def _info(is_json: bool) -> object:
+    """Return the `SerializationInfo` that pydantic passes to a serializer. It has no public constructor."""
+    from pydantic import PlainSerializer, TypeAdapter
+
+    found: list[object] = []
+    adapter = TypeAdapter[object](Annotated[Any, PlainSerializer(lambda _, info: found.append(info))])
+    adapter.dump_python(0, mode="json" if is_json else "python", by_alias=is_json, round_trip=not is_json)
+    return found[0]

@@ -1,0 +1,216 @@
+"""The rules for values that rpcfw stores or copies for its own use.
+
+Such a value is read by the ordinary decoder, which runs validators. Serializers are skipped, unless a validator may
+depend on their output. To find that out, the value is decoded again and compared.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+import math
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import Any
+
+from rpcfw._core.codec.common.functions import Convert, on_first_use
+from rpcfw._core.codec.common.model_fields import is_conditional, is_plain_field, serializer_mode
+from rpcfw._core.codec.common.packing import encode_revealing, encode_value, packer_of
+from rpcfw._core.codec.receive.models import BUILT_IN
+from rpcfw._core.codec.receive.targets import decoder_of
+from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.codec.send.serializers import serializer_of
+from rpcfw._core.codec.send.stand_ins import is_revealing
+from rpcfw._core.tree import Model, Node, Reach, TypedField, per_node
+from rpcfw._core.tree.classes import changes_writers, decorators_of, has_validators, reads_input
+from rpcfw._core.tree.traits import holds_secrets, is_open, runs_validators, takes_input
+
+_MINUTE = datetime.timedelta(minutes=1)
+_reduced = ContextVar[dict[tuple[int, Model], tuple[object, object]] | None]("rpcfw_reduced", default=None)
+"""The models that `RestorableModel` has reduced for the current message, each with its result."""
+
+
+def has_no_offset(value: object) -> bool:
+    """Return whether a value loses nothing as a msgpack timestamp, which has no UTC offset."""
+    offset = value.utcoffset() if isinstance(value, datetime.datetime) else None
+    return not offset or bool(
+        offset % _MINUTE
+    )  # text could not keep it either: RFC 3339 has no seconds in an offset
+
+
+def with_offset(value: Any) -> object:
+    """Return a datetime with a UTC offset as text, and any other value as it is."""
+    return value if has_no_offset(value) else datetime.datetime.isoformat(value)
+
+
+def is_input(model: Model, field: TypedField) -> bool:
+    """Return whether a validator of a model receives the data of a field before it is converted."""
+    return reads_input(model.cls, field.name) or takes_input(field.node)
+
+
+def may_need_serializer(node: Node) -> bool:
+    """Return whether a value may be lost without its serializer.
+
+    A validator may reverse the serializer, a secret is masked, and an integer may exceed 64 bits.
+    """
+    has_ints = any(part.cls is int for part in node.walk(Reach.OUTSIDE_CLASSES))
+    return has_ints or node.holds(runs_validators) or holds_secrets(node)
+
+
+def _has_serializer(model: Model, field: TypedField) -> bool:
+    is_whole = decorators_of(model.cls).model_serializers
+    return bool(is_whole or serializer_mode(model, field) or is_conditional(model, field))
+
+
+def is_serialized_model(node: Node) -> bool:
+    """Return whether a type is a pydantic model with a serializer."""
+    return isinstance(node, Model) and any(_has_serializer(node, field) for field in node.fields)
+
+
+@per_node
+def serialized_fields(model: Model) -> frozenset[str]:
+    """Return the fields of a model that a serializer writes, or whose validator receives serialized models."""
+    return frozenset(
+        field.name
+        for field in model.fields
+        if _has_serializer(model, field) or (is_input(model, field) and field.node.holds(is_serialized_model))
+    )
+
+
+def _always_skipped(model: Model) -> frozenset[str]:
+    """Return the fields of a model that have a serializer, and can be stored without it whatever their values."""
+    if model.cls.__private_attributes__:  # a serializer may read them, and they are not stored
+        return frozenset()
+    free = [
+        field
+        for field in model.fields
+        if is_plain_field(model, field)
+        and not (has_validators(model.cls, field.name) or may_need_serializer(field.node))
+    ]
+    if decorators_of(model.cls).model_serializers:  # it applies to all fields or to none
+        return frozenset(field.name for field in free if len(free) == len(model.fields))
+    return frozenset(field.name for field in free if serializer_mode(model, field))
+
+
+def _restorer(node: Node) -> Convert:
+    """Return a function that returns the value that a reader would get for some data."""
+    decode = on_first_use(lambda: decoder_of(node, BUILT_IN))  # the type may be recursive
+    return lambda data: decode(encode_revealing(data) if is_revealing() else encode_value(data))
+
+
+class RestorableModel:
+    """Reduces a model without the serializer of each field that decoding restores without it.
+
+    Args:
+        model: A pydantic model whose validators may depend on its serializers.
+        skipping: Returns the function that reduces an instance without the serializers of some fields.
+    """
+
+    def __init__(self, model: Model, skipping: Callable[[frozenset[str]], Convert]) -> None:
+        self._model = model
+        self._skipping = functools.lru_cache(maxsize=64)(skipping)
+        self._safe = _always_skipped(model)
+        self._serialized = serialized_fields(model)
+        self._restore = _restorer(model)
+        self._is_whole = bool(
+            decorators_of(model.cls).model_serializers
+        )  # it applies to all fields or to none
+        self._untyped = {  # no validator can reverse their serializers
+            field.name
+            for field in model.fields
+            if is_open(field.node)
+            and not (has_validators(model.cls, field.name) or field.node.holds(runs_validators))
+        }
+
+    def reduce(self, value: object) -> object:
+        """Return the data to store for a value."""
+        if self._safe == self._serialized and not changes_writers(value.__class__, self._model.cls):
+            return self._skipping(self._safe)(value)
+        # Each level of a recursive model is reduced twice, so the results of the levels below it are kept.
+        if (known := _reduced.get()) is None:
+            token = _reduced.set({})
+            try:
+                return self._reduce_once(value)
+            finally:
+                _reduced.reset(token)
+        if (key := (id(value), self._model)) not in known:
+            known[key] = value, self._reduce_once(value)
+        return known[key][1]
+
+    def _reduce_once(self, value: object) -> object:
+        if not isinstance(value, self._model.cls):
+            value = instance_maker(self._model)(value)
+        data, changed = self._attempt(value, self._serialized)
+        if changed == set():
+            return data
+        doubtful = self._serialized - self._safe
+        if self._is_whole or (changed is None and len(doubtful) == 1):
+            return self._skipping(self._safe - (changed or set()))(value)
+        if changed is None:
+            changed = {name for name in doubtful if self._attempt(value, self._safe | {name})[1] != set()}
+        return self._skipping(self._serialized - changed)(value)
+
+    def _attempt(self, value: Any, skipped: frozenset[str]) -> tuple[object, set[str] | None]:
+        """Return the data without some serializers, and the fields that this changes, or None if it is invalid."""
+        try:
+            data = self._skipping(skipped)(value)
+            copy = self._restore(data)
+            changed = {
+                name for name in skipped - self._safe if _differs(getattr(copy, name), getattr(value, name))
+            }
+            loses_private = copy.__pydantic_private__ != value.__pydantic_private__
+            if loses_private or changes_writers(value.__class__, self._model.cls):
+                changed |= self._written_differently(value, copy)
+            elif changed & self._untyped:
+                changed -= self._untyped - self._written_differently(value, copy)
+        except Exception:  # a validator may raise anything for input that it does not expect
+            return None, None
+        return data, changed
+
+    def _written_differently(self, first: object, second: object) -> set[str]:
+        """Return the fields for which the serializers of two instances have different output."""
+        one, other = map(packer_of(self._model), (first, second))
+        names = {field.name for field in self._model.fields}
+        if self._is_whole or self._model.shape.is_wrapper:
+            return set() if _is_same(one, other) else names
+        return {name for name in names if not _is_same(one.get(name), other.get(name))}
+
+
+def _differs(first: object, second: object) -> bool:
+    """Return whether two values differ. NaN equals NaN, and arrays are compared as a whole."""
+    with contextlib.suppress(ValueError):  # an array has no truth value
+        if first == second:
+            return False
+    return repr(first) != repr(second) or encode_revealing(first) != encode_revealing(second)
+
+
+def _is_same(first: object, second: object) -> bool:
+    return bool(first == second) or encode_revealing(first) == encode_revealing(second)
+
+
+def restorable(node: Node, reduce_plain: Convert) -> Convert:
+    """Return a function that applies a type's serializers only if decoding then restores the value, and not otherwise.
+
+    Args:
+        node: A type with serializers in its own metadata.
+        reduce_plain: Reduces a value of that type without the serializers.
+    """
+    serialize = serializer_of(node)
+    restore = _restorer(node)
+
+    def restores(data: object, value: object) -> bool:
+        try:
+            copy = restore(data)
+            return math.isclose(copy, value) if type(value) is float else bool(copy == value)
+        except Exception:  # a validator may raise anything for input that it does not expect
+            return False
+
+    def reduce(value: object) -> object:
+        data = reduce_plain(value)
+        if restores(data, value):
+            return data
+        serialized = serialize(value)
+        return serialized if restores(serialized, value) else data
+
+    return reduce

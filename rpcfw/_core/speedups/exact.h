@@ -1,0 +1,127 @@
+/* Tests whether a value has exactly the classes that an encoder expects. rpcfw/_core/codec/send/exact.py describes the
+rules, and has the same test in Python.
+
+Each function returns 1 or 0, or -1 with an exception set. A rule or an attribute can run Python code that changes the
+value, so the functions hold a reference to each part while they test it. */
+
+enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED };
+
+static int satisfies(PyObject *rule, PyObject *value);
+
+static inline int matches(PyObject *expected, PyObject *value) {
+    if (expected == Py_None) return 1;
+    PyObject *rule = PyDict_GetItemWithError(expected, (PyObject *)Py_TYPE(value));
+    if (rule == NULL) return PyErr_Occurred() ? -1 : 0;
+    if (rule == Py_None) return 1;
+    if (Py_EnterRecursiveCall(" while checking a value")) return -1;
+    Py_INCREF(value);
+    int result = satisfies(rule, value);
+    Py_DECREF(value);
+    Py_LeaveRecursiveCall();
+    return result;
+}
+
+static int items_match(PyObject *expected, PyObject *value) {
+    PyObject *items = PySequence_Fast(value, "expected a collection");
+    if (items == NULL) return -1;
+    int result = 1;
+    for (Py_ssize_t i = 0; result > 0 && i < PySequence_Fast_GET_SIZE(items); i++)
+        result = matches(expected, PySequence_Fast_GET_ITEM(items, i));
+    Py_DECREF(items);
+    return result;
+}
+
+static int positions_match(PyObject *positions, PyObject *value) {
+    Py_ssize_t count = PyList_GET_SIZE(positions);
+    int result = PySequence_Fast_GET_SIZE(value) == count;
+    for (Py_ssize_t i = 0; result > 0 && i < count; i++) {
+        if (PySequence_Fast_GET_SIZE(value) != count) return 0;
+        result = matches(PyList_GET_ITEM(positions, i), PySequence_Fast_GET_ITEM(value, i));
+    }
+    return result;
+}
+
+static int values_match(PyObject *expected, PyObject *value) {
+    PyObject *part;
+    int result = 1;
+    for (Py_ssize_t at = 0; result > 0 && PyDict_Next(value, &at, NULL, &part);) result = matches(expected, part);
+    return result;
+}
+
+static int keys_match(PyObject *keys, PyObject *value) {
+    PyObject *key, *part;
+    int result = 1;
+    for (Py_ssize_t at = 0; result > 0 && PyDict_Next(value, &at, &key, &part);) {
+        if (!PyUnicode_CheckExact(key)) return 0; /* comparing another key could run Python code */
+        PyObject *expected = PyDict_GetItemWithError(keys, key);
+        result = expected == NULL ? 0 : matches(expected, part);
+    }
+    return result;
+}
+
+static int attributes_match(PyObject *attributes, PyObject *value) {
+    int result = 1;
+    for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(attributes); i++) {
+        PyObject *pair = PyList_GET_ITEM(attributes, i);
+        PyObject *part = PyObject_GetAttr(value, PyTuple_GET_ITEM(pair, 0));
+        if (part != NULL) {
+            result = matches(PyTuple_GET_ITEM(pair, 1), part);
+            Py_DECREF(part);
+        } else if (PyErr_ExceptionMatches(PyExc_AttributeError) || PyErr_ExceptionMatches(PyExc_KeyError)) {
+            PyErr_Clear(); /* the field is not set */
+        } else {
+            result = -1;
+        }
+    }
+    return result;
+}
+
+static int stored_match(PyObject *attributes, PyObject *value) {
+    PyObject *state = PyObject_GenericGetDict(value, NULL);
+    if (state == NULL) return -1;
+    int result = 1;
+    for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(attributes); i++) {
+        PyObject *pair = PyList_GET_ITEM(attributes, i);
+        PyObject *part = PyDict_GetItemWithError(state, PyTuple_GET_ITEM(pair, 0));
+        if (part != NULL)
+            result = matches(PyTuple_GET_ITEM(pair, 1), part);
+        else
+            result = PyErr_Occurred() ? -1 : 0;
+    }
+    Py_DECREF(state);
+    return result;
+}
+
+static int satisfies(PyObject *rule, PyObject *value) {
+    if (!PyTuple_CheckExact(rule)) {
+        PyObject *answer = PyObject_CallOneArg(rule, value);
+        int result = answer == NULL ? -1 : PyObject_IsTrue(answer);
+        Py_XDECREF(answer);
+        return result;
+    }
+    PyObject *details = PyTuple_GET_ITEM(rule, 1);
+    switch (PyLong_AsLong(PyTuple_GET_ITEM(rule, 0))) {
+    case RULE_ITEMS: return items_match(details, value);
+    case RULE_VALUES: return values_match(details, value);
+    case RULE_POSITIONS: return positions_match(details, value);
+    case RULE_KEYS: return keys_match(details, value);
+    case RULE_ATTRIBUTES: return attributes_match(details, value);
+    case RULE_STORED: return stored_match(details, value);
+    }
+    PyErr_SetString(PyExc_ValueError, "unknown kind of rule");
+    return -1;
+}
+
+/* Takes (expected, value). */
+static PyObject *is_exact(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 2) return PyErr_Format(PyExc_TypeError, "is_exact takes what is expected, and one value");
+    int result = matches(given[0], given[1]);
+    return result < 0 ? NULL : PyBool_FromLong(result);
+}
+
+/* Pass a value to one of two functions. Takes (expected, exact, otherwise, value). */
+static PyObject *if_exact(PyObject *module, PyObject *const *given, Py_ssize_t count) {
+    if (count != 4) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
+    int result = matches(given[0], given[3]);
+    return result < 0 ? NULL : PyObject_CallOneArg(given[result ? 1 : 2], given[3]);
+}
