@@ -60,9 +60,10 @@ def has_note(node: Node, *names: str) -> bool:
 
 def foreign_kind(cls: type) -> str | None:
     """Return the name that schemas use for a class that pydantic converts, such as "str" for `HttpUrl`, or None."""
+    names = pydantic_names(cls)
     if issubclass(cls, TEXT_LIKE):
         return "str"
-    return next((_FOREIGN_KINDS[name] for name in pydantic_names(cls) if name in _FOREIGN_KINDS), None)
+    return next((_FOREIGN_KINDS[name] for name in names if name in _FOREIGN_KINDS), None)
 
 
 def is_sent_as_name(node: Node) -> bool:
