@@ -24,7 +24,7 @@ import msgspec
 from rpcfw._core.codec import plan_of
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints import arguments_of
-from rpcfw._core.hints.shape import REQUIRED, if_loaded, read_shape, sort_of
+from rpcfw._core.hints.shape import REQUIRED, if_loaded, is_pydantic_dataclass, read_shape, sort_of
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Reference, node_of
@@ -219,7 +219,7 @@ def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[An
 def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
     """Return the default of each field to compare, in alphabetical order, without resolving the annotations."""
     if dataclasses.is_dataclass(cls):
-        fields = [(each.name, each.default, each.default_factory) for each in dataclasses.fields(cls)]
+        fields = [(each.name, *_default_of(cls, each)) for each in dataclasses.fields(cls)]
     else:
         pairs = itertools.zip_longest(
             cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], fillvalue=...
@@ -237,6 +237,16 @@ def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
     }
 
 
+def _default_of(cls: Any, field: dataclasses.Field[Any]) -> tuple[Any, Any]:
+    """Return the default and the default factory of a dataclass's field, each of which may be `MISSING`."""
+    if not is_pydantic_dataclass(cls):
+        return field.default, field.default_factory
+    info = cls.__pydantic_fields__[field.name]  # `field.default` may be a `pydantic.Field(...)`
+    if info.default_factory:
+        return dataclasses.MISSING, info.default_factory
+    return dataclasses.MISSING if info.is_required() else info.default, dataclasses.MISSING
+
+
 def _filled_by_hooks(cls: Any) -> Set[str]:
     """Return the fields whose default could be a placeholder, if a message class has a hook that can replace it."""
     validators = getattr(getattr(cls, "__pydantic_decorators__", None), "model_validators", None)
@@ -251,7 +261,9 @@ def _filled_by_hooks(cls: Any) -> Set[str]:
             name: field.default for name, field in cls.model_fields.items() if not field.is_required()
         }
     elif dataclasses.is_dataclass(cls):
-        defaults = {each.name: each.default if each.init else None for each in dataclasses.fields(cls)}
+        defaults = {
+            each.name: _default_of(cls, each)[0] if each.init else None for each in dataclasses.fields(cls)
+        }
     else:
         defaults = dict(zip(cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], strict=False))
     return {name for name, default in defaults.items() if _may_be_placeholder(default)}
