@@ -22,6 +22,7 @@ from rpcfw._core.hints import class_of
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.tree import Record
 from rpcfw._core.tree.stored import annotations_in, record_of, stored_fields
+from rpcfw._core.tree.unions import named_member
 from rpcfw.transactions._outbox import Topic
 from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import FORMAT, Reserved, execute, fetch, insert, now_ms
@@ -133,9 +134,12 @@ def _partner(item: dict[Any, Any], candidates: dict[str, dict[Any, Any]]) -> str
 
 
 def _mapping(pairs: list[tuple[Any, Any]]) -> Any:
-    """Return a decoded map as a dict, or as a list if its keys are objects."""
-    is_plain = not any(isinstance(key, dict | list) for key, _ in pairs)
-    return dict(pairs) if is_plain else [part for pair in pairs for part in pair]
+    """Return a decoded map as a dict, as a list if its keys are objects, or as the value of an untagged union."""
+    if any(isinstance(key, dict | list) for key, _ in pairs):
+        return [part for pair in pairs for part in pair]
+    mapping = dict(pairs)
+    member = named_member(mapping)  # release 0.4.0 stored the value without the name of its member
+    return member[1] if member else mapping
 
 
 def _parts_of(declared: object) -> list[object]:

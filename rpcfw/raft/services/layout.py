@@ -17,6 +17,7 @@ from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Field, sort_of
 from rpcfw._core.tree import Choice, Custom, Node, Record, Union, node_of, per_node
 from rpcfw._core.tree.stored import annotations_in, record_of, stored_fields
 from rpcfw._core.tree.traits import is_described
+from rpcfw._core.tree.unions import is_untagged, member_names
 from rpcfw.raft.services.values import LISTS, MAPS, comparable
 
 _Pieces = Iterator[tuple["Layout", Any]]
@@ -37,6 +38,12 @@ def description_of(declared: object) -> str:
         else:
             words += _labels_outside_classes(part, seen=[])
     return str(zlib.crc32(" ".join(words).encode()))
+
+
+def union_names(declared: object) -> str:
+    """Return the member names that the untagged unions in a type write. `description_of` does not cover them."""
+    unions = filter(is_untagged, node_of(declared).walk())
+    return "".join(f" {name}" for union in unions for name in member_names(union))
 
 
 @per_node

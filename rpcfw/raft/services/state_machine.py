@@ -36,7 +36,7 @@ from rpcfw.raft.services.attributes import Attributes
 from rpcfw.raft.services.command_context import call_of
 from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
-from rpcfw.raft.services.layout import description_of
+from rpcfw.raft.services.layout import description_of, union_names
 from rpcfw.raft.services.ledger import DECLARED, NOT_RUN, SIZE, UNKNOWN, Ledger, pack
 from rpcfw.raft.services.outcomes import Outcomes, Stored
 from rpcfw.raft.services.values import canonical, joined
@@ -173,7 +173,7 @@ class ServiceMachine:
             # An untyped result may show the state's fields.
             is_untyped = any(each in types for each in (Any, object, dict, list, tuple))
             version = (
-                description_of(codec.spec.result),
+                description_of(codec.spec.result) + union_names(codec.spec.result),
                 is_untyped and sorted(self.attributes.origins.items()),
             )
             self._tags[name] = self.ledger.tag(f"the outcome of {codec.path}", version)
