@@ -125,12 +125,14 @@ nav:
           - examples/transactions/README.md
   - Reference:
       - reference/api.md
+      - reference/messages.md
       - reference/command-line.md
       - reference/options.md
       - reference/configuration-keys.md
       - reference/metrics.md
       - reference/wire-format.md
       - reference/deprecated-names.md
+      - known-limits.md
       - comparison.md
       - Modules: []  # filled from reference/api.md
   - Internals:

@@ -1,6 +1,6 @@
 """The only differences that the test permits between a sent value and the value that arrives.
 
-The manual lists the same rows in docs/guide/messages.md, under "Differences between protocols".
+The manual lists the same rows in docs/reference/messages.md, under "Differences between protocols".
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ def test_a_value_arrives_unchanged_or_is_rejected_clearly(core, examples):
 
 @pytest.mark.parametrize("name", DIFFERENCES)
 def test_the_manual_lists_each_permitted_difference(name):
-    page = (Path(__file__).parents[2] / "docs/guide/messages.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/messages.md").read_text()
     table = page.partition("## Differences between protocols")[2].partition("\n## ")[0]
     cells = [line.split(" | ") for line in table.splitlines() if line.startswith("| ")]
     rows = {value: protocols for protocols, value, _ in cells}
