@@ -18,9 +18,9 @@ import sqlalchemy
 import typing_extensions
 from sqlalchemy import orm
 
-from rpcfw._core.codec.models import extra_type
 from rpcfw._core.hints import is_protocol
 from rpcfw._core.snapshot import is_mapped
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.calls.stub import as_coroutine_function
 from rpcfw._protocols.protobuf.forms import _is_simple_dataclass
 
@@ -113,7 +113,7 @@ def test_pydantic_reveals_its_dataclasses_and_the_type_of_extra_fields():
     class Point:
         x: int
 
-    assert extra_type(Open) is int
+    assert node_of(Open).extra.cls is int
     assert Point.__is_pydantic_dataclass__
 
 

@@ -11,9 +11,8 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec import MessageError, plan_of
+from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._core.codec.common.arrays import receiving_arrays
-from rpcfw._core.codec import json_encoder
 from rpcfw._core.codec.plan import in_one_buffer
 from rpcfw._core.hints import SETS
 from rpcfw._core.text.logs import get_logger

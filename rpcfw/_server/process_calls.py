@@ -250,7 +250,9 @@ def _restore(where: _Where) -> _Outcome | None:
     return None
 
 
-def _run_in_process(where: _Where, data: bytes, limits: tuple[int | None, int | None, int], slot: int) -> _Outcome:
+def _run_in_process(
+    where: _Where, data: bytes, limits: tuple[int | None, int | None, int], slot: int
+) -> _Outcome:
     """Call the method inside a pool process. Never raises an exception."""
     from rpcfw._server.pool_process import is_abandoned  # imported here, as few servers need it
 

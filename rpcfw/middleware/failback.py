@@ -16,7 +16,6 @@ from typing import Any, Self
 
 import msgspec
 
-from rpcfw._core.tree import node_of
 from rpcfw._core.call import Call, Handler, attach_rules
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.codec.send.conform import instance_maker
@@ -26,6 +25,7 @@ from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.snapshot import ROW, Found, snapshot
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import node_of
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")

@@ -91,7 +91,8 @@ class Outbox:
 
     async def send(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
         """Add a message to the session's transaction, and return its ID."""
-        plan, id = plan_of(topic.type, reveal=True, stored=True), new_id()
+        plan = plan_of(topic.type, reveal=True, stored=True, names_members=False)
+        id = new_id()
         try:
             plan.decode(body := joined(plan.encode(message)))
         except Exception as error:

@@ -22,7 +22,6 @@ from rpcfw._core.hints import class_of
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.tree import Record
 from rpcfw._core.tree.stored import annotations_in, record_of, stored_fields
-from rpcfw._core.tree.unions import named_member
 from rpcfw.transactions._outbox import Topic
 from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import FORMAT, Reserved, execute, fetch, insert, now_ms
@@ -82,13 +81,13 @@ class TypeVersion:
 
     def _losses(self, body: bytes) -> list[_Loss]:
         """Return the objects that would lose fields."""
-        plan = plan_of(self._topic.type, reveal=True, stored=True)
+        plan = plan_of(self._topic.type, reveal=True, stored=True, names_members=False)
         if (kept := joined(plan.encode(message := plan.decode_stored(body)))) == body:
             return []
         shown = kept
         # Release 0.3.0 stored the output of serializers, which may add keys.
         with contextlib.suppress(Exception):
-            shown = joined(plan_of(self._topic.type, reveal=True).encode(message))
+            shown = joined(plan_of(self._topic.type, reveal=True, names_members=False).encode(message))
         trees = (
             unpackb(each, strict_map_key=False, object_pairs_hook=_mapping) for each in (body, kept, shown)
         )
@@ -134,12 +133,9 @@ def _partner(item: dict[Any, Any], candidates: dict[str, dict[Any, Any]]) -> str
 
 
 def _mapping(pairs: list[tuple[Any, Any]]) -> Any:
-    """Return a decoded map as a dict, as a list if its keys are objects, or as the value of an untagged union."""
-    if any(isinstance(key, dict | list) for key, _ in pairs):
-        return [part for pair in pairs for part in pair]
-    mapping = dict(pairs)
-    member = named_member(mapping)  # release 0.4.0 stored the value without the name of its member
-    return member[1] if member else mapping
+    """Return a decoded map as a dict, or as a list if its keys are objects."""
+    is_plain = not any(isinstance(key, dict | list) for key, _ in pairs)
+    return dict(pairs) if is_plain else [part for pair in pairs for part in pair]
 
 
 def _parts_of(declared: object) -> list[object]:

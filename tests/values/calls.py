@@ -14,8 +14,6 @@ import fastapi
 import jsonschema
 
 import rpcfw
-from rpcfw._core.codec.send.conform import is_fragile_union
-from rpcfw._core.codec.pydantic_types import nested_types
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.mcp import raw as mcp
@@ -254,10 +252,7 @@ class Peers:
             return  # FastAPI has no result to compare with
         reference, result = Trip(trip.example, "JSON", "result"), json.loads(messages[1]["body"])
         compare_json(reference, root, result)  # FastAPI loses the aliased fields of a bare generic model
-        if trip.example.form == "int for Decimal" and any(
-            map(is_fragile_union, nested_types(program.module.Payload))
-        ):
-            # The manual's table says that such a number is written as a string.
+        if trip.example.form == "int for Decimal":  # FastAPI writes a number, and rpcfw the declared string
             data, result = (json.loads(json.dumps(part), parse_int=str) for part in (data, result))
         ours, theirs = (comparable(part, has_sets=program.shape.contains(*SETS)) for part in (data, result))
         if ours != theirs and not reference.faults:

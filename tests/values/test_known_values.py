@@ -17,8 +17,7 @@ import pytest
 from typing_extensions import TypedDict
 
 import rpcfw
-from rpcfw._core.codec import encode_revealing, encode_value, plan_of
-from rpcfw._core.codec import json_encoder
+from rpcfw._core.codec import encode_revealing, encode_value, json_encoder, plan_of
 from rpcfw._core.codec.common.marks import marked_name
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.method import proto_method

@@ -17,8 +17,7 @@ from numpy.typing import NDArray
 from pydantic import BaseModel, Json, PlainSerializer, WrapSerializer
 from typing_extensions import TypedDict
 
-from rpcfw._core.codec import plan_of
-from rpcfw._core.codec import json_encoder
+from rpcfw._core.codec import json_encoder, plan_of
 from tests.values.test_known_values import serving
 
 

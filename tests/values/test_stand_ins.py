@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 from pydantic import BaseModel
 from typing_extensions import TypedDict
 
-from rpcfw._core.codec import plan_of
+from rpcfw._core.codec import json_encoder, plan_of
 from rpcfw._core.codec.send.conform import instance_maker
-from rpcfw._core.codec import json_encoder
 from rpcfw._core.result_copy import decode_copy, encode_copy
+from rpcfw._core.tree import node_of
 from tests.protocols.amplifiers import NumericExtras
 from tests.values.test_known_values import serving
 
@@ -176,7 +176,7 @@ def test_a_subclass_of_a_declared_os_error_is_sent():
 
     class Banned(Denied): ...
 
-    assert instance_maker(Denied)(Banned("ada")) == Denied("ada")
+    assert instance_maker(node_of(Denied))(Banned("ada")) == Denied("ada")
 
 
 @pytest.mark.slow
@@ -188,9 +188,9 @@ def test_many_numbers_in_extra_fields_are_within_the_memory_limit():
 def test_an_invalid_value_is_rejected_with_its_path():
     limited = model(Annotated[int, pydantic.Field(default=1, le=9, alias="Data")])
     with pytest.raises(ValueError, match="less than or equal to 9"):
-        instance_maker(Box[limited])(Box(data={"Data": 10}))
+        instance_maker(node_of(Box[limited]))(Box(data={"Data": 10}))
     with pytest.raises(ValueError, match=r"data\[0\]\.name"):
-        instance_maker(dataclass(Annotated[list[User], pydantic.AfterValidator(list)]))(
+        instance_maker(node_of(dataclass(Annotated[list[User], pydantic.AfterValidator(list)])))(
             {"data": [{"name": 1}]}
         )
 
@@ -214,7 +214,7 @@ def test_the_numbers_of_a_sqlmodel_table_keep_their_values():
             super().__init__()
             self.__dict__.update(values)
 
-    assert instance_maker(model((Decimal, 0)))(Balance()).model_fields_set == {"data"}
+    assert instance_maker(node_of(model((Decimal, 0))))(Balance()).model_fields_set == {"data"}
     assert plan_of(Balance).json_decoder()(b'{"data": 1.50}').data * 2 == 3
     assert json_encoder(model((Decimal, Decimal(0))))(Balance()) == b'{"data":"0.00"}'
 
@@ -222,7 +222,7 @@ def test_the_numbers_of_a_sqlmodel_table_keep_their_values():
 def test_the_unset_fields_of_nested_models_of_another_class_stay_unset():
     author = pydantic.create_model("Author", name=str, role=(str, pydantic.Field("", alias="Role")))
     patch = pydantic.create_model("Patch", data=list[author], __config__={"from_attributes": True})
-    created = instance_maker(patch)(model(list[User])(data=[User(name="ada")]))
+    created = instance_maker(node_of(patch))(model(list[User])(data=[User(name="ada")]))
     assert created.model_dump(exclude_unset=True) == {"data": [{"name": "ada"}]}
 
 
@@ -230,7 +230,7 @@ def test_a_validator_that_moves_items_does_not_unset_their_fields():
     author = pydantic.create_model("Author", name=str, role=(str, pydantic.Field("", alias="Role")))
     moved = Annotated[list[author], pydantic.AfterValidator(lambda items: items[::-1])]
     patch = pydantic.create_model("Patch", data=moved, __config__={"from_attributes": True})
-    created = instance_maker(patch)(
+    created = instance_maker(node_of(patch))(
         model(list[User])(data=[User(name="ada"), User(name="bea", role="admin")])
     )
     assert created.data[0].model_fields_set == {"name", "role"}
@@ -251,7 +251,7 @@ class Authors(BaseModel, from_attributes=True):
 
 
 def test_the_unset_fields_of_a_normalized_item_stay_unset():
-    created = instance_maker(Authors)(model(list[User])(data=[User(name="ada ")]))
+    created = instance_maker(node_of(Authors))(model(list[User])(data=[User(name="ada ")]))
     assert created.model_dump(exclude_unset=True) == {"data": [{"name": "ADA"}]}
 
 
@@ -265,7 +265,7 @@ def test_an_outer_validator_that_moves_items_does_not_unset_their_fields():
             return self
 
     users = model(list[User])(data=[User(name="ADA"), User(name="BEA", role="guest")])
-    created = instance_maker(Patch)(model(type(users))(data=users))
+    created = instance_maker(node_of(Patch))(model(type(users))(data=users))
     assert created.data.data[0].model_fields_set == {"name", "role"}
 
 

@@ -19,8 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
-from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
-from rpcfw._core.codec import json_encoder
+from rpcfw._core.codec import encode_value, json_encoder, plan_of, plan_of_arguments
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.method_codec import ErrorCodec

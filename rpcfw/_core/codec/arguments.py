@@ -116,6 +116,7 @@ def plan_of_arguments(
     *,
     reveal: bool = True,
     stored: bool = False,
+    names_members: bool = True,
 ) -> ArgumentsPlan:
     """Return the codec for a call's arguments. Methods with the same parameters share one.
 
@@ -125,18 +126,20 @@ def plan_of_arguments(
         required: The sentinel that means "no default".
         reveal: Whether to send the values of secrets.
         stored: Whether rpcfw stores or copies the arguments for its own use, as in `plan_of`.
+        names_members: Whether the members of untagged unions are named, as in `plan_of`.
     """
+    reducer = reducer_for(stored, names_members)
     defaults = [msgspec.NODEFAULT if default is required else default for _, _, default in fields]
     parameters = tuple(
         _Parameter(field, node_of(declared), default, type(default))
         for (field, declared, _), default in zip(fields, defaults, strict=True)
     )
     if all(default is msgspec.NODEFAULT or isinstance(default, _IMMUTABLE) for default in defaults):
-        return _shared_plan("arguments", parameters, reveal, stored)
-    return _plan(name, parameters, reveal, stored)
+        return _shared_plan("arguments", parameters, reveal, reducer)
+    return _plan(name, parameters, reveal, reducer)
 
 
-def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, stored: bool) -> ArgumentsPlan:
+def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: Reducer) -> ArgumentsPlan:
     names = tuple(each.name for each in parameters)
     nodes = tuple(each.node for each in parameters)
     are_optional = [each.default is not msgspec.NODEFAULT for each in parameters]
@@ -159,7 +162,7 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, stored: b
         )
         if binaries:
             encode = _without_copying(names, encode, write)
-        encode = _reducing(names, nodes, reducer_for(stored), encode, encode, reveal)
+        encode = _reducing(names, nodes, reducer, encode, encode, reveal)
         return (
             sending_arrays(encode, borrow=reveal) if any(node.holds(is_array) for node in nodes) else encode
         )
@@ -224,7 +227,9 @@ def _reducing(
 
 def _each_argument(names: Sequence[str], steps: Sequence[Convert], reveal: bool) -> Convert:
     def convert(values: Arguments) -> Arguments:
-        return tuple(at(f".{name}", step, value) for name, step, value in zip(names, steps, values, strict=True))
+        return tuple(
+            at(f".{name}", step, value) for name, step, value in zip(names, steps, values, strict=True)
+        )
 
     return revealing(convert) if reveal else convert
 

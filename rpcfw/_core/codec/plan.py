@@ -165,20 +165,28 @@ def _is_unusual(node: Node) -> bool:
     ) and not dataclasses.is_dataclass(node.cls)
 
 
-def plan_of(declared: object, *, reveal: bool = False, stored: bool = False) -> Plan:
+def plan_of(
+    declared: object, *, reveal: bool = False, stored: bool = False, names_members: bool = True
+) -> Plan:
     """Return the encoder and decoder for a type. Raises TypeError if it cannot be serialized.
 
-    Secrets are masked unless `reveal` is true. Set `stored` for a value that rpcfw stores or copies for its own use,
-    so that the user's serializers do not change it. Both kinds of plan decode the same data.
+    The options only affect the encoder. All plans of a type decode the same data.
+
+    Args:
+        declared: The type.
+        reveal: Whether secrets keep their values. Otherwise, they are masked.
+        stored: Whether rpcfw stores or copies the value for its own use, so that serializers must not change it.
+        names_members: Whether the members of untagged unions are named. Release 0.4.0 stored such unions in Raft
+            state and in the outbox without names, and must be able to read what later releases store there.
     """
-    return _plan(node_of(declared), reveal, stored)
+    return _plan(node_of(declared), reveal, reducer_for(stored, names_members))
 
 
 @per_node
-def _plan(node: Node, reveal: bool, stored: bool) -> Plan:
+def _plan(node: Node, reveal: bool, reducer: Reducer) -> Plan:
     def build_encoder() -> Convert:
         write = encode_revealing if reveal else encode_value
-        encode = _reducing(node, reducer_for(stored), write, write, reveal)
+        encode = _reducing(node, reducer, write, write, reveal)
         if node.holds(is_array):
             return sending_arrays(encode)
         return _without_copying(encode) if node.declared is bytes else encode
@@ -193,9 +201,9 @@ def _decoders(node: Node) -> Decoders:
     return lazy_decoders(lambda: decoders_of(node), node)
 
 
-def reducer_for(stored: bool) -> Reducer:
+def reducer_for(stored: bool, names_members: bool) -> Reducer:
     """Return the reducer for values that are sent, or for those that are stored."""
-    return Reducer(Purpose.STORE if stored else Purpose.SEND)
+    return Reducer(Purpose.STORE if stored else Purpose.SEND, names_members)
 
 
 def _reducing(node: Node, reducer: Reducer, exact: Convert, finish: Convert, reveal: bool) -> Convert:

@@ -10,13 +10,13 @@ import asyncio
 import traceback
 from typing import TypeGuard
 
-from rpcfw._core.tree import node_of
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import node_of
 from rpcfw.crash_points import tell_host
 from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, ServiceError
 

@@ -15,14 +15,20 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of, plan_of_arguments
+from rpcfw._core.codec import (
+    ArgumentsPlan,
+    MessageError,
+    MessageTooLarge,
+    encode_json,
+    json_encoder,
+    plan_of,
+    plan_of_arguments,
+)
+from rpcfw._core.codec.common.functions import same
+from rpcfw._core.codec.limits.json import check_json
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.json import check_representable
-from rpcfw._core.codec import encode_json, json_encoder
-from rpcfw._core.codec.limits.json import check_json
-from rpcfw._core.codec import MessageTooLarge
 from rpcfw._core.codec.send.serializers import serializer_of
-from rpcfw._core.codec.common.functions import same
 from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.tree import Choice, node_of

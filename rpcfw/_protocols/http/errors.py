@@ -9,9 +9,8 @@ from typing import Any, Final
 import msgspec
 
 import rpcfw._protocols.dispatcher  # noqa: F401  # before its submodules, or threads can deadlock
-from rpcfw._core.codec import MessageError
+from rpcfw._core.codec import MessageError, encode_json, json_encoder
 from rpcfw._core.codec.send.conform import instance_maker
-from rpcfw._core.codec import encode_json, json_encoder
 from rpcfw._core.interface.http_mapping import STATUS_OF, status_of_declared
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.tree import node_of
@@ -122,9 +121,7 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
     else:
         try:
             values = tuple(  # text in a secret field must be masked too
-                instance_maker(field)(value)
-                if type(value) is str and holds_secrets(field)
-                else value
+                instance_maker(field)(value) if type(value) is str and holds_secrets(field) else value
                 for field, value in zip(node_of(declared.plan.type).children, values, strict=True)
             )
             fields = msgspec.Raw(json_encoder(declared.plan.type)(declared.plan.record(values)))

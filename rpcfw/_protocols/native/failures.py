@@ -10,7 +10,6 @@ from typing import Any
 import msgpack
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.limits.bounds import LimitError
 from rpcfw._core.codec.limits.msgpack import count_msgpack
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._protocols.dispatcher.outcomes import caller_error, unreadable_exception, unsendable
@@ -52,7 +51,9 @@ def pack_caller_error(codec: MethodCodec, error: Exception) -> bytes:
 def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: bool) -> Exception:
     """Decode an error reply into the declared error type or an `RpcError`."""
     if count_msgpack(bytes(body), _MAX_CONTAINERS).containers > _MAX_CONTAINERS:
-        problem = f"the message contains more than {_MAX_CONTAINERS:,} lists and maps; send the data as a stream"
+        problem = (
+            f"the message contains more than {_MAX_CONTAINERS:,} lists and maps; send the data as a stream"
+        )
         message = f"{codec.path}: failed to decode the error reply: {problem}"
         return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=not refused)
     name, fields = _declared(body)

@@ -17,16 +17,16 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError, Plan
-from rpcfw._core.tree.paths import nodes_at
-from rpcfw._core.codec.limits.protobuf import parser_of, size_guard
-from rpcfw._core.codec.common.packing import data_converter
-from rpcfw._core.codec.receive.explanations import explain_conversion
-from rpcfw._core.codec.common.marks import with_prefixes, without_marks
-from rpcfw._core.codec.receive.models import BUILT_IN, MARKED
 from rpcfw._core.codec.common.functions import then
+from rpcfw._core.codec.common.marks import with_prefixes, without_marks
+from rpcfw._core.codec.common.packing import data_converter
+from rpcfw._core.codec.limits.protobuf import parser_of, size_guard
+from rpcfw._core.codec.receive.explanations import explain_conversion
+from rpcfw._core.codec.receive.models import BUILT_IN, MARKED
 from rpcfw._core.custom_types import MessageType
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import node_of
+from rpcfw._core.tree.paths import nodes_at
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.protobuf.compiled import layouts_of
 from rpcfw._protocols.protobuf.converter import Converter, Direction, located
@@ -168,7 +168,9 @@ def _explaining(convert: Convert, form: Form, plan: Plan) -> Convert:
             found = _protobuf_message_in(value)
             if found is not None and not any(part.cls is type(found) for part in form.walk()):
                 name = f"{type(found).__module__}.{type(found).__name__}"
-                problem = MessageError(f"{problem}; {name} is a protobuf message, use the interface's own class")
+                problem = MessageError(
+                    f"{problem}; {name} is a protobuf message, use the interface's own class"
+                )
             raise problem from None
 
     return convert_or_explain

@@ -23,8 +23,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from google.protobuf.descriptor import FieldDescriptor
 
-from rpcfw._core.codec.receive.compiled import model_shape
-from rpcfw._core.codec.receive.compiled import MAX_FIELDS, Shape, is_simple
+from rpcfw._core.codec.receive.compiled import MAX_FIELDS, Shape, is_simple, model_shape
 from rpcfw._core.custom_types.messages import oneofs_of
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import (

@@ -19,9 +19,9 @@ from typing import Any, Final
 import msgspec
 from google.protobuf.message_factory import GetMessageClass
 
-from rpcfw._core.codec.receive.json_literals import truncated
-from rpcfw._core.codec.common.marks import PREFIX, without_marks
 from rpcfw._core.codec.common.functions import Convert, same
+from rpcfw._core.codec.common.marks import PREFIX, without_marks
+from rpcfw._core.codec.receive.json_literals import truncated
 from rpcfw._core.custom_types.messages import FieldError, MessageType, message_type
 from rpcfw._protocols.protobuf import model_fields, oneofs, tables, well_known
 from rpcfw._protocols.protobuf.forms import Form, Member

@@ -12,10 +12,9 @@ from google.protobuf import json_format
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.budget import LARGE_BYTES
-from rpcfw._core.codec import MessageError, Plan, plan_of
-from rpcfw._core.codec.limits.protobuf import json_costs
+from rpcfw._core.codec import MessageError, MessageTooLarge, Plan, plan_of
 from rpcfw._core.codec.limits.json import check_json
-from rpcfw._core.codec import MessageTooLarge
+from rpcfw._core.codec.limits.protobuf import json_costs
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.custom_types.messages import message_type
 from rpcfw._core.hints.shape import UNKNOWN

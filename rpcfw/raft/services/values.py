@@ -33,7 +33,9 @@ def canonical(plan: Plan, value: Any, encoded: bytes) -> bytes:
 
 
 def _plan(name: str, declared: Any) -> ArgumentsPlan:
-    return plan_of_arguments("state", [(name, declared, REQUIRED)], REQUIRED, stored=True)
+    return plan_of_arguments(
+        "state", [(name, declared, REQUIRED)], REQUIRED, stored=True, names_members=False
+    )
 
 
 def encode(name: str, declared: Any, value: Any) -> msgspec.Raw:

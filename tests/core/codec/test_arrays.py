@@ -15,8 +15,7 @@ from numpy.typing import NDArray
 
 import rpcfw
 from rpcfw import InterfaceError
-from rpcfw._core.codec import MessageError, plan_of, plan_of_arguments
-from rpcfw._core.codec import json_encoder
+from rpcfw._core.codec import MessageError, json_encoder, plan_of, plan_of_arguments
 from rpcfw._core.interface.versions.compatibility import compare
 from rpcfw._core.method_codec import codec_of
 from tests.core.codec.custom_samples import Open, comparable, echo_service, echoing

@@ -20,6 +20,7 @@ from rpcfw._core.codec.limits.bounds import LIMITS, unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from rpcfw._core.codec.limits.free_memory import free_bytes
+from rpcfw._core.tree import node_of
 from tests.protocols.amplifiers import (
     TEN,
     Product,
@@ -52,7 +53,7 @@ def restored_limits(monkeypatch):
 
 @pytest.mark.parametrize("declared", [int, list[int], Small, list[Small], Ten, Tagged, Wide, Any], ids=str)
 def test_small_messages_of_ordinary_types_are_not_checked(declared):
-    assert unchecked_bytes(cost_model(declared)) == GUARDED_BYTES
+    assert unchecked_bytes(cost_model(node_of(declared))) == GUARDED_BYTES
 
 
 def test_the_decoder_for_small_replies_applies_the_limit():
@@ -195,7 +196,7 @@ def test_running_out_of_memory_is_reported_as_such():
 )
 def test_validation_stops_at_the_first_invalid_item_without_modifying_the_class(declared, value):
     outer = model("Outer", 1, (model("Inner", 1, (declared, ...)), ...))
-    for validate, count in (python_validator(outer.__pydantic_validator__), 1), (outer.model_validate, 2):
+    for validate, count in (python_validator(node_of(outer)), 1), (outer.model_validate, 2):
         with pytest.raises(pydantic.ValidationError) as raised:
             validate({"f0": {"f0": value}})
         assert raised.value.error_count() == count
@@ -220,7 +221,7 @@ def test_missing_fields_are_priced_if_a_model_calls_its_own_validator():
         def __init__(self, **fields):
             super().__init__(**fields)
 
-    assert not fails_fast(Custom)
+    assert not fails_fast(node_of(Custom))
     with pytest.raises(ValueError, match=TOO_LARGE):
         plan_of(Custom).decode(encode_value({"rows": [{}] * 100_000}))
 
@@ -290,7 +291,7 @@ class Lenient(enum.Enum):
 
 def missing_errors(declared, document):
     with pytest.raises(pydantic.ValidationError) as raised:
-        json_validator(declared.__pydantic_validator__)(msgspec.json.encode(document))
+        json_validator(node_of(declared))(msgspec.json.encode(document))
     return [(each["loc"], each["type"], repr(each["input"])[:20]) for each in raised.value.errors()]
 
 
@@ -325,7 +326,7 @@ def test_a_large_json_document_is_validated_in_json_mode():
     declared = pydantic.create_model("Strict", __config__={"strict": True}, **fields)
     document = {"path": "a", "kind": 0, "anything": "a" * 20_000}
     data = msgspec.json.encode(document)
-    assert json_validator(declared.__pydantic_validator__)(data) == declared.model_validate_json(data)
+    assert json_validator(node_of(declared))(data) == declared.model_validate_json(data)
     assert {loc for loc, _, _ in missing_errors(declared, {**document, "path": 1})} == {("path",)}
 
 
@@ -349,7 +350,7 @@ def test_a_large_json_tree_is_not_converted_at_every_level():
         {"KIND": "all", "PARTS": [], "junk": [[]] * 50_000},
         3,
     )
-    validate, data = json_validator(AnyOf.__pydantic_validator__), msgspec.json.encode(chain)
+    validate, data = json_validator(node_of(AnyOf)), msgspec.json.encode(chain)
     validate(data)
     tracemalloc.start()
     try:
@@ -366,7 +367,7 @@ def test_the_copies_of_missing_fields_are_priced_if_the_validator_cannot_be_copi
     row = model("Row", 30, (int, ...), __config__={"strict": True, "alias_generator": alias})
     outer = pydantic.create_model("Outer", rows=list[row], free=(pydantic.JsonValue, None))
     decode, names = plan_of(outer).json_decoder(), [f"f{n}" for n in range(30)]
-    assert not fails_fast(outer)
+    assert not fails_fast(node_of(outer))
     wrong = {**dict.fromkeys(names if alias else (), 1), "junk": [{"a": 1}] * 20_000}
     with pytest.raises(ValueError, match="max_decoded_bytes"):
         decode(msgspec.json.encode({"rows": [wrong]}))
@@ -379,4 +380,4 @@ def test_the_members_of_a_wide_union_do_not_each_keep_a_copy_of_large_json():
     assert [loc for loc, _, _ in missing_errors(outer, {"f0": ["a" * 100_000]})] == [("f0",)]
     assert len(missing_errors(outer, {"f0": ["a" * 20_000]})) == 30
     data = msgspec.json.encode({"f0": {**TEN, "kind": "k7", "junk": "a" * 100_000}})
-    assert json_validator(outer.__pydantic_validator__)(data).f0.kind == "k7"
+    assert json_validator(node_of(outer))(data).f0.kind == "k7"

@@ -15,8 +15,7 @@ from typing_extensions import TypeAliasType, TypedDict
 
 import rpcfw
 from rpcfw import Code, InterfaceError, RpcError
-from rpcfw._core.codec import MessageError, plan_of
-from rpcfw._core.codec import json_encoder
+from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._protocols.http.schemas.json_schema import Schemas
 from rpcfw.middleware.idempotency.digest import digest_of
 from tests.core.codec.custom_samples import (

@@ -13,9 +13,8 @@ import pytest
 from numpy.typing import NDArray
 
 import rpcfw
-from rpcfw._core.codec import containers, plan_of
-from rpcfw._core.codec import json_encoder
-from rpcfw._core.codec import MessageError
+from rpcfw._core.codec import MessageError, json_encoder, plan_of
+from rpcfw._core.codec.limits.bounds import LIMITS
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.protocols.callers import HttpCaller
@@ -222,9 +221,7 @@ class Vectors(pydantic.BaseModel):
 
 @pytest.mark.parametrize("as_json", [False, True])
 def test_value_limit_allows_embeddings_and_can_be_changed(as_json, monkeypatch):
-    monkeypatch.setattr(
-        containers.LIMITS, "max_values", containers.LIMITS.max_values
-    )  # restores it afterwards
+    monkeypatch.setattr(LIMITS, "max_values", LIMITS.max_values)  # restores it afterwards
     value, plan = Vectors(rows=[[0.5] * 1536] * 128), plan_of(Vectors)
     data = json_encoder(Vectors)(value) if as_json else plan.encode(value)
     decode = plan.json_decoder() if as_json else plan.decode

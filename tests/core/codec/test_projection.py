@@ -12,6 +12,7 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import MessageError, plan_of, plan_of_arguments, plan_of_items
+from rpcfw._core.codec.send.msgpack import Reducer
 from rpcfw._core.interface import REQUIRED
 
 SECRET = "$argon2$"
@@ -446,7 +447,7 @@ def test_a_datetime_that_utc_has_no_year_for_is_named():
 def test_values_of_the_declared_classes_are_not_copied_or_read_back(monkeypatch):
     """The common case pays for a look at the classes, and for nothing else."""
     plan = plan_of(Team)
-    monkeypatch.setattr("rpcfw._core.codec.encoders.reduced", lambda *given: pytest.fail("reduced"))
+    monkeypatch.setattr(Reducer, "always", lambda *given: pytest.fail("reduced"))
     plan.encode(Team(User("a"), [Model(name="b")], {"c": Slotted("d")}, Team(User("e"), [])))
     plan_of(list[str]).encode(["a"])
     plan_of(float).encode(1)

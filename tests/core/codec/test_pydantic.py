@@ -15,12 +15,10 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
-import pytest
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from rpcfw._core.codec import encode_value, plan_of
 from rpcfw._core.interface import schema_of
-from rpcfw.errors import InterfaceError
 
 
 class Colour(enum.Enum):
@@ -275,13 +273,6 @@ def test_frozen_models_with_enums_tuples_and_sets_arrive_hashable() -> None:
 @pydantic.dataclasses.dataclass
 class Ruled:
     x: Annotated[int, Field(gt=0)]
-
-
-def test_a_dataclass_of_pydantic_is_refused_since_its_rules_would_not_be_checked() -> None:
-    with pytest.raises(
-        InterfaceError, match="Ruled cannot be serialized: pydantic dataclasses are not supported"
-    ):
-        schema_of(Ruled)
 
 
 @pydantic.dataclasses.dataclass(config=ConfigDict(strict=True))

@@ -18,9 +18,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rpcfw._core.codec import MessageError, Plan, encode_value, plan_of, plan_of_arguments, plan_of_items
-from rpcfw._core.codec.containers import check_containers
+from rpcfw._core.codec.limits.bounds import LIMITS
+from rpcfw._core.codec.limits.msgpack import count_msgpack
+from rpcfw._core.codec.receive.msgpack import decoders_of
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import schema_of
+from rpcfw._core.tree import node_of
 from rpcfw.errors import InterfaceError
 from tests.core.codec.samples import (
     AT,
@@ -263,8 +266,7 @@ MAPS_OF_LISTS = b"\xdf" + (1 << 20).to_bytes(4, "big") + ENTRIES * 16
 )
 def test_a_bomb_of_containers_is_refused_at_once_without_its_memory(declared: Any, bomb: bytes) -> None:
     reason = refusal(plan_of(declared), bomb)
-    assert "the message contains more than" in reason
-    assert "lists and maps" in reason or "values" in reason
+    assert reason.startswith("decoding the message could use more than 268,435,456 bytes of memory")
 
 
 @pytest.mark.slow
@@ -283,10 +285,19 @@ def test_refusing_a_bomb_takes_no_memory() -> None:
 )
 def test_a_bomb_of_nesting_is_refused_with_a_reason(declared: Any, depth: int, head: bytes) -> None:
     reason = refusal(plan_of(declared), head * depth)
-    assert "nested too deeply" in reason or "the message contains more than" in reason or "expected" in reason
+    assert "nested too deeply" in reason or "could use more than" in reason or "expected" in reason
 
 
 def test_a_million_values_that_do_not_fit_a_model_make_no_million_errors() -> None:
+    bomb = b"\x81\xa7numbers\xdd" + (1_000_000).to_bytes(4, "big") + b"\xa1a" * 1_000_000
+    with measured() as grown:
+        reason = refusal(plan_of(Model), bomb)
+    assert reason.startswith("numbers[0]: Input should be a valid integer")
+    assert grown() < 10 * len(bomb)  # the list takes 8 bytes for each value, and an error would take 500
+
+
+def test_values_above_a_limit_that_the_program_sets_are_not_decoded(monkeypatch) -> None:
+    monkeypatch.setattr(LIMITS, "max_values", 500_000)
     bomb = b"\x81\xa7numbers\xdd" + (1_000_000).to_bytes(4, "big") + b"\xa1a" * 1_000_000
     with measured() as grown:
         reason = refusal(plan_of(Model), bomb)
@@ -307,12 +318,12 @@ def test_messages_within_the_limits_are_not_refused() -> None:
 
 @pytest.mark.parametrize("declared", [list[str], dict[str, str], bytes, Row], ids=str)
 def test_types_that_cannot_hold_many_containers_are_not_slowed_by_the_guard(declared: Any) -> None:
-    assert getattr(plan_of(declared).decode, "__name__", "") == "decode"
+    assert decoders_of(node_of(declared)).any_size.__name__ == "decode"
 
 
 @pytest.mark.parametrize("declared", [list[int], dict[str, int]], ids=str)
 def test_collections_of_integers_are_only_guarded_in_large_messages(declared: Any) -> None:
-    assert getattr(plan_of(declared).decode_small, "__name__", "") == "decode"
+    assert decoders_of(node_of(declared)).small.__name__ == "decode"
 
 
 def containers_in(value: Any) -> int:
@@ -344,16 +355,14 @@ PLAIN = st.recursive(
 def test_containers_and_values_are_counted_exactly(value: Any) -> None:
     data = encode_value(value)
     containers, values = containers_in(value), values_in(value)
-    assert check_containers(data, containers)[:2] == (containers, values)
-    if containers:
-        with pytest.raises(ValueError, match=f"contains more than {containers - 1:,} "):
-            check_containers(data, containers - 1)
+    assert count_msgpack(data) == (containers, values)
+    if containers > 1:  # counting stops as soon as a limit is exceeded
+        assert count_msgpack(data, 1).containers == 2
 
 
 @given(st.binary(max_size=300), st.integers(0, 5))
 def test_the_guard_leaves_nonsense_to_the_decoder(data: bytes, limit: int) -> None:
-    with contextlib.suppress(ValueError):
-        check_containers(data, limit)
+    assert count_msgpack(data, limit + 1).containers <= limit + 2
 
 
 @contextlib.contextmanager

@@ -9,9 +9,10 @@ import pydantic
 import pytest
 
 from rpcfw._core.codec import encode_value, plan_of, plan_of_arguments
-from rpcfw._core.codec.receive.targets import target_of
 from rpcfw._core.codec.common.functions import same
+from rpcfw._core.codec.receive.targets import target_of
 from rpcfw._core.interface import REQUIRED
+from rpcfw._core.tree import node_of
 
 Amount = Annotated[int, pydantic.Field(ge=1, le=100)]
 Even = Annotated[int, annotated_types.MultipleOf(2)]
@@ -118,7 +119,7 @@ def test_a_validator_may_change_the_value_of_a_frozen_field():
     "declared", [Described, list[Described], int, Annotated[int, msgspec.Meta(ge=1)], Any]
 )
 def test_types_without_such_rules_are_left_to_msgspec_alone(declared):
-    assert target_of(declared) == (declared, same)
+    assert target_of(node_of(declared)) == (declared, same)
 
 
 def test_uses_of_a_generic_class_have_the_rules_of_their_own_arguments():
@@ -144,7 +145,7 @@ def test_a_list_without_rules_is_not_walked_for_those_of_its_neighbours():
         values: list[int]
         count: Count
 
-    copy, finish = target_of(Series)
+    copy, finish = target_of(node_of(Series))
     decoded = object.__new__(copy)
     decoded.values, decoded.count = Unread(), 1
     assert finish(decoded).count == 1

@@ -8,9 +8,8 @@ import msgspec
 import pytest
 from pydantic import BaseModel, SecretStr
 
-from rpcfw._core.codec import plan_of_arguments
+from rpcfw._core.codec import encode_value, plan_of_arguments
 from rpcfw._core.codec.common.packing import ENCODER, pack_foreign
-from rpcfw._core.codec import encode_value
 from rpcfw._core.speedups import choice
 
 REFERENCE = msgspec.msgpack.Encoder(enc_hook=pack_foreign).encode

@@ -18,7 +18,9 @@ from pydantic import AfterValidator, BaseModel, Field, Tag
 from rpcfw._core.codec import plan_of, plan_of_arguments
 from rpcfw._core.codec.receive.compiled import quick_decoder
 from rpcfw._core.codec.receive.models import BUILT_IN
+from rpcfw._core.codec.receive.msgpack import decoders_of
 from rpcfw._core.speedups import choice
+from rpcfw._core.tree import node_of
 
 SEED = 20_261_218
 T = TypeVar("T")
@@ -111,7 +113,7 @@ def state_of(value: Any) -> Any:
 )
 def test_models_that_fit_exactly_are_decoded_in_the_core_as_by_pydantic(declared: Any, message: Any) -> None:
     left = Left(declared)
-    decode, data = quick_decoder(declared, left), msgspec.msgpack.encode(message)
+    decode, data = quick_decoder(node_of(declared), left), msgspec.msgpack.encode(message)
     assert state_of(decode(data)) == state_of(left(data))
     assert left.calls == (1 if choice.records else 2)
 
@@ -135,7 +137,7 @@ def test_each_model_has_its_own_set_of_fields() -> None:
 )
 def test_messages_that_need_more_are_left_to_pydantic(line: dict[str, Any]) -> None:
     left = Left(Line)
-    made = quick_decoder(Line, left)(msgspec.msgpack.encode(line))
+    made = quick_decoder(node_of(Line), left)(msgspec.msgpack.encode(line))
     assert left.calls == 1
     assert [*vars(made)] == ["sku", "count", "price", "tags"]
 
@@ -240,7 +242,7 @@ class Lowered(BaseModel):
 )
 def test_models_whose_validators_do_more_are_left_to_pydantic(declared: Any) -> None:
     left = Left(declared)
-    assert quick_decoder(declared, left) is left
+    assert quick_decoder(node_of(declared), left) is left
 
 
 def test_models_are_left_to_pydantic_where_a_plugin_sees_their_validations(
@@ -248,7 +250,7 @@ def test_models_are_left_to_pydantic_where_a_plugin_sees_their_validations(
 ) -> None:
     left = Left(Place)
     monkeypatch.setattr(Place, "__pydantic_validator__", object())
-    assert quick_decoder(Place, left) is left
+    assert quick_decoder(node_of(Place), left) is left
 
 
 def test_a_model_that_is_not_complete_yet_is_left_to_pydantic() -> None:
@@ -256,13 +258,13 @@ def test_a_model_that_is_not_complete_yet_is_left_to_pydantic() -> None:
         later: Later  # type: ignore[name-defined]  # noqa: F821  # that is the case here
 
     left = Left(Early)
-    assert quick_decoder(Early, left) is left
+    assert quick_decoder(node_of(Early), left) is left
 
 
 def test_broken_messages_end_as_with_pydantic() -> None:
     rng, whole = random.Random(SEED), msgspec.msgpack.encode(ORDER)
     left = Left(Order)
-    decode = quick_decoder(Order, left)
+    decode = quick_decoder(node_of(Order), left)
     for turn in range(2_000):
         data = bytearray(whole)
         for _ in range(rng.randint(1, 3)):
@@ -299,7 +301,9 @@ ARGUMENTS = plan_of_arguments("pay", [("invoice", Invoice, ...), ("tip", int, 0)
 
 def test_arguments_with_constraints_and_unset_fields_are_decoded_in_the_core(monkeypatch) -> None:
     if choice.records:
-        monkeypatch.setattr("rpcfw._core.codec.receive.msgpack.find_mark", None)  # the fallback decoder needs it
+        monkeypatch.setattr(
+            "rpcfw._core.codec.receive.msgpack.find_mark", None
+        )  # the fallback decoder needs it
     assert state_of([*ARGUMENTS.decode(ARGUMENTS.encode((INVOICE, 3)))]) == state_of([INVOICE, 3])
 
 
@@ -313,7 +317,8 @@ def test_arguments_that_violate_a_constraint_are_rejected(change) -> None:
 
 
 def test_corrupt_arguments_have_the_same_outcome_as_with_pydantic() -> None:
-    rng, whole, decode = random.Random(SEED), ARGUMENTS.encode((INVOICE, 3)), ARGUMENTS.decode_record
+    rng, whole = random.Random(SEED), ARGUMENTS.encode((INVOICE, 3))
+    decode = decoders_of(ARGUMENTS.node, is_arguments=True).small
     fallback = decode.otherwise if choice.records else decode
     for turn in range(1_000):
         data = bytearray(whole)

@@ -11,6 +11,7 @@ import pytest
 
 from rpcfw._core.codec.receive.compiled import quick_decoder
 from rpcfw._core.speedups import choice
+from rpcfw._core.tree import node_of
 
 SEED = 20_261_218
 
@@ -77,7 +78,7 @@ class Left:
 
 def decoders(declared: Any) -> tuple[Any, Left]:
     left = Left(msgspec.msgpack.Decoder(declared).decode)
-    return quick_decoder(declared, left), left
+    return quick_decoder(node_of(declared), left), left
 
 
 @pytest.fixture(autouse=True)

@@ -12,10 +12,11 @@ import pytest
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, create_model, model_validator
 from pydantic_core import PydanticUseDefault
 
-from rpcfw._core.codec import plan, plan_of
-from rpcfw._core.codec import encode_value
+from rpcfw._core.codec import encode_value, plan_of
 from rpcfw._core.codec.common.marks import marked_name
+from rpcfw._core.codec.receive import msgpack as decoders
 from rpcfw._core.speedups import choice
+from rpcfw._core.tree import node_of
 from tests.seed import SEED, seeded_rng
 
 CALLS = []
@@ -116,11 +117,11 @@ def outcome_of(decode, data):
 def pure_decoder(declared, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(choice, "records", None)
-        decode = plan._decoders(declared)[0]
+        decode = decoders.decoders_of(node_of(declared)).any_size
 
     def decode_purely(data):
         with monkeypatch.context() as patch:
-            patch.setattr(plan, "records", None)
+            patch.setattr(decoders, "records", None)
             return decode(data)
 
     return decode_purely
@@ -139,7 +140,7 @@ def test_random_messages_have_the_same_values_set_fields_and_validator_calls(par
             (dict[str, model], lambda data: {"key": data}),
             (dataclasses.make_dataclass("Holder", [("held", model)]), lambda data: {"held": data}),
         ][part]
-        decode, pure = plan._decoders(declared)[0], pure_decoder(declared, monkeypatch)
+        decode, pure = decoders.decoders_of(node_of(declared)).any_size, pure_decoder(declared, monkeypatch)
         for _ in range(20):
             data = encode_value(wrap(draw()))
             assert outcome_of(decode, data) == outcome_of(pure, data), (SEED, seed, data)
@@ -169,7 +170,7 @@ CHECKED = Checked(lines=[Line(count=2, price=0.5, labels={"a": "b"})], parts=[Ch
 @pytest.mark.parametrize(("value", "avoided"), [(CHECKED.lines[0], "find_mark"), (CHECKED, "expose_marks")])
 def test_the_core_handles_unset_fields_that_have_their_default(value, avoided, monkeypatch):
     if choice.records:
-        monkeypatch.setattr(plan, avoided, None)
+        monkeypatch.setattr(decoders, avoided, None)
     codec = plan_of(type(value))
     assert state_of(codec.decode(codec.encode(value))) == state_of(value)
 

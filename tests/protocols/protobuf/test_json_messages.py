@@ -18,12 +18,12 @@ from google.protobuf.wrappers_pb2 import Int64Value
 from google.rpc.status_pb2 import Status
 
 import rpcfw
-from rpcfw._core.codec.limits.protobuf import json_costs
-from rpcfw._core.codec.limits.json import check_json
 from rpcfw._core.codec import MessageTooLarge
+from rpcfw._core.codec.limits.json import check_json
+from rpcfw._core.codec.limits.protobuf import json_costs
 from rpcfw._core.codec.receive.models import JSON, read_custom
-from rpcfw._core.custom_types import custom_of
 from rpcfw._core.interface.declare import spec_of
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.protobuf.json_messages import parse_json
 from rpcfw._protocols.protobuf.method import proto_method
 
@@ -158,7 +158,7 @@ def test_the_content_of_an_any_is_checked_and_sorted():
 
 
 def read_over_http(descriptor, text):
-    return read_custom(custom_of(GetMessageClass(descriptor)), json.loads(text), JSON)
+    return read_custom(node_of(GetMessageClass(descriptor)), JSON, json.loads(text))
 
 
 @pytest.fixture
@@ -243,7 +243,7 @@ def test_the_number_of_field_masks_is_limited():
     pool = DescriptorPool()
     pool.AddSerializedFile(field_mask_pb2.DESCRIPTOR.serialized_pb)
     pool.Add(file)
-    costs = json_costs((pool.FindMessageTypeByName("Masks"),))
+    costs = json_costs(pool.FindMessageTypeByName("Masks"))
     check_json(json.dumps({"masks": ["a"] * 250_000}).encode(), costs)
     with pytest.raises(MessageTooLarge, match="max_decoded_bytes"):
         check_json(json.dumps({"masks": ["a"] * 300_000}).encode(), costs)

@@ -27,8 +27,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message_factory import GetMessageClass
 
 import rpcfw
-from rpcfw._core.codec import MessageError, plan_of
-from rpcfw._core.codec import MessageTooLarge
+from rpcfw._core.codec import MessageError, MessageTooLarge, plan_of
 from rpcfw._protocols.http.schemas.json_schema import Schemas
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.generic import generic_stub

@@ -25,8 +25,8 @@ def adapter_of(node: Node) -> TypeAdapter[Any]:
 
     try:
         adapter = TypeAdapter(node.declared)
-        adapter.rebuild(raise_errors=False)  # a model with `defer_build` defers its adapters too
-    except PydanticUserError as error:
+        adapter.rebuild()  # a model with `defer_build` defers its adapters too
+    except (PydanticUserError, NameError) as error:
         raise TypeError(
             f"pydantic failed to build a validator for {node.declared}: {str(error).splitlines()[0]}; replace the "
             "unsupported type with a dataclass or a pydantic model"
@@ -37,7 +37,8 @@ def adapter_of(node: Node) -> TypeAdapter[Any]:
 @per_node
 def schema_of(node: Node) -> Schema:
     """Return the core schema of a type. Raises TypeError if pydantic does not support the type."""
-    return dict(adapter_of(node).core_schema)
+    schema: Any = adapter_of(node).core_schema
+    return dict(schema)
 
 
 @per_node

@@ -1,8 +1,8 @@
 """Assigns a price to each part of a type: the memory that one of its values needs once it is decoded.
 
 The prices cover what the size of a message does not limit: fields that the sender omits, and scalars that become larger
-objects. Integers, strings and dates are free. They are in bytes, measured on CPython 3.11, and rounded up where creating
-the object is slow. `prices` adds them up for a message.
+objects. Integers, strings and dates are free. They are in bytes, measured on CPython 3.11, and rounded up where
+creating the object is slow. `prices` adds them up for a message.
 """
 
 from __future__ import annotations

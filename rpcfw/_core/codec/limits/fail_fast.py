@@ -23,6 +23,7 @@ from rpcfw._core.codec.common.core_schemas import (
     nested_schemas,
 )
 from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.hints.shape import is_pydantic_dataclass
 from rpcfw._core.tree import Node, per_node
 
 if TYPE_CHECKING:
@@ -218,6 +219,9 @@ class _Copy:
             copy["fail_fast"] = self._is_changed = True
         elif kind in _RECORDS:
             self._fill_required(copy, config)
+        elif kind == "dataclass" and is_pydantic_dataclass(copy["cls"]):
+            copy["strict"] = False  # otherwise, it only accepts instances; its fields remain strict
+            self._is_changed = True
         elif kind == "union":
             return self._tagged(self._with_one_error(copy))
         return copy

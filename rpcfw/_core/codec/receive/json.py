@@ -40,9 +40,7 @@ _check_range = msgspec.msgpack.Encoder(enc_hook=_fields_of_model).encode
 """Raises OverflowError if a value has an integer that the other formats cannot carry. It runs no serializers."""
 
 
-def json_reader(
-    node: Node, explain_overflow: Callable[..., MessageError], *, is_arguments: bool
-) -> Convert:
+def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is_arguments: bool) -> Convert:
     """Return a function that parses and validates JSON as a type. The function raises MessageError.
 
     Args:

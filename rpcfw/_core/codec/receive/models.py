@@ -206,9 +206,12 @@ class _NamedMembers(Walker):
             for name, member in zip(member_names(node), node.members, strict=True)
         }
 
+        # Without a name, pydantic selects the member. Text goes to the first scalar that is sent as text.
+        prepare = _ModelInput(BUILT_IN, is_strict=True).inside(node) if _has_ambiguous_scalars(node) else same
+
         def read(data: object) -> object:
             if (named := named_member(data)) is None:
-                return data  # pydantic selects the member
+                return prepare(data)
             name, content = named
             if name not in readers:
                 raise PlacedError(f"the union has no member {shown(name)}; expected {' or '.join(readers)}")
@@ -260,7 +263,7 @@ class _ModelInput(Walker):
                 return then(self.inside(node), lambda items: tuple(items) if type(items) is list else items)
             case Items() if node.cls in (set, frozenset) and not has_constraints(node.item):
                 return self._if_valid(node.bare)  # the items must be hashable, so they cannot remain data
-            case Union() | Model() | Record(sort="typed dict") | Items() | Positions() | Entries():
+            case Union() | PydanticClass() | Record(sort="typed dict") | Items() | Positions() | Entries():
                 return self.inside(node)
             case Anything():
                 return same
@@ -322,13 +325,17 @@ def _needs_preparation(node: Node) -> bool:
 
 
 def _is_ambiguous(node: Node) -> bool:
+    return _has_ambiguous_scalars(node) and not is_untagged(node)
+
+
+def _has_ambiguous_scalars(node: Node) -> bool:
     """Return whether pydantic could choose the wrong member of a union, such as `int` for the text of a Decimal."""
     scalars = [
         member.cls
         for member in node.members
         if isinstance(member, Scalar) or (isinstance(member, Choice) and not member.is_literal)
     ]
-    return len(scalars) > 1 and not set(scalars) <= {*_KEPT_IN_DATA, bytes} and not is_untagged(node)
+    return len(scalars) > 1 and not set(scalars) <= {*_KEPT_IN_DATA, bytes}
 
 
 def _is_skipped(node: Node) -> bool:

@@ -91,7 +91,7 @@ def writable_maker(node: Node, *, fixes_scalars: bool = False) -> Convert:
 
 
 def narrower(node: Node) -> Convert:
-    """Return a function that only converts the objects in a value to their declared classes, and validates nothing else."""
+    """Return a function that converts the objects in a value to their declared classes, and validates nothing else."""
     return _Conformer(validates=False).of(node)
 
 

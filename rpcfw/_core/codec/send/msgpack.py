@@ -62,6 +62,7 @@ from rpcfw._core.tree import (
 from rpcfw._core.tree.classes import decorators_of
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
+    has_encoding,
     holds_encoded,
     holds_messages,
     holds_secrets,
@@ -95,15 +96,20 @@ class Purpose(enum.Enum):
 
 @dataclasses.dataclass(frozen=True)
 class Reducer(Walker):
-    """Builds the functions that reduce values. It is also the `Policy` that says which values need no reduction."""
+    """Builds the functions that reduce values. It is also the `Policy` that says which values need no reduction.
+
+    Attributes:
+        names_members: Whether the members of untagged unions are named. Otherwise, pydantic selects them on arrival.
+    """
 
     purpose: Purpose = Purpose.SEND
+    names_members: bool = True
 
     def may_change(self, node: Node, *, in_model: bool = False) -> bool:
         """Return whether the values of a type must be checked before they are encoded."""
         return (
             holds_messages(node)
-            or node.holds(is_untagged)
+            or (self.names_members and node.holds(is_untagged))
             or (not in_model and holds_secrets(node))  # pydantic masks those of a model
             or (self.purpose is Purpose.STORE and node.holds(is_datetime, Reach.OUTSIDE_CLASSES))
         )
@@ -161,7 +167,7 @@ class Reducer(Walker):
 
     def _as_input(self) -> Reducer:
         """Return the reducer for data that is inspected before it is converted."""
-        return Reducer(Purpose.STORE_AS_INPUT) if self.purpose is Purpose.STORE else self
+        return Reducer(Purpose.STORE_AS_INPUT, self.names_members) if self.purpose is Purpose.STORE else self
 
     def _for(self, node: Node) -> Reducer:
         return self._as_input() if takes_input(node) else self
@@ -175,7 +181,8 @@ class Reducer(Walker):
     def _special(self, node: Node) -> Callable[[], Convert] | None:
         """Return the maker of the function for a type that is not sent in its own form, or None for other types."""
         is_stored = self.purpose is not Purpose.SEND
-        if is_encoded(node) and not (is_untagged(node) and not node.notes):
+        is_named = self.names_members and is_untagged(node)
+        if has_encoding(node) or (is_encoded(node) and not is_named):  # a named member has its own encoding
             return lambda: _encoder(node)
         if serializers_of(node, is_json=False):
             if not is_stored:
@@ -194,7 +201,7 @@ class Reducer(Walker):
             return lambda: secret_maker(node.cls)
         if isinstance(node, Reference):
             return lambda: node.cls.encode
-        return (lambda: self._named(node.bare)) if is_untagged(node) else None
+        return (lambda: self._named(node.bare)) if is_named else None
 
     def _for_serializers(self, node: Node) -> Convert:
         return self.always(node) if isinstance(node, Record) and not node.wrapped else self.of(node)

@@ -34,7 +34,7 @@ Attempt = Callable[[list[object]], object]
 
 @per_node
 def rows_converter(node: Items) -> Convert:
-    """Return a function that converts a list of rows to the item type if it can, and returns any other value as it is."""
+    """Return a function that converts a list of rows to the item type if it can, and else returns its argument."""
     item = node.item
     if item.wrapped or not isinstance(item, Record):
         return same

@@ -9,15 +9,14 @@ from collections import deque
 from collections.abc import AsyncIterable, Iterator, Mapping
 from typing import Any, Final, Protocol, Self
 
-from rpcfw._core.tree import node_of
 from rpcfw._core.budget import LARGE_BYTES, Budget
 from rpcfw._core.call import Call
-from rpcfw._core.codec import MessageError
+from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.limits.bounds import unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
-from rpcfw._core.codec import MessageTooLarge
 from rpcfw._core.items import Batch, stream_start
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.calls.attempts import Unsent, source_error
 from rpcfw._protocols.grpc.client.headers import reply_metadata
 from rpcfw._protocols.grpc.client.session import ClientSession

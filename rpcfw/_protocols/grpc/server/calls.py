@@ -13,8 +13,7 @@ from collections.abc import Awaitable, Iterable, Iterator
 from typing import Any, Final
 
 from rpcfw._core.budget import LARGE_BYTES
-from rpcfw._core.codec import MessageError
-from rpcfw._core.codec import MessageTooLarge
+from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import no_stream_error, result_error

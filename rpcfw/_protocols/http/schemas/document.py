@@ -7,9 +7,8 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
-from rpcfw._core.codec import plan_of
+from rpcfw._core.codec import json_encoder, plan_of
 from rpcfw._core.codec.send.json import check_representable
-from rpcfw._core.codec import json_encoder
 from rpcfw._core.codec.structure import bare, fields_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec
 from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared

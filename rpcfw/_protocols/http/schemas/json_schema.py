@@ -21,8 +21,8 @@ from typing import Annotated, Any, Final, Literal, NewType, get_args, get_origin
 import msgspec
 
 from rpcfw._core.codec import encode_json
-from rpcfw._core.codec.pydantic_types import is_foreign, serializers_of
 from rpcfw._core.codec.common.core_schemas import serializing_type
+from rpcfw._core.codec.pydantic_types import is_foreign, serializers_of
 from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
 from rpcfw._core.custom_types import MessageType, custom_of
 from rpcfw._core.hints import MAPS, QUALIFIERS, SETS, aliased, is_alias

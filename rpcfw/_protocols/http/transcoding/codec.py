@@ -14,8 +14,8 @@ from google.protobuf.message import EncodeError
 from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.codec.limits.protobuf import json_costs
 from rpcfw._core.codec.limits.json import check_json
+from rpcfw._core.codec.limits.protobuf import json_costs
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher import ServedMethod
