@@ -275,6 +275,13 @@ class Ruled:
     x: Annotated[int, Field(gt=0)]
 
 
+def test_the_constraints_of_a_pydantic_dataclass_are_checked_on_arrival() -> None:
+    plan = plan_of(Ruled)
+    assert plan.decode(encode_value({"x": 1})) == Ruled(1)
+    with pytest.raises(ValueError, match="greater than 0"):
+        plan.decode(encode_value({"x": 0}))
+
+
 @pydantic.dataclasses.dataclass(config=ConfigDict(strict=True))
 class Stamped:
     at: datetime

@@ -384,7 +384,7 @@ def _keeps_default(schema: Schema, *, is_converted: bool) -> bool:
     if factory in (tuple, set, frozenset):
         return False
     if is_converted:
-        return factory not in (str, int) and (default in (None, []) or isinstance(default, enum.Enum))
+        return factory not in (str, int) and (default in (None, [], {}) or isinstance(default, enum.Enum))
     return not isinstance(default, enum.Enum | tuple | set | frozenset)
 
 
