@@ -12,6 +12,7 @@ from rpcfw._core.hints.annotations import (
     namespace_of,
 )
 from rpcfw._core.hints.parts import alternatives_of, arguments_of, class_of, unwrapped
+from rpcfw._core.hints.layers import Subscript, metadata_of, subscript_of, without_annotations
 from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation, import_deferred
 from rpcfw._core.hints.variables import (
     Bindings,
@@ -31,6 +32,7 @@ __all__ = [
     "SETS",
     "Bindings",
     "Namespace",
+    "Subscript",
     "UnresolvedAnnotation",
     "aliased",
     "alternatives_of",
@@ -45,11 +47,14 @@ __all__ = [
     "is_as_written",
     "is_protocol",
     "is_typed_dict",
+    "metadata_of",
     "namespace_of",
     "parts_of",
     "rebuilt",
     "set_annotations",
     "signature_of",
+    "subscript_of",
     "substitute",
     "unwrapped",
+    "without_annotations",
 ]

@@ -11,10 +11,11 @@ import typing
 from typing import Any
 
 from rpcfw._core.custom_types.messages import files_of
+from rpcfw._core.hints import without_annotations
 from rpcfw._core.interface.declare import spec_of
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.http_mapping import status_of_declared
-from rpcfw._core.interface.kinds import Schema, without_annotations
+from rpcfw._core.interface.kinds import Schema
 from rpcfw._core.interface.schema import method_schema, service_schema
 from rpcfw._core.interface.spec import MethodSpec, ServiceSpec
 from rpcfw.errors import InterfaceError, error_info
@@ -61,10 +62,9 @@ def _method(method: MethodSpec) -> Schema:
 def _definitions(describer: Describer, *, is_computed: bool = False) -> dict[str, Any]:
     """Return the definitions of classes, with the JSON names and computed fields that pydantic gives them."""
     definitions: dict[str, Any] = describer.finish()
-    names = _json_names(
-        [getattr(cls, "__pydantic_core_schema__", None) for cls, _ in describer.classes.values()]
-    )
-    for key, (cls, _) in describer.classes.items():
+    classes = {key: record.cls for key, record in describer.classes.items()}
+    names = _json_names([getattr(cls, "__pydantic_core_schema__", None) for cls in classes.values()])
+    for key, cls in classes.items():
         for field in definitions[key]["fields"]:
             inputs, outputs = names.get((cls, field["name"]), ((), ()))
             if {*inputs, *outputs} - {field["name"]}:

@@ -10,9 +10,9 @@ import re
 import weakref
 from collections.abc import Callable, Collection, Hashable, Mapping
 from types import FunctionType
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn, get_args, get_origin
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from rpcfw._core.hints import UnresolvedAnnotation, aliased, is_alias, signature_of
+from rpcfw._core.hints import UnresolvedAnnotation, aliased, is_alias, metadata_of, parts_of, signature_of
 from rpcfw._core.hints.scope import Scope
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import InterfaceError
@@ -128,7 +128,7 @@ def _may_be_provided(annotation: str, names: Mapping[str, Any]) -> bool:
         value = names.get(first)
         for name in rest:
             value = inspect.getattr_static(value, name, None)
-        if dotted.endswith(("Call", "Annotated")) or get_origin(value) is Annotated or is_alias(value):
+        if dotted.endswith(("Call", "Annotated")) or metadata_of(value) or is_alias(value):
             return True
     return False
 
@@ -139,8 +139,8 @@ def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None
     with contextlib.suppress(UnresolvedAnnotation):
         hint = aliased(hint) if is_alias(hint) else hint
     where = f"{where}, parameter {parameter.name!r}"
-    outer = [parameter.default, *reversed(_metadata(hint))]
-    inner = [marker for part in get_args(hint) for marker in _metadata(part)]
+    outer = [parameter.default, *reversed(metadata_of(hint))]
+    inner = [marker for part in parts_of(hint) for marker in metadata_of(part)]
     if found := [marker for marker in outer if isinstance(marker, Dependency)]:
         if found[-1].provider != found[0].provider:
             get_logger("rpcfw").warning(
@@ -163,7 +163,7 @@ def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None
 
 def check_not_from_request(where: str, parameter: inspect.Parameter) -> None:
     """Raise InterfaceError if a parameter that callers cannot send has FastAPI's `Query`, `Header` or the like."""
-    for marker in (parameter.default, *_metadata(parameter.annotation)):
+    for marker in (parameter.default, *metadata_of(parameter.annotation)):
         if owner := _REQUEST_MARKERS.get(type(marker).__module__):
             raise InterfaceError(
                 f"{where}: {owner}{type(marker).__name__}() would never receive a value; add the parameter to the "
@@ -181,7 +181,7 @@ def report_hidden(function: Any, running: Collection[Dependency] = ()) -> None:
                     layers.append(cell.cell_contents)
         for each in signature_of(layer, follow_wrapped=False).parameters.values():
             found = [
-                one for one in (each.default, *_metadata(each.annotation)) if isinstance(one, Dependency)
+                one for one in (each.default, *metadata_of(each.annotation)) if isinstance(one, Dependency)
             ]
             if found and not any(one in running for one in found):
                 warn_once(
@@ -194,10 +194,6 @@ def report_hidden(function: Any, running: Collection[Dependency] = ()) -> None:
 def warn_once(message: str) -> None:
     """Log a warning about a declaration once, although each remote object has its own handlers."""
     get_logger("rpcfw").warning("%s", message)
-
-
-def _metadata(hint: Any) -> tuple[Any, ...]:
-    return get_args(hint)[1:] if get_origin(hint) is Annotated else ()
 
 
 _by_function = weakref.WeakKeyDictionary[FunctionType, Mapping[str, Dependency]]()

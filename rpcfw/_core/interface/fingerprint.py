@@ -2,8 +2,8 @@
 
 # A fingerprint ignores anything that does not affect the wire format: class names, the order of named fields,
 # docstrings, constraints, default values, and options that only affect one side. It does reflect which fields share a
-# class. The names of positional fields have a second fingerprint. They are not sent either, but a changed name means
-# that the value is interpreted differently.
+# class, and the member names of untagged unions, which are sent. The names of positional fields have a second
+# fingerprint. They are not sent, but a changed name means that the value is interpreted differently.
 
 from __future__ import annotations
 
@@ -107,7 +107,8 @@ class Fingerprints:
         if kind in ("union", "tuple"):
             members = schema["members" if kind == "union" else "items"]
             listed = _list(self._type(member, seen, in_class=in_class) for member in members)
-            return [f'{{"{kind}": ', *listed, "}"]
+            names = f', "names": {json.dumps(schema["names"])}' if schema.get("untagged") else ""
+            return [f'{{"{kind}": ', *listed, f"{names}}}"]
         if kind == "map":
             pair = _list(self._type(schema[part], seen, in_class=in_class) for part in ("keys", "values"))
             return ['{"map": ', *pair, "}"]

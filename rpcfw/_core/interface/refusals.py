@@ -13,14 +13,18 @@ import sys
 import types
 import typing
 import uuid
-from typing import Any, get_args, get_origin
+from typing import Any
 
 from rpcfw._core.custom_types.described import TEXT_LIKE
+from rpcfw._core.hints import Subscript, subscript_of
+from rpcfw._core.tree import Node, Record
+from rpcfw._core.tree.unions import Distinction
 
 _COLLECTIONS: tuple[type, ...] = (list, tuple, dict, set, frozenset)
 _SCALARS = (int, float, str, bytes, bytearray, decimal.Decimal, uuid.UUID)
 _TIMES = (datetime.datetime, datetime.date, datetime.time, datetime.timedelta)
 _STREAMS = (collections.abc.AsyncIterable, collections.abc.AsyncIterator, collections.abc.AsyncGenerator)
+_PLURALS = {"array": "arrays", "map": "maps"}
 _LAZY = (collections.abc.Iterable, collections.abc.Iterator, collections.abc.Generator)
 
 
@@ -32,15 +36,15 @@ def label(declared: Any) -> str:
         return f"[{', '.join(map(label, declared))}]"
     if declared is None or declared is type(None):
         return "None"
-    origin, arguments = get_origin(declared), get_args(declared)
-    if origin is typing.Annotated:
-        return label(arguments[0])
-    if origin in (typing.Union, types.UnionType):
-        return " | ".join(label(argument) for argument in arguments)
-    if origin is typing.Literal:
-        return f"Literal[{', '.join(map(repr, arguments))}]"
-    if origin is not None and arguments:
-        return f"{label(origin)}[{', '.join(label(argument) for argument in arguments)}]"
+    match subscript_of(declared):
+        case Subscript(typing.Annotated, arguments):
+            return label(arguments[0])
+        case Subscript(typing.Union | types.UnionType, arguments):
+            return " | ".join(map(label, arguments))
+        case Subscript(typing.Literal, arguments):
+            return f"Literal[{', '.join(map(repr, arguments))}]"
+        case Subscript(head, arguments) if arguments:
+            return f"{label(head)}[{', '.join(map(label, arguments))}]"
     name = getattr(declared, "__qualname__", None) or getattr(declared, "__name__", None) or str(declared)
     return str(name).rpartition("<locals>.")[2]
 
@@ -57,14 +61,14 @@ def full_label(declared: Any) -> str:
     return ".".join([*public, label(declared)])
 
 
-def fix_for(declared: Any) -> str:
+def fix_for(node: Node) -> str:
     """Suggest an alternative to a type that cannot be serialized."""
-    target: Any = get_origin(declared) or declared
-    if isinstance(declared, typing.TypeVar):
+    target = node.cls
+    if isinstance(node.inner, typing.TypeVar):
         return "the type variable is unbound; bind it where its class is used, as in Page[Order]"
-    if declared is typing.Self:
+    if node.inner is typing.Self:
         return "use the name of the class"
-    if not isinstance(target, type):
+    if target is object:  # the annotation is not a class
         return "use a supported type, such as a dataclass, str, int or list[...]"
     if hasattr(target, "__rpcfw_service__"):
         return "a service cannot be passed as a value; send a name or an address instead"
@@ -97,3 +101,18 @@ def fix_for(declared: Any) -> str:
         "make it a dataclass, a msgspec.Struct, a pydantic model, a TypedDict or a NamedTuple, "
         "or use rpcfw.register_type"
     )
+
+
+def ambiguity(distinction: Distinction, names: list[str]) -> str:
+    """Return the error message for a union whose members a receiver cannot tell apart, given their names."""
+    rivals, family = distinction.rivals, distinction.family
+    if all(isinstance(rival, Record) and rival.sort == "dataclass" for rival in rivals):
+        fix = 'give each a field with its own Literal value, such as `kind: Literal["card"] = "card"`'
+    elif all(isinstance(rival, Record) for rival in rivals):
+        fix = "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field"
+    elif family in ("array", "map"):
+        fix = "keep only one of them, or wrap each in a tagged msgspec.Struct"
+    else:
+        fix = "keep only one of them, or use a separate field for each"
+    encoding = _PLURALS.get(family, family)
+    return f"the union members {' and '.join(names)} are ambiguous because they are all encoded as {encoding}; {fix}"

@@ -10,9 +10,16 @@ import dataclasses
 import inspect
 import re
 from types import FunctionType
-from typing import Annotated, Any, get_args, get_origin
+from typing import Any
 
-from rpcfw._core.hints import Bindings, Namespace, UnresolvedAnnotation, function_hints, signature_of
+from rpcfw._core.hints import (
+    Bindings,
+    Namespace,
+    UnresolvedAnnotation,
+    function_hints,
+    metadata_of,
+    signature_of,
+)
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface.constraints import constraints_in
 from rpcfw._core.interface.decorated import blocking_of, is_async
@@ -21,10 +28,10 @@ from rpcfw._core.interface.markers import Marker
 from rpcfw._core.interface.options import MethodOptions
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.interface.spec import MAX_TIMEOUT_S, CallKind, MethodSpec, Offload, Parameter
+from rpcfw._core.tree import Node, node_of
 from rpcfw.errors import InterfaceError, RpcError, ServiceError
 
-_STREAM_PARAMETERS = (collections.abc.AsyncIterator, collections.abc.AsyncIterable)
-_STREAM_RESULTS = (*_STREAM_PARAMETERS, collections.abc.AsyncGenerator)
+_STREAMS = (collections.abc.AsyncIterator, collections.abc.AsyncIterable, collections.abc.AsyncGenerator)
 _KINDS = {
     (False, False): CallKind.UNARY,
     (False, True): CallKind.SERVER_STREAM,
@@ -141,63 +148,61 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
             name,
         )
     hint = hints[name]
-    bare = _bare(hint)
-    origin = get_origin(bare) or bare
+    stream = _stream_of(hint)
     default = REQUIRED if parameter.default is parameter.empty else parameter.default
-    is_stream = origin in _STREAM_PARAMETERS
-    if origin is collections.abc.AsyncGenerator:
+    if stream and stream.cls is collections.abc.AsyncGenerator:
         raise declared.fault(
             "AsyncGenerator is not supported as a parameter type; use AsyncIterator[...] instead", name
         )
-    if is_stream:
+    if stream:
         if default is not REQUIRED:
             raise declared.fault(f"a stream parameter cannot have a default value, got {default!r}", name)
         item_type(f"{declared.owner}.{declared.attribute}, parameter {name!r}", hint)
-        hint = _item(declared, bare, name)
-    return Parameter(name, hint, default, is_stream, parameter.kind is parameter.KEYWORD_ONLY)
+        hint = _item(declared, stream, name)
+    return Parameter(name, hint, default, stream is not None, parameter.kind is parameter.KEYWORD_ONLY)
 
 
 def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
     if "return" not in hints:
         raise declared.fault("missing return type annotation; use `-> None` if the method returns nothing")
-    hint = _bare(hints["return"])
-    if (get_origin(hint) or hint) not in _STREAM_RESULTS:
+    stream = _stream_of(hints["return"])
+    if stream is None:
         return False, hints["return"]
-    if get_origin(hint) is collections.abc.AsyncGenerator and get_args(hint)[1:] not in (
-        (),
-        (None,),
-        (type(None),),
-    ):
+    if any(sent not in (None, type(None)) for sent in stream.arguments[1:]):
         raise declared.fault(
-            f"{label(hint)} declares a send type, but remote streams do not support asend(); use AsyncIterator[...] "
-            "instead"
+            f"{label(stream.inner)} declares a send type, but remote streams do not support asend(); use "
+            "AsyncIterator[...] instead"
         )
-    return True, _item(declared, hint)
+    return True, _item(declared, stream)
 
 
-def _item(declared: Declaration, hint: Any, parameter: str = "") -> Any:
-    arguments = get_args(hint)
-    if not arguments:
+def _stream_of(hint: object) -> Node | None:
+    """Return the node of a stream type, or None for any other type. An alias does not declare a stream."""
+    node = node_of(hint)
+    if node.cls not in _STREAMS:
+        return None
+    written = node.wrapped if node.wrapped and node.outer_notes else node
+    return written if written.wrapped is None else None
+
+
+def _item(declared: Declaration, stream: Node, parameter: str = "") -> Any:
+    if not stream.arguments:
         raise declared.fault("the stream has no item type; specify one, as in AsyncIterator[int]", parameter)
-    return type(None) if arguments[0] is None else arguments[0]
+    item = stream.arguments[0]
+    return type(None) if item is None else item
 
 
 def item_type(where: str, stream: Any) -> Any:
     """Return the item type of a stream, or `Any`. Raises InterfaceError if the stream itself has a constraint."""
-    notes = getattr(stream, "__metadata__", ())
+    notes = metadata_of(stream)
     if constraints_in(notes) or any(hasattr(note, "__get_pydantic_core_schema__") for note in notes):
         raise InterfaceError(
             f"{where}: a stream cannot have constraints; put them on its items, as in AsyncIterator[Annotated[...]]"
         )
     if any(getattr(note, "alias", None) or type(note).__name__ in ("File", "Form") for note in notes):
         warn_once(f"{where}: a stream ignores aliases and File(); rename it, and pass form=True to its route")
-    return (*get_args(_bare(stream)), Any)[0]
-
-
-def _bare(hint: Any) -> Any:
-    while get_origin(hint) is Annotated:
-        hint = get_args(hint)[0]
-    return hint
+    arguments = node_of(stream).arguments
+    return arguments[0] if arguments else Any
 
 
 def _check_function(declared: Declaration, streams_out: bool, streams_in: list[str]) -> None:

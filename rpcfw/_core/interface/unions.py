@@ -1,17 +1,21 @@
-"""Checks that a receiver can distinguish the members of a union.
+"""Builds the schemas of unions, and identifies their members in a stored schema, which has no Python types.
 
-An encoded value only has a msgpack type: nil, boolean, integer, float, string, array or map. Members with the same
-msgpack type must be tagged msgspec Structs, pydantic models or dataclasses with a discriminator field, or dataclasses
-that each have a required field of their own.
+`tree.unions` decides how a receiver finds the member of a union. The schema records the result:
+
+- If classes share a family, "discriminator" is the field whose value identifies them. It is an empty string if their
+  required fields do that.
+- If the sender names the member, "untagged" is true, and "names" has the name of each member. None has no name.
+
+Members are sorted, so that their order in the source does not matter.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from rpcfw._core.interface.kinds import Schema
-from rpcfw._core.interface.notation import spell
+from rpcfw._core.interface.kinds import Definitions, Schema
+from rpcfw._core.tree.unions import LITERAL_NAME
 
 _FAMILIES = ("null", "bool", "int", "float", "text", "array", "map")
 _FAMILY_OF = {
@@ -24,53 +28,77 @@ _FAMILY_OF = {
     "tuple": "array",
     "map": "map",
 }
-_PLURALS = {"text": "text", "array": "arrays", "map": "maps"}
+_FAMILY_OF_VALUE = {bool: "bool", int: "int", str: "text", float: "float"}
 
 
-def settle(union: dict[str, Any], definitions: Mapping[str, Schema], sorts: Mapping[str, str]) -> str:
-    """Validate a union and sort its members, so that their order in the source does not matter.
+def literal_of(values: Iterable[Any]) -> Schema:
+    """Return the schema of a Literal, whose values are unique and sorted."""
+    unique = {(type(value).__name__, value) for value in values}  # 1 equals True
+    return {"kind": "enum", "values": [value for _, value in sorted(unique)]}
 
-    If the members are distinguished by a field's value, that field becomes the union's "discriminator". If they are
-    distinguished by their required fields, the discriminator is an empty string.
 
-    Args:
-        union: The union's schema, which is modified in place.
-        definitions: The complete definitions that the members refer to.
-        sorts: The kind of class of each definition, such as "dataclass".
+def flattened(members: Sequence[Schema]) -> list[Schema]:
+    """Return the members of a union without nested unions, and with all Literals merged into one.
 
-    Returns:
-        A description of the problem and its fix, or an empty string if the union is valid.
+    A value of a Literal is dropped if another member accepts it. If a member is `Any`, only that member is returned.
     """
-    members: list[Schema] = union["members"]
-    by_family: dict[str, list[Schema]] = {}
-    for member in members:
-        for family in _families(member, definitions):
-            by_family.setdefault(family, []).append(member)
-    for family, rivals in by_family.items():
-        if len(rivals) < 2:
-            continue
-        names = " and ".join(spell(rival, definitions) for rival in rivals)
-        field = _discriminator(rivals, definitions, sorts)
-        if field is None:
-            arrive = _PLURALS.get(family, family)
-            return (
-                f"the union members {names} are ambiguous because they are all encoded as {arrive}; "
-                f"{_fix(family, rivals, sorts)}"
-            )
-        union["discriminator"] = field
-    structs = [member for member in members if member["kind"] == "ref" and sorts[member["name"]] == "struct"]
-    if len({definitions[struct["name"]]["layout"] for struct in structs}) > 1:
-        names = " and ".join(spell(struct, definitions) for struct in structs)
-        return f"{names} are Structs, but only some are array_like; set array_like on all or none"
-    members.sort(key=lambda member: member_key(member, union.get("discriminator"), definitions))
-    return ""
+    others: list[Schema] = []
+    nulls: list[Schema] = []
+    values: list[Any] = []
+    for part in (part for member in members for part in member.get("members", [member])):
+        if part["kind"] == "any":
+            return [part]
+        if part["kind"] == "null":
+            nulls = [part]
+        elif part["kind"] == "enum" and "name" not in part:
+            values += part["values"]
+        else:
+            others.append(part)
+    kinds = {part["kind"] for part in others}
+    values = [value for value in values if type(value).__name__ not in kinds]
+    return [*others, *nulls, literal_of(values)] if values else [*others, *nulls]
 
 
-def member_key(
-    member: Schema, discriminator: str | None, definitions: Mapping[str, Schema]
-) -> tuple[int, str]:
-    """Return a key that identifies a union member by its msgpack type and its discriminator value, if any."""
-    family = _FAMILIES.index(_families(member, definitions)[0])
+def untagged_union(members: Iterable[tuple[str, Schema]], *, is_nullable: bool) -> Schema:
+    """Return the schema of an untagged union, given the name and the schema of each member other than None.
+
+    A member can itself be a union, if it is a root model.
+    """
+    by_name: dict[str, Schema] = {}
+    values: list[Any] = []
+    for name, member in members:
+        if name == LITERAL_NAME and member["kind"] != "ref":
+            values += [value for part in flattened([member]) for value in part.get("values", ())]
+        elif by_name.setdefault(name, member) != member:  # the same type, with different constraints
+            by_name[name] = {key: entry for key, entry in member.items() if key != "constraints"}
+    if values:
+        by_name[LITERAL_NAME] = literal_of(values)
+    names = sorted(by_name)
+    union = {"kind": "union", "members": [by_name[name] for name in names], "untagged": True, "names": names}
+    return with_none(union) if is_nullable else union
+
+
+def with_none(untagged: Schema) -> Schema:
+    """Return the schema of an untagged union that also allows None."""
+    if None in untagged["names"]:
+        return untagged
+    members = [{"kind": "null"}, *untagged["members"]]
+    return {**untagged, "members": members, "names": [None, *untagged["names"]]}
+
+
+def sort_members(union: Schema, definitions: Definitions) -> None:
+    """Sort the members of a union in place. The definitions of its classes must be complete."""
+    if union.get("untagged"):  # its members are in the order of their names, but may be unions themselves
+        for member in union["members"]:
+            if member["kind"] == "union":
+                sort_members(member, definitions)
+    else:
+        union["members"].sort(key=lambda member: member_key(member, union.get("discriminator"), definitions))
+
+
+def member_key(member: Schema, discriminator: str | None, definitions: Definitions) -> tuple[int, str]:
+    """Return a key that identifies a union member by its family and its discriminator value, if any."""
+    family = _FAMILIES.index(families_of(member, definitions)[0])
     if discriminator is None or member["kind"] != "ref":
         return family, ""
     cls = definitions[member["name"]]
@@ -82,43 +110,15 @@ def required_fields(cls: Schema) -> set[str]:
     return {field["name"] for field in cls["fields"] if field["required"]}
 
 
-def _families(member: Schema, definitions: Mapping[str, Schema]) -> list[str]:
+def families_of(member: Schema, definitions: Definitions) -> list[str]:
+    """Return the families of the encoded values of a type, such as "text". Only a Literal can have more than one."""
     kind = member["kind"]
     if kind == "ref":
         return [definitions[member["name"]]["layout"]]
     if kind == "enum":
-        types = {type(value) for value in member["values"]}
-        return [family for family, cls in (("bool", bool), ("int", int), ("text", str)) if cls in types]
+        classes = {type(value) for value in member["values"]}
+        return [family for cls, family in _FAMILY_OF_VALUE.items() if cls in classes] or ["text"]
     return [_FAMILY_OF.get(kind, "text")]
-
-
-def _discriminator(
-    rivals: list[Schema], definitions: Mapping[str, Schema], sorts: Mapping[str, str]
-) -> str | None:
-    """Return the name of the discriminator field that distinguishes the given union members, or None."""
-    if not all(rival["kind"] == "ref" for rival in rivals):
-        return None
-    classes = [definitions[rival["name"]] for rival in rivals]
-    used = {sorts[rival["name"]] for rival in rivals}
-    if all("tag" in cls for cls in classes):
-        names = list(dict.fromkeys(cls["tag"]["field"] for cls in classes))
-        candidates = names if len(names) == 1 else []
-    else:
-        has_literals = used in ({"model"}, {"dataclass"})
-        candidates = [field["name"] for field in classes[0]["fields"]] if has_literals else []
-    for name in candidates:
-        values = [_values_of(cls, name) for cls in classes]
-        if all(values) and _are_distinct(values):
-            return str(name)
-    return "" if used == {"dataclass"} and _have_own_fields(classes) else None
-
-
-def _have_own_fields(classes: list[Schema]) -> bool:
-    """Return whether each class has a required field that no other class declares. One class may have no fields."""
-    # A weaker rule would let an old peer read a new member as an existing one whose fields it includes.
-    names = [field["name"] for cls in classes for field in cls["fields"]]
-    without = [cls for cls in classes if all(names.count(name) > 1 for name in required_fields(cls))]
-    return not without or (len(without) == 1 and not without[0]["fields"])
 
 
 def _values_of(cls: Schema, name: str) -> list[Any]:
@@ -129,18 +129,3 @@ def _values_of(cls: Schema, name: str) -> list[Any]:
         if field["name"] == name and field["type"]["kind"] == "enum":
             return list(field["type"]["values"])
     return []
-
-
-def _are_distinct(values: list[list[Any]]) -> bool:
-    every = [value for some in values for value in some]
-    return len({type(value) for value in every}) == 1 and len(set(every)) == len(every)
-
-
-def _fix(family: str, rivals: list[Schema], sorts: Mapping[str, str]) -> str:
-    if all(rival["kind"] == "ref" and sorts[rival["name"]] == "dataclass" for rival in rivals):
-        return 'give each a field with its own Literal value, such as `kind: Literal["card"] = "card"`'
-    if all(rival["kind"] == "ref" for rival in rivals):
-        return "use tagged Structs (msgspec.Struct, tag=True) or pydantic models with a Literal discriminator field"
-    if family in ("array", "map"):
-        return "keep only one of them, or wrap each in a tagged msgspec.Struct"
-    return "keep only one of them, or use a separate field for each"

@@ -531,18 +531,18 @@ MISTAKES = {
         """
         @service
         class Shop:
-            async def fetch(self, when: str | datetime.datetime) -> None: ...
+            async def fetch(self, when: bytes | datetime.datetime) -> None: ...
         """,
-        "Shop.fetch, parameter 'when': the union members str and datetime are ambiguous because they are "
+        "Shop.fetch, parameter 'when': the union members bytes and datetime are ambiguous because they are "
         "all encoded as text; keep only one of them, or use a separate field for each",
     ),
     "a union of two kinds of arrays": (
         """
         @service
         class Shop:
-            async def fetch(self, when: list[int] | tuple[int, str]) -> None: ...
+            async def fetch(self, when: list[Order] | tuple[int, str]) -> None: ...
         """,
-        "Shop.fetch, parameter 'when': the union members list[int] and tuple[int, str] are ambiguous "
+        "Shop.fetch, parameter 'when': the union members list[Order] and tuple[int, str] are ambiguous "
         "because they are all encoded as arrays; "
         "keep only one of them, or wrap each in a tagged msgspec.Struct",
     ),
@@ -681,7 +681,16 @@ MISTAKES = {
         class Shop:
             async def fetch(self, a: Literal[Color.RED]) -> None: ...
         """,
-        "Shop.fetch, parameter 'a': Literal[<Color.RED: 'red'>] cannot be serialized; use str, int, bool or None",
+        "Shop.fetch, parameter 'a': Literal[<Color.RED: 'red'>] cannot be serialized; make Color a StrEnum or an "
+        "IntEnum",
+    ),
+    "a Literal of bytes": (
+        """
+        @service
+        class Shop:
+            async def fetch(self, a: Literal[b"red"]) -> None: ...
+        """,
+        "Shop.fetch, parameter 'a': Literal[b'red'] cannot be serialized; use str, int, bool or None",
     ),
     "NoReturn": (
         """
@@ -804,10 +813,10 @@ MISTAKES = {
         """,
         "Shop.fetch, parameter 'baskets': Basket.where: pathlib.Path cannot be serialized; use str",
     ),
-    "a union of pydantic models without a Literal": (
+    "a union of a pydantic model and a TypedDict": (
         """
         class A(pydantic.BaseModel): ...
-        class B(pydantic.BaseModel): ...
+        class B(TypedDict): ...
         @service
         class Shop:
             async def fetch(self, e: A | B) -> None: ...

@@ -108,6 +108,9 @@ OF_MSGSPEC: list[Any] = [
 ]
 
 
+NOT_OF_PYDANTIC = [bytes, *OF_MSGSPEC[OF_MSGSPEC.index(Plain) :]]
+
+
 def union_of(members: list[Any]) -> Any:
     return reduce(lambda joined, member: Union[joined, member], members)  # noqa: UP007  # a union made at run time
 
@@ -120,23 +123,28 @@ def msgspec_accepts(declared: Any) -> bool:
     return True
 
 
-def is_accepted(declared: Any) -> bool:
+def outcome_of(declared: Any) -> str:
     try:
-        schema_of(declared)
+        schema = schema_of(declared)
     except InterfaceError:
-        return False
-    return True
+        return "rejected"
+    return "untagged" if schema["type"].get("untagged") else "accepted"
 
 
-def test_every_pair_is_accepted_exactly_when_msgspec_can_tell_it_apart() -> None:
-    pairs = [union_of(list(pair)) for pair in itertools.combinations(OF_MSGSPEC, 2)]
-    assert [pair for pair in pairs if is_accepted(pair) != msgspec_accepts(pair)] == []
+def expected_outcome(members: list[Any]) -> str:
+    if msgspec_accepts(union_of(members)):
+        return "accepted"
+    return "rejected" if any(member in NOT_OF_PYDANTIC for member in members) else "untagged"
+
+
+def test_every_pair_is_sent_without_names_exactly_when_msgspec_can_tell_it_apart() -> None:
+    pairs = [list(pair) for pair in itertools.combinations(OF_MSGSPEC, 2)]
+    assert [pair for pair in pairs if outcome_of(union_of(pair)) != expected_outcome(pair)] == []
 
 
 @given(st.lists(st.sampled_from(OF_MSGSPEC), min_size=3, max_size=6, unique=True))
-def test_any_union_is_accepted_exactly_when_msgspec_can_tell_it_apart(members: list[Any]) -> None:
-    declared = union_of(members)
-    assert is_accepted(declared) == msgspec_accepts(declared)
+def test_any_union_is_sent_without_names_exactly_when_msgspec_can_tell_it_apart(members: list[Any]) -> None:
+    assert outcome_of(union_of(members)) == expected_outcome(members)
 
 
 @given(st.permutations([int, float, bool, type(None), str, list[int], Cat, Dog]), st.integers(1, 8))
@@ -189,8 +197,8 @@ def test_models_are_told_apart_by_a_literal_field_of_each() -> None:
     assert schema_of(Card | Cash)["type"]["discriminator"] == "kind"
 
 
-@pytest.mark.parametrize("declared", [Cash | Cheque, Card | Voucher, Card | Plain, Card | Cat], ids=str)
-def test_models_without_such_a_field_cannot_be_told_apart(declared: Any) -> None:
+@pytest.mark.parametrize("declared", [Card | Plain, Card | Cat], ids=str)
+def test_a_model_and_another_kind_of_class_cannot_be_told_apart(declared: Any) -> None:
     with pytest.raises(
         InterfaceError, match=r"are ambiguous because they are all encoded as maps; use tagged"
     ):
@@ -199,11 +207,11 @@ def test_models_without_such_a_field_cannot_be_told_apart(declared: Any) -> None
 
 def test_what_cannot_be_told_apart_is_named_by_its_path() -> None:
     class Order(msgspec.Struct):
-        prices: list[int | Level]
+        prices: list[str | bytes]
 
     with pytest.raises(InterfaceError) as caught:
         schema_of(Order)
     assert str(caught.value) == (
-        "Order.prices[]: the union members int and Level are ambiguous because they are all encoded as int; "
+        "Order.prices[]: the union members str and bytes are ambiguous because they are all encoded as text; "
         "keep only one of them, or use a separate field for each"
     )

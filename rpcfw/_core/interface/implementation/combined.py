@@ -10,9 +10,9 @@ import functools
 import inspect
 from collections.abc import Sequence
 from types import FunctionType, MethodType
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any
 
-from rpcfw._core.hints import signature_of
+from rpcfw._core.hints import metadata_of, signature_of
 from rpcfw._core.hints.shape import REQUIRED, if_loaded
 from rpcfw._core.interface.constraints import constraints_in
 from rpcfw._core.interface.declare import specs_of
@@ -36,6 +36,7 @@ from rpcfw._core.interface.schema import service_schema
 from rpcfw._core.interface.signature import checked_errors, default_offload, item_type
 from rpcfw._core.interface.spec import Inherited, MethodSpec, Offload, Parameter, ServiceSpec
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.tree import node_of
 from rpcfw.errors import InterfaceError
 
 logger = get_logger("rpcfw")
@@ -251,7 +252,7 @@ def _offload(found: Sequence[Definition]) -> Offload | None:
         if offload is None:
             continue
         is_own = blocking_of(runs) or getattr(options_of(runs), "offload", None)
-        if offload not in get_args(Offload) or (
+        if offload not in node_of(Offload).arguments or (
             is_own and offload == "thread" and is_async(inspect.unwrap(runs))
         ):
             logger.warning(
@@ -266,7 +267,7 @@ def _offload(found: Sequence[Definition]) -> Offload | None:
                 "%s does not run in another %s; use @rpcfw.in_%s as the outermost decorator of a `def` method",
                 *(found[0].where, offload, offload),
             )
-        return None if is_own or each.is_replaced or offload not in get_args(Offload) else offload
+        return None if is_own or each.is_replaced or offload not in node_of(Offload).arguments else offload
     return None
 
 
@@ -377,11 +378,7 @@ def _parameters(
             hint = each.hint(own.name, cls, declared)
             if (sent := parameters.get(name)) is None:
                 check_not_from_request(where, own.replace(annotation=hint))
-                if (
-                    each.runs
-                    and own.default is own.empty
-                    and constraints_in(getattr(hint, "__metadata__", ()))
-                ):
+                if each.runs and own.default is own.empty and constraints_in(metadata_of(hint)):
                     logger.warning("%s is not validated; use the name that the interface has", where)
                 continue
             if isinstance(own.default, if_loaded("pydantic.fields", "FieldInfo")):
@@ -399,7 +396,8 @@ def _parameters(
                 is_redeclared.add(name)
         if not each.is_replaced:
             hint = each.hint("return", cls, declared)
-            hint = (*get_args(hint), Any)[0] if method.kind.streams_out else hint
+            if method.kind.streams_out:
+                hint = next(iter(node_of(hint).arguments), Any)
             if merged_type(method.result, hint, lambda _: None) is not method.result:
                 logger.warning(
                     "%s: the metadata of the result has no effect; declare it on the interface", each.where

@@ -10,15 +10,26 @@ import enum
 import inspect
 import types
 from collections.abc import Callable, Iterable
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union
 
-from rpcfw._core.hints import ARRAYS, MAPS, SETS, UnresolvedAnnotation, aliased, is_alias, parts_of, rebuilt
+from rpcfw._core.hints import (
+    ARRAYS,
+    MAPS,
+    SETS,
+    UnresolvedAnnotation,
+    aliased,
+    is_alias,
+    parts_of,
+    rebuilt,
+    without_annotations,
+)
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface.constraints import constraints_in
 from rpcfw._core.interface.implementation.definitions import likeness
-from rpcfw._core.interface.kinds import without_annotations
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.references import is_reference
+from rpcfw._core.tree import Choice, node_of
+from rpcfw._core.tree import Union as UnionNode
 
 _ENCODINGS = ("EncodedBytes", "EncodedStr", "Json", "ImportString", "PlainValidator", "SkipValidation")
 """pydantic's annotations that change the data that a caller must send, or replace the interface's validation."""
@@ -74,7 +85,7 @@ def merged_type(declared: Any, own: Any, report: Callable[[str], None], depth: i
             parts.append(member if part is noted else _without(part, notes))
         merged = rebuilt(inner, tuple(parts)) if len(parts) > 1 else parts[0]
     elif (
-        _class_of(other) is tuple is not _class_of(inner) and ... not in get_args(other) and _has_rules(other)
+        _class_of(other) is tuple is not _class_of(inner) and ... not in parts_of(other) and _has_rules(other)
     ):
         report(label(other))
     elif (ours := parts_of(inner)) and (theirs := parts_of(other)):
@@ -87,7 +98,7 @@ def merged_type(declared: Any, own: Any, report: Callable[[str], None], depth: i
         )
         merged = rebuilt(inner, tuple(merged_type(*pair, report, depth + 1) for pair in pairs))
     elif _is_stricter(other, inner):
-        if get_origin(other) is Literal or label(other).endswith(_REFINEMENTS):
+        if _class_of(other) is Literal or label(other).endswith(_REFINEMENTS):
             added.insert(0, _SecondCheck(other))
         else:
             report(label(other))
@@ -133,12 +144,18 @@ def _without(hint: Any, notes: list[Any]) -> Any:
 
 
 def _members(hint: Any) -> tuple[Any, ...]:
-    return get_args(hint) if get_origin(hint) in (Union, types.UnionType) else (hint,)
+    node = node_of(hint)
+    return parts_of(hint) if isinstance(node, UnionNode) and node.wrapped is None else (hint,)
 
 
 def _class_of(hint: Any) -> Any:
-    inner = _unwrapped(hint)[0]
-    return get_origin(inner) or inner
+    """Return the class of a type, `Literal`, `Union`, or the annotation itself if it has no class, as for `Any`."""
+    match node := node_of(hint):
+        case Choice(is_literal=True):
+            return Literal
+        case UnionNode():
+            return Union
+    return node.inner if node.cls is object else node.cls
 
 
 def _counterpart(member: Any, candidates: tuple[Any, ...], report: Callable[[str], None]) -> Any:
@@ -182,7 +199,7 @@ def _includes(own: Any, declared: Any) -> bool:
         return True
     if Literal in (ours, theirs):
         literal, cls = (own, ours) if theirs is Literal else (declared, theirs)
-        values = get_args(_unwrapped(literal)[0])
+        values = node_of(literal).arguments
         classes = (int, float) if cls is float else getattr(cls, "__mro__", ())
         return any(type(each) in classes or cls is object for each in values)
     if label(theirs).endswith(_REFINEMENTS):
@@ -194,8 +211,9 @@ def _includes(own: Any, declared: Any) -> bool:
 
 def _is_stricter(own: Any, declared: Any) -> bool:
     """Return whether a type, such as a `Literal` or `EmailStr`, validates more than the interface's type."""
-    if get_origin(own) is Literal:
-        return get_origin(declared) is not Literal or not {*get_args(declared)} <= {*get_args(own)}
+    if _class_of(own) is Literal:
+        allowed = set(node_of(own).arguments)
+        return _class_of(declared) is not Literal or not allowed.issuperset(node_of(declared).arguments)
     if own == declared or is_reference(declared) or own in getattr(_class_of(declared), "__mro__", ()):
         return False
     is_class = isinstance(own, type) and not inspect.isabstract(own) and not _includes(own, declared)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from types import NoneType, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Any
 
-from rpcfw._core.hints import aliased, is_alias
 from rpcfw._core.interface.implementation.merged_types import merged_type
 from rpcfw._core.interface.spec import MethodSpec
+from rpcfw._core.tree import Choice, Node, Union, node_of
 from rpcfw.errors import InterfaceError
 
 
@@ -26,7 +25,7 @@ def check_argument(provider: str, parameter: inspect.Parameter, method: MethodSp
         problem = f"only {method.path} can read its stream, so check the items there"
     elif isinstance(hint, str) and hint != getattr(sent.type, "__name__", None):  # it may hide a `Depends`
         problem = f"its annotation {hint!r} cannot be resolved, so import that type at run time"
-    elif not _fits(sent.type, hint):
+    elif not _fits(node_of(sent.type), node_of(hint)):
         given, expected = map(inspect.formatannotation, (sent.type, hint))
         problem = f"it expects {expected}, but {method.path} receives {given}, so change one of the types"
     elif merged_type(sent.type, hint, lambda _: None) is not sent.type:
@@ -38,31 +37,36 @@ def check_argument(provider: str, parameter: inspect.Parameter, method: MethodSp
     )
 
 
-def _fits(given: Any, expected: Any, depth: int = 4) -> bool:
+def _fits(given: Node, expected: Node, depth: int = 4) -> bool:
     """Return False if a value of one type clearly may not have another type. `depth` limits recursive aliases."""
-
-    def fits(one: Any, other: Any) -> bool:
-        if Any in (one, other) or (one, other) == (int, float):
-            return True
-        try:
-            is_subclass = issubclass(get_origin(one) or one, get_origin(other) or other)
-        except TypeError:  # a type variable, a protocol or a TypedDict
-            return True
-        items = zip(get_args(one), get_args(other), strict=False) if depth else ()
-        return is_subclass and all(_fits(*pair, depth - 1) for pair in items)
-
-    return all(any(fits(one, other) for other in _members(expected)) for one in _members(given))
+    choices = _members(expected)
+    return all(any(_member_fits(member, choice, depth) for choice in choices) for member in _members(given))
 
 
-def _members(hint: Any) -> list[Any]:
-    """Return the members of a union, or the type itself, without aliases and metadata."""
-    origin, parts = get_origin(hint), get_args(hint)
-    if is_alias(hint) or hasattr(hint, "__supertype__"):
-        return _members(aliased(hint) if is_alias(hint) else hint.__supertype__)
-    if origin in (Annotated, Union, UnionType):
-        return [each for part in (parts[:1] if origin is Annotated else parts) for each in _members(part)]
-    if origin is Literal:
-        return [*map(type, parts)]
-    if str(getattr(hint, "__module__", "")).startswith("pydantic."):  # the value of an `EmailStr` is a `str`
-        return [Any]
-    return [NoneType if hint is None else hint]
+def _member_fits(given: Node, expected: Node, depth: int) -> bool:
+    if _is_unknown(given) or _is_unknown(expected) or (given.cls, expected.cls) == (int, float):
+        return True
+    try:
+        is_subclass = issubclass(given.cls, expected.cls)
+    except TypeError:  # a protocol or a TypedDict
+        return True
+    if not is_subclass or depth == 0:
+        return is_subclass
+    pairs = zip(given.arguments, expected.arguments, strict=False)
+    return all(_fits(node_of(one), node_of(other), depth - 1) for one, other in pairs)
+
+
+def _is_unknown(node: Node) -> bool:
+    """Return whether a type does not name the class of its values. The value of an `EmailStr` is a `str`."""
+    is_class = node.cls is not object or node.inner is object
+    return not is_class or str(node.cls.__module__).startswith("pydantic.")
+
+
+def _members(node: Node) -> list[Node]:
+    """Return the members of a union including None, the classes in a Literal, or else the type itself."""
+    match node:
+        case Union():
+            return [member for child in node.children for member in _members(child)]
+        case Choice(is_literal=True):
+            return [node_of(type(value)) for value in node.arguments]
+    return [node]
