@@ -1,5 +1,6 @@
-"""Compares the types of two interface versions. Only the wire format matters, so class names are ignored.
+"""Compares the types of two interface versions. Only the wire format matters.
 
+Class names are ignored, except in untagged unions, which send them.
 Classes are compared in pairs. Each pair is compared once, however many types and methods use it.
 """
 
@@ -37,6 +38,8 @@ _ARRAYS: Final = ("array", "set", "tuple")
 
 Found = tuple[Drift, bool]
 """A schema difference, and whether it affects every message rather than only a union member or optional field."""
+_Members = dict[object, Schema]
+"""The members of a union, by their names if it is untagged, and otherwise by `member_key`."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -134,7 +137,9 @@ class Comparison:
         if old.get("alternatives") != new.get("alternatives"):
             found.add(self._alternatives(old, new, path), always)
             return
-        if "union" in kinds and "any" not in kinds:
+        if bool(old.get("untagged")) != bool(new.get("untagged")):
+            found.add(self._other_naming(old, new, path, none_suffices), always)
+        elif "union" in kinds and "any" not in kinds:
             self._unions(old, new, path, found, always, none_suffices)
         elif kinds == ("ref", "ref"):
             found.classes.append(((old["name"], new["name"]), always))
@@ -191,6 +196,18 @@ class Comparison:
             _expecting(was, now, backward),
         )
 
+    def _other_naming(self, old: Schema, new: Schema, path: str, none_suffices: bool) -> Drift:
+        """Describe a type that has become an untagged union, or is no longer one."""
+        was, now = spell(old, self._old), spell(new, self._new)
+        sender = "new" if new.get("untagged") else "old"
+        text = (
+            f"{self._was(old, new)}: only the {sender} type is an untagged union, whose values are sent with the "
+            "name of their member; add a new field instead"
+        )
+        # None is sent without a name.
+        fit = Fit.SOME if none_suffices and _is_nullable(old) and _is_nullable(new) else Fit.NONE
+        return Drift(path, "type changed", text, _expecting(now, was, fit), _expecting(was, now, fit))
+
     def _unions(
         self,
         old: Schema,
@@ -200,10 +217,7 @@ class Comparison:
         always: bool,
         none_suffices: bool,
     ) -> None:
-        field = old.get("discriminator", new.get("discriminator"))
-        before = _members_of(old, field, self._old)
-        after = _members_of(new, new.get("discriminator", field), self._new)
-        self._pair_relatives(before, after)
+        before, after = self._paired_members(old, new)
         both = [key for key in before if key in after]
         if not both:
             found.add(self._other_type(old, new, path), always)
@@ -213,16 +227,26 @@ class Comparison:
             self._types(before[key], after[key], path, found, always=always and alternatives < 2)
         for key, member in before.items():
             if key not in after:
-                name = spell(member, self._old)
+                name = key if isinstance(key, str) else spell(member, self._old)
                 text = f"{name} is no longer possible here: the new version cannot read it from the old one; keep it"
                 found.add(Drift(path, "union member removed", text, _unexpected(name)), always)
         for key, member in after.items():
             if key not in before:
-                name = spell(member, self._new)
+                name = key if isinstance(key, str) else spell(member, self._new)
                 text = f"{name} is possible here now: the old version refuses it; send it only once all sides are new"
                 found.add(Drift(path, "union member added", text, FINE, _unexpected(name)), always)
 
-    def _pair_relatives(self, before: dict[Any, Schema], after: dict[Any, Schema]) -> None:
+    def _paired_members(self, old: Schema, new: Schema) -> tuple[_Members, _Members]:
+        """Return the members of both versions of a union. Corresponding members have the same key."""
+        if old.get("untagged"):
+            return _by_name(old), _by_name(new)
+        field = old.get("discriminator", new.get("discriminator"))
+        before = _members_of(old, field, self._old)
+        after = _members_of(new, new.get("discriminator", field), self._new)
+        self._pair_relatives(before, after)
+        return before, after
+
+    def _pair_relatives(self, before: _Members, after: _Members) -> None:
         """Pair up union members that changed between the old and the new version.
 
         For example, `int` may have become `float`, or a class may have a new tag.
@@ -343,9 +367,17 @@ def _tags(old: Schema, new: Schema) -> Drift | None:
     return Drift(new["name"], "tag changed", text, *effects)
 
 
-def _members_of(schema: Schema, discriminator: str | None, definitions: Definitions) -> dict[Any, Schema]:
+def _members_of(schema: Schema, discriminator: str | None, definitions: Definitions) -> _Members:
     members = schema["members"] if schema["kind"] == "union" else [schema]
     return {member_key(member, discriminator, definitions): member for member in members}
+
+
+def _by_name(untagged: Schema) -> _Members:
+    return dict(zip(untagged["names"], untagged["members"], strict=True))
+
+
+def _is_nullable(schema: Schema) -> bool:
+    return any(member["kind"] in ("null", "any") for member in schema.get("members", [schema]))
 
 
 def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Definitions]) -> Fit:
@@ -358,6 +390,8 @@ def fit_of(writer: Schema, reader: Schema, definitions: tuple[Definitions, Defin
         return Fit.ALL
     if writer["kind"] == "any":
         return Fit.SOME
+    if writer["kind"] == reader["kind"] == "union":  # they have no member in common
+        return Fit.NONE
     sent, expected = _kinds_of(writer, definitions[0]), _kinds_of(reader, definitions[1])
     if reader["kind"] == "enum" or sent & {"array", "map"}:
         return Fit.SOME if sent & expected else Fit.NONE
