@@ -12,7 +12,7 @@ import typing
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from rpcfw._core.hints import annotations_of
+from rpcfw._core.hints import annotations_of, subscript_of
 from rpcfw_codegen.import_paths import assigned_at, globals_of
 from rpcfw_codegen.names import Origin
 
@@ -61,14 +61,15 @@ def _held(written: Any, module: str, names: Mapping[str, Any]) -> Iterator[Alias
 
 def _parts(written: Any) -> Iterator[Any]:
     yield written
-    for argument in typing.get_args(written):
-        yield from _parts(argument)
+    if subscript := subscript_of(written):
+        for argument in subscript.arguments:
+            yield from _parts(argument)
 
 
 def _is_alias(name: str, value: Any) -> bool:
     if name.startswith("_") or isinstance(value, type) or getattr(typing, name, None) is value:
         return False
-    return typing.get_origin(value) is not None
+    return subscript_of(value) is not None
 
 
 def _resolved(value: Any, names: Mapping[str, Any]) -> Any:

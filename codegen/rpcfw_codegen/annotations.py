@@ -10,9 +10,9 @@ import dataclasses
 import types
 import typing
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal, NewType, Union, get_args, get_origin
+from typing import Any, NewType
 
-from rpcfw._core.hints import is_alias
+from rpcfw._core.hints import Subscript, is_alias, subscript_of
 from rpcfw._core.references import is_reference
 from rpcfw_codegen.aliases import Alias
 from rpcfw_codegen.defaults import literal
@@ -58,7 +58,7 @@ class _Writer:
             return subscript(self._name(generic), map(self.node, arguments))
         if isinstance(hint, type) and not isinstance(hint, types.GenericAlias):
             return self._name(hint)
-        if isinstance(hint, NewType) or (is_alias(hint) and get_origin(hint) is None):
+        if isinstance(hint, NewType) or (is_alias(hint) and subscript_of(hint) is None):
             return self._name(hint)
         for alias in self.aliases:
             if type(alias.value) is type(hint) and alias.value == hint:
@@ -66,18 +66,17 @@ class _Writer:
         return self._parametrised(hint)
 
     def _parametrised(self, hint: Any) -> Node:
-        origin, arguments = get_origin(hint), get_args(hint)
-        if origin is Annotated:
-            return self._annotated(hint)
-        if origin is Literal:
-            return subscript(self.names.refer("typing", "Literal"), map(self._literal, arguments))
-        if origin in (Union, types.UnionType):
-            return Either(tuple(map(self.node, arguments)))
-        if origin is not None:
-            head = self._name(origin)
-            if origin is tuple and not arguments:
-                return subscript(head, ["()"])
-            return subscript(head, map(self.node, arguments)) if arguments else head
+        match subscript_of(hint):
+            case Subscript(typing.Annotated, (inner, *metadata)):
+                return self._annotated(inner, metadata)
+            case Subscript(typing.Literal, values):
+                return subscript(self.names.refer("typing", "Literal"), map(self._literal, values))
+            case Subscript(typing.Union | types.UnionType, members):
+                return Either(tuple(map(self.node, members)))
+            case Subscript(head, ()):
+                return subscript(self._name(head), ["()"]) if head is tuple else self._name(head)
+            case Subscript(head, arguments):
+                return subscript(self._name(head), map(self.node, arguments))
         name = getattr(hint, "__name__", "")
         if not isinstance(hint, typing.TypeVar) and name in typing.__all__ and getattr(typing, name) is hint:
             return self.names.refer("typing", name)
@@ -104,10 +103,10 @@ class _Writer:
             )
         return text
 
-    def _annotated(self, hint: Any) -> Node:
+    def _annotated(self, hint: object, metadata: Sequence[object]) -> Node:
         """Return the source of an ``Annotated`` type, omitting metadata that cannot be represented as code."""
-        inner = self.node(hint.__origin__)
-        kept = [text for item in hint.__metadata__ if (text := self._metadata(item)) is not None]
+        inner = self.node(hint)
+        kept = [text for item in metadata if (text := self._metadata(item)) is not None]
         if not kept:
             return inner
         return subscript(self.names.refer("typing", "Annotated"), [inner, *kept])

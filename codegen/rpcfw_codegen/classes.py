@@ -9,7 +9,6 @@ from __future__ import annotations
 import collections.abc
 import dataclasses
 import inspect
-import typing
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -17,6 +16,7 @@ from rpcfw._core.hints import UnresolvedAnnotation, function_hints
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.interface.spec import MethodSpec, Parameter
 from rpcfw._core.references import Remote
+from rpcfw._core.tree import node_of
 from rpcfw_codegen.aliases import aliases_in
 from rpcfw_codegen.annotations import annotation
 from rpcfw_codegen.defaults import is_of, literal
@@ -166,7 +166,7 @@ class ServiceClasses:
         if parameter.default is REQUIRED:
             return Labelled(label, written)
         text = None
-        if is_of(parameter.default, parameter.type):
+        if is_of(parameter.default, node_of(parameter.type)):
             text = literal(parameter.default, self.names, self._homes(method))
         if text is not None and text_width(text) <= _LONGEST_DEFAULT:
             node = Labelled(label, written, f" = {text}")
@@ -210,7 +210,7 @@ class ServiceClasses:
         # the annotation refers to a local variable of the enclosing function
         except UnresolvedAnnotation:
             return "AsyncIterator"
-        wide = typing.get_origin(hint) is collections.abc.AsyncIterable
+        wide = node_of(hint).cls is collections.abc.AsyncIterable
         return "AsyncIterable" if wide else "AsyncIterator"
 
 

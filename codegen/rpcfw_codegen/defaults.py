@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import enum
 import math
-import types
-from typing import Annotated, Any, NewType, Union, get_args, get_origin
+from typing import Any, NewType
 
-from rpcfw._core.hints import aliased, is_alias
+from rpcfw._core.tree import Choice, Items, Node, Positions, Scalar, Union
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_paths import Homes, origin_of
 from rpcfw_codegen.names import Names
@@ -39,36 +38,27 @@ def literal(value: Any, names: Names, homes: Homes) -> str | None:
     return None
 
 
-def is_of(value: Any, hint: Any) -> bool:
+def is_of(value: object, node: Node) -> bool:
     """Return whether a static type checker would accept the value as an instance of the given type.
 
     This is always False for a NewType, because type checkers require an explicit conversion.
     """
-    origin, arguments = get_origin(hint), get_args(hint)
-    if origin is Annotated:
-        return is_of(value, arguments[0])
-    if is_alias(hint):
-        return is_of(value, aliased(hint))
-    if origin in (Union, types.UnionType):
-        return any(is_of(value, member) for member in arguments)
-    if isinstance(hint, NewType):
-        return False
-    if type(value) is tuple and arguments:
-        items = arguments if origin is tuple and arguments[-1] is not Ellipsis else arguments[:1] * len(value)
-        return len(items) == len(value) and all(map(is_of, value, items))
-    if hint in _SCALARS:
-        return isinstance(value, _SCALARS[hint])
+    match node:
+        case Node(wrapped=Node() as wrapped):
+            return not isinstance(node.declared, NewType) and is_of(value, wrapped)
+        case Union():
+            return any(is_of(value, member) for member in node.children)
+        case Choice(is_literal=True):  # "card" equals `Kind.CARD`, but is not of that type
+            return any(type(value) is type(each) and value == each for each in node.arguments)
+        case Choice():
+            return isinstance(value, node.cls)
+        case Positions() if type(value) is tuple:
+            return len(value) == len(node.children) and all(map(is_of, value, node.children))
+        case Items() if type(value) is tuple:
+            return all(is_of(item, node.item) for item in value)
+        case Scalar():
+            return isinstance(value, (float, int) if node.cls is float else node.cls)
     return True
-
-
-_SCALARS: dict[Any, tuple[type, ...]] = {
-    type(None): (type(None),),
-    bool: (bool,),
-    int: (int,),
-    float: (float, int),
-    str: (str,),
-    bytes: (bytes,),
-}
 
 
 def quoted(value: str | bytes) -> str:
