@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from rpcfw._core.codec import json_encoder, plan_of
 from rpcfw._core.codec.send.json import check_representable
-from rpcfw._core.codec.structure import bare, fields_of
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec
 from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.tree import Record, node_of
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.fastapi_parameters import marker_of
@@ -110,7 +110,7 @@ def _is_available(method: MethodSpec) -> bool:
     try:
         for parameter in method.parameters:
             plan_of(parameter.type, reveal=True).json_decoder()
-        check_representable(method.result)
+        check_representable(node_of(method.result))
         json_encoder(method.result)
     except TypeError:
         return False
@@ -229,7 +229,7 @@ def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None)
 def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method, results = operation.method, members_of(operation.method.result)
     # A redirect has no body if the result can be None.
-    if status in WITHOUT_BODY or (300 <= status <= 399 and bare(method.result) not in results):
+    if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).inner not in results):
         return {"description": "The call succeeded."}
     if media_type := operation.media_type.partition(";")[0].strip():
         if media_type.startswith("text/"):
@@ -292,10 +292,8 @@ def _error(error: type[Exception], schemas: Schemas) -> Json:
             code = reason = {**text, "enum": [each.name for each in Code]}
             details = {"type": "object", "additionalProperties": True}
             described = {"description": "An error that the method does not declare."}
-        elif dataclasses.is_dataclass(error):
-            details = object_of(
-                {each.name: schemas.of(each.type, "serialization") for each in fields_of(error)}
-            )
+        elif isinstance(record := node_of(error), Record):
+            details = object_of({each.name: schemas.of(each.type, "serialization") for each in record.fields})
         return described | object_of({"code": code, "reason": reason, "message": text, "details": details})
 
     return schemas.define(error, "serialization", build)

@@ -14,20 +14,34 @@ import inspect
 import itertools
 import json
 import re
+import typing
 import uuid
 from collections.abc import Callable, Iterable, Sequence
-from typing import Annotated, Any, Final, Literal, NewType, get_args, get_origin
+from typing import Any, Final, Literal
 
 import msgspec
 
 from rpcfw._core.codec import encode_json
 from rpcfw._core.codec.common.core_schemas import serializing_type
-from rpcfw._core.codec.pydantic_types import is_foreign, serializers_of
-from rpcfw._core.codec.structure import LISTS, bare, is_union, shape_of
-from rpcfw._core.custom_types import MessageType, custom_of
-from rpcfw._core.hints import MAPS, QUALIFIERS, SETS, aliased, is_alias
-from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, sort_of
+from rpcfw._core.custom_types import MessageType
+from rpcfw._core.hints import Subscript, subscript_of
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN
 from rpcfw._core.interface.constraints import constraints_in
+from rpcfw._core.tree import (
+    Choice,
+    Custom,
+    Entries,
+    Items,
+    Node,
+    Positions,
+    PydanticClass,
+    Record,
+    Scalar,
+    Union,
+    node_of,
+)
+from rpcfw._core.tree.traits import is_foreign, serializers_of
+from rpcfw._core.tree.unions import is_untagged
 from rpcfw._protocols.http.schemas.proto_schema import message_schema
 
 Json = dict[str, Any]
@@ -95,47 +109,47 @@ class Schemas:
 
     def of(self, declared: Any, mode: Mode) -> Json:
         """Return the schema of a type."""
-        origin, arguments = get_origin(declared), get_args(declared)
-        target = origin or declared
-        if origin is Final or origin in QUALIFIERS:
-            return self.of(arguments[0], mode)
-        if is_foreign(declared) or sort_of(declared) == "model":
-            return self._from_pydantic(declared, mode)
-        if origin is Annotated and mode == "serialization" and serializers_of(declared):
-            return self._from_pydantic(serializing_type(declared, is_json=True), mode)
-        if origin is Annotated:
-            schema = self.of(arguments[0], mode)
-            for note in arguments[1:]:
-                name = getattr(note, "discriminator", None)
-                schema = self._discriminated(schema, getattr(name, "discriminator", name))
-            return _annotated(schema, arguments[1:])
-        if custom := custom_of(declared):
-            if isinstance(custom, MessageType):
-                return message_schema(custom.descriptor, self.define_proto)
-            return self.of(custom.json_type or Any, mode)
-        if isinstance(declared, NewType):
-            return self.of(declared.__supertype__, mode)
-        if is_alias(declared):
-            return self.define(declared, mode, lambda: self.of(aliased(declared), mode))
-        if is_union(declared):
-            schema = any_of(self.of(member, mode) for member in arguments if member is not msgspec.UnsetType)
-            tag = getattr(getattr(arguments[0], "__struct_config__", None), "tag_field", None)
-            return self._discriminated(schema, tag)
-        if origin is Literal:
-            return _choice(arguments)
-        if sort_of(target):
-            return self.define(declared, mode, lambda: _titled(target, self._record(declared, mode)))
-        if isinstance(target, enum.EnumType):
-            values = {"type": "integer"} if issubclass(target, enum.Flag) else _choice(list(declared))
-            return self.define(declared, mode, lambda: _titled(target, values))
-        if target in (tuple, *LISTS, *MAPS):
-            return self._collection(declared, mode)
-        if declared is datetime.timedelta:
-            digits = "[0-9]{1,8}" if mode == "validation" else "[0-9]+"
-            return {"type": "string", "pattern": _DURATION.replace("#", digits), "examples": ["PT90S"]}
-        if declared is decimal.Decimal and mode == "validation":
-            return any_of([_SCALARS[declared], _SCALARS[float]])
-        return dict(_SCALARS.get(bare(declared), {}))
+        return self._of(node_of(declared), mode)
+
+    def _of(self, node: Node, mode: Mode) -> Json:
+        if is_foreign(node):
+            return self._from_pydantic(node, mode)
+        match node:
+            case Node(wrapped=Node() as wrapped) if node.outer_notes:
+                return self._annotated(node, wrapped, mode)
+            case Custom(conversion=MessageType() as message):
+                return message_schema(message.descriptor, self.define_proto)
+            case Custom():
+                return self.of(node.conversion.json_type or Any, mode)
+            case Node(wrapped=Node() as wrapped) if node.is_alias:
+                return self.define(node.declared, mode, lambda: self._of(wrapped, mode))
+            case Node(wrapped=Node() as wrapped):
+                return self._of(wrapped, mode)
+        return self._unwrapped(node, mode)
+
+    def _unwrapped(self, node: Node, mode: Mode) -> Json:
+        match node:
+            case PydanticClass():
+                return self._from_pydantic(node, mode)
+            case Record():
+                return self.define(node.inner, mode, lambda: _titled(node.cls, self._record(node, mode)))
+            case Union():
+                return self._union(node, mode)
+            case Choice(is_literal=True):
+                return _choice(node.values)
+            case Choice():
+                values = {"type": "integer"} if issubclass(node.cls, enum.Flag) else _choice(node.values)
+                return self.define(node.inner, mode, lambda: _titled(node.cls, values))
+            case Positions() | Items(is_empty_tuple=True) if node.inner is not typing.Tuple:  # noqa: UP006  # it has any length
+                items = [self.of(item, mode) for item in node.arguments]
+                return _array(items, len(items), is_closed=True)
+            case Items():
+                return self._items(node, mode)
+            case Entries():
+                return self._entries(node, mode)
+            case Scalar():
+                return _scalar(node, mode)
+        return {}
 
     def field(self, declared: Any, default: Any, mode: Mode) -> Json:
         """Return the schema of a field or parameter. In a request, it includes the default if that is a scalar."""
@@ -148,7 +162,7 @@ class Schemas:
 
     def define(self, declared: Any, mode: Mode, build: Callable[[], Json]) -> Json:
         """Return a reference to the definition of a type, and call `build` to create it if it does not exist."""
-        key = (get_origin(declared) or declared, repr(declared), mode)
+        key = (_parts_of(declared).head, repr(declared), mode)
         if key not in self._references:
             reference = self._references[key] = f"#/pending/{len(self._references)}"
             definition = self._definitions[reference] = _Definition(_name_of(declared), mode, {})
@@ -197,11 +211,11 @@ class Schemas:
                 return list(groups.values())
             labels = {reference: group[0] for group in groups.values() for reference in group}
 
-    def _from_pydantic(self, declared: Any, mode: Mode) -> Json:
+    def _from_pydantic(self, node: Node, mode: Mode) -> Json:
         from rpcfw._protocols.http.schemas.pydantic_schema import pydantic_schema
 
         prefix = f"#/pending/pydantic{next(self._numbers)}/"
-        schema = pydantic_schema(declared, mode, prefix, lambda custom: self.of(custom, mode), self._guesses)
+        schema = pydantic_schema(node, mode, prefix, lambda custom: self.of(custom, mode), self._guesses)
         for name, definition in schema.pop("$defs", {}).items():
             self._definitions[prefix + name] = _Definition(name, mode, definition)
         return schema
@@ -225,32 +239,50 @@ class Schemas:
                 return any_of([tagged, *(each for each in union["anyOf"] if each not in members)])
         return union
 
-    def _collection(self, declared: Any, mode: Mode) -> Json:
-        target, arguments = get_origin(declared) or declared, get_args(declared)
-        if target in MAPS:
-            key, value = arguments or (str, Any)
-            schema = {"type": "object", "additionalProperties": self.of(value, mode) or True}
-            names = self._key(key)
-            return schema if names in ({}, _SCALARS[str]) else {**schema, "propertyNames": names}
-        if target is tuple and hasattr(declared, "__args__") and Ellipsis not in arguments:
-            return _array([self.of(item, mode) for item in arguments], len(arguments), is_closed=True)
-        schema = {"type": "array", "items": self.of(arguments[0] if arguments else Any, mode)}
-        return {**schema, "uniqueItems": True} if target in SETS and mode == "serialization" else schema
+    def _annotated(self, node: Node, wrapped: Node, mode: Mode) -> Json:
+        if mode == "serialization" and serializers_of(node):
+            return self._from_pydantic(serializing_type(node, is_json=True), mode)
+        schema = self._of(wrapped, mode)
+        for note in node.outer_notes:
+            name = getattr(note, "discriminator", None)
+            schema = self._discriminated(schema, getattr(name, "discriminator", name))
+        return _with_metadata(schema, node.outer_notes)
 
-    def _key(self, declared: Any) -> Json:
+    def _union(self, node: Union, mode: Mode) -> Json:
+        if is_untagged(node):  # pydantic reads and writes its JSON
+            return self._from_pydantic(node, mode)
+        schema = any_of(
+            self._of(child, mode) for child in node.children if child.cls is not msgspec.UnsetType
+        )
+        config = getattr(node.children[0].declared, "__struct_config__", None)
+        return self._discriminated(schema, config.tag_field if config else None)
+
+    def _items(self, node: Items, mode: Mode) -> Json:
+        schema: Json = {"type": "array", "items": self._of(node.item, mode)}
+        if node.container in (set, frozenset) and mode == "serialization":
+            schema["uniqueItems"] = True
+        return schema
+
+    def _entries(self, node: Entries, mode: Mode) -> Json:
+        schema = {"type": "object", "additionalProperties": self._of(node.value, mode) or True}
+        names = self._key(node.key)
+        return schema if names in ({}, _SCALARS[str]) else {**schema, "propertyNames": names}
+
+    def _key(self, node: Node) -> Json:
         """Return the schema of a dict key, which is always a string in JSON."""
-        target = bare(declared)
-        if target is bool:
-            return {"enum": ["true", "false"]}
-        if target in (int, float):
-            return {"pattern": r"^(0|[1-9][0-9]{0,18}|-[1-9][0-9]{0,18})$" if target is int else _NUMBER}
-        choices = list(target) if isinstance(target, enum.EnumType) else get_args(target)
-        if isinstance(target, enum.EnumType) or get_origin(target) is Literal:
-            return {"enum": [str(value) for value in _choice(choices)["enum"]]}
-        return self.of(declared, "serialization")
+        match node:
+            case Scalar(kind="bool"):
+                return {"enum": ["true", "false"]}
+            case Scalar(kind="int"):
+                return {"pattern": r"^(0|[1-9][0-9]{0,18}|-[1-9][0-9]{0,18})$"}
+            case Scalar(kind="float"):
+                return {"pattern": _NUMBER}
+            case Choice():
+                return {"enum": [str(value) for value in node.values]}
+        return self._of(node, "serialization")
 
-    def _record(self, declared: Any, mode: Mode) -> Json:
-        shape = shape_of(declared)
+    def _record(self, node: Record, mode: Mode) -> Json:
+        shape = node.shape
         properties: Json = {shape.tag[0]: _choice([shape.tag[1]])} if shape.tag else {}
         required = list(properties)
         for field in shape.fields:
@@ -298,6 +330,15 @@ def _titled(cls: type, schema: Json) -> Json:
     return {"title": cls.__name__, **description_of(cls), **schema}
 
 
+def _scalar(node: Scalar, mode: Mode) -> Json:
+    if node.kind == "timedelta":
+        digits = "[0-9]{1,8}" if mode == "validation" else "[0-9]+"
+        return {"type": "string", "pattern": _DURATION.replace("#", digits), "examples": ["PT90S"]}
+    if node.kind == "decimal" and mode == "validation":
+        return any_of([_SCALARS[node.cls], _SCALARS[float]])
+    return dict(_SCALARS[node.cls])
+
+
 def _array(items: list[Json], required: int, *, is_closed: bool) -> Json:
     schema = {"type": "array", "minItems": required} | ({"prefixItems": items} if items else {})
     return {**schema, "maxItems": len(items)} if is_closed else schema
@@ -309,7 +350,7 @@ def _choice(choices: Sequence[Any]) -> Json:
     return {"enum": values} | ({"type": kinds.pop()} if len(kinds) == 1 else {})
 
 
-def _annotated(schema: Json, metadata: Sequence[Any]) -> Json:
+def _with_metadata(schema: Json, metadata: Sequence[object]) -> Json:
     """Return a schema with the constraints and documentation from the metadata of an `Annotated` type."""
     schema = _constrained(schema, constraints_in(metadata))
     for note in metadata:
@@ -331,12 +372,15 @@ def _constrained(schema: Json, constraints: Json) -> Json:
     return schema
 
 
-def _name_of(declared: Any) -> str:
+def _name_of(declared: object) -> str:
     """Return a valid component name for a type, such as ``Page_Order`` for ``Page[Order]``."""
-    own = getattr(get_origin(declared) or declared, "__name__", None) or getattr(
-        declared, "full_name", "Value"
-    )
-    return "_".join([re.sub(r"[^A-Za-z0-9_.-]", "_", own), *map(_name_of, get_args(declared))])
+    head, arguments = _parts_of(declared)
+    own = getattr(head, "__name__", None) or getattr(declared, "full_name", "Value")
+    return "_".join([re.sub(r"[^A-Za-z0-9_.-]", "_", str(own)), *map(_name_of, arguments)])
+
+
+def _parts_of(declared: object) -> Subscript:
+    return subscript_of(declared) or Subscript(declared, ())
 
 
 def _renamed(value: Any, names: dict[str, str]) -> str:

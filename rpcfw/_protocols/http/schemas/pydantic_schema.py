@@ -10,12 +10,14 @@ from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
 
 from rpcfw._core.custom_types import custom_of
+from rpcfw._core.tree import Node
+from rpcfw._core.tree.unions import is_untagged
 
 _CUSTOM = "x-rpcfw-custom"
 
 
 def pydantic_schema(
-    declared: Any,
+    node: Node,
     mode: JsonSchemaMode,
     prefix: str,
     describe: Callable[[type], dict[str, Any]],
@@ -36,6 +38,13 @@ def pydantic_schema(
             classes.append(schema["cls"])
             return {_CUSTOM: len(classes) - 1}
 
+        def tagged_union_schema(self, schema: Any) -> JsonSchemaValue:
+            described = super().tagged_union_schema(schema)
+            # If a function selects the member, a value can match several, and `oneOf` would reject it.
+            if "discriminator" not in described and node.holds(is_untagged):
+                described["anyOf"] = described.pop("oneOf")
+            return described
+
         def ser_schema(self, schema: Any) -> JsonSchemaValue | None:
             described = super().ser_schema(schema)
             module = getattr(schema.get("function"), "__module__", None)
@@ -51,7 +60,7 @@ def pydantic_schema(
         return {**describe(classes[part[_CUSTOM]]), **own} if _CUSTOM in part else own
 
     schemas, definitions = TypeAdapter.json_schemas(
-        [(0, mode, TypeAdapter(declared))], ref_template=prefix + "{model}", schema_generator=Generator
+        [(0, mode, TypeAdapter(node.declared))], ref_template=prefix + "{model}", schema_generator=Generator
     )
     return dict(completed({**schemas[0, mode], **definitions}))
 
