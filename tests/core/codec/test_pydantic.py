@@ -15,6 +15,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
+import pytest
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from rpcfw._core.codec import encode_value, plan_of

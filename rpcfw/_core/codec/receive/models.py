@@ -13,7 +13,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable
-from typing import Any, Optional
+from typing import Any
 
 import msgspec
 
@@ -299,8 +299,9 @@ class _ModelInput(Walker):
         def validate_columns(data: object) -> object:
             if not isinstance(data, dict):
                 return data
-            row = validate(data)
-            others = {key: part for key, part in data.items() if key not in known}
+            # A row that has not been saved yet has None in the columns that the database fills in.
+            row = validate({key: part for key, part in data.items() if part is not None})
+            others = {key: part for key, part in data.items() if key not in known or part is None}
             return others | {name: part for name, part in vars(row).items() if name in row.model_fields_set}
 
         return validate_columns
@@ -308,13 +309,12 @@ class _ModelInput(Walker):
 
 @per_node
 def _columns_model(table: Model) -> Node:
-    """Return a model with the columns of a table. Each may be None or absent, as in a row that is not saved yet."""
+    """Return an ordinary model with the columns of a table, all of which are optional."""
     from pydantic import ConfigDict, Field, create_model
 
-    infos = table.cls.model_fields
+    aliases = {name: info.validation_alias for name, info in table.cls.model_fields.items()}
     columns: dict[str, Any] = {
-        field.name: (Optional[field.type], Field(None, validation_alias=infos[field.name].validation_alias))  # noqa: UP045
-        for field in table.fields
+        field.name: (field.type, Field(None, validation_alias=aliases[field.name])) for field in table.fields
     }
     config = ConfigDict(arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=())
     return node_of(create_model(table.cls.__name__, __config__=config, **columns))

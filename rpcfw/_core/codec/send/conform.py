@@ -21,7 +21,7 @@ from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.functions import Convert, at, same, then
 from rpcfw._core.codec.common.instances import blank, construct
 from rpcfw._core.codec.common.marks import without_marks
-from rpcfw._core.codec.common.model_fields import untyped_computed_fields, writes_own_classes
+from rpcfw._core.codec.common.model_fields import serializer_mode, untyped_computed_fields, writes_own_classes
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.constraints import with_validators
 from rpcfw._core.codec.receive.explanations import explained
@@ -53,11 +53,12 @@ from rpcfw._core.tree import (
     Record,
     Reference,
     Scalar,
+    TypedField,
     Union,
     node_of,
     per_node,
 )
-from rpcfw._core.tree.classes import changes_writers, has_own_model_validate, is_secret_class
+from rpcfw._core.tree.classes import changes_writers, has_own_model_validate, has_validators, is_secret_class
 from rpcfw._core.tree.traits import (
     holds_encoded,
     holds_messages,
@@ -228,9 +229,21 @@ class _Conformer(Walker):
         convert = super().union(node)
         return (lambda value: None if value is None else convert(value)) if node.is_nullable else convert
 
+    def field(self, owner: Record, field: TypedField) -> Convert:
+        # A serializer may expect whatever the field's validator has produced.
+        has_serializer = isinstance(owner, PydanticClass) and serializer_mode(owner, field)
+        if (
+            self.fixes_scalars
+            and has_serializer
+            and is_scalar(field.node)
+            and has_validators(owner.cls, field.name)
+        ):
+            return same
+        return self.of(field.node)
+
     def record(self, node: Record) -> Convert:
         keeping = dataclasses.replace(self, validates=False)
-        converters = {field.attribute: keeping.of(field.node) for field in node.fields}
+        converters = {field.attribute: keeping.field(node, field) for field in node.fields}
         nested = {name: convert for name, convert in converters.items() if convert is not same}
         if isinstance(node, Model):
             return _ModelMaker(node, nested, dataclasses.replace(self, validates=True)).create

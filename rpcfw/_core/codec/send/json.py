@@ -7,6 +7,7 @@ everything around them.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import decimal
 import functools
 import json
@@ -25,7 +26,6 @@ from rpcfw._core.codec.common.packing import pack_foreign
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.send.conform import (
     instance_maker,
-    is_fragile_union,
     is_scalar,
     narrowing,
     scalar_fixer,
@@ -74,6 +74,7 @@ from rpcfw._core.tree.traits import (
     is_secret,
     is_table,
     is_unknown_to_pydantic,
+    runs_serializers,
     runs_validators,
     serializers_of,
     wire_types,
@@ -121,18 +122,26 @@ def _pydantic_writer(node: Node) -> Convert:
         adapter_of(node).serializer.to_json, by_alias=True, fallback=fallback
     )
 
-    def write(value: object) -> object:
+    fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
+
+    def write_or_fix(value: object) -> object:
         try:
             return to_json(value, warnings="error")
         except PydanticSerializationError:  # usually, a field holds a value of another class than it declares
             pass
-        return to_json(writable_maker(node, fixes_scalars=True)(value))
+        return to_json(fix(value))
 
-    expected = {} if node.holds(is_fragile_union) else expectation(node, _CLASSES)
-    check = Reducer().checker(node) if isinstance(node, Items) else same
-    by_object = then(check, then(on_first_use(lambda: writable_maker(node)), write))
+    # pydantic finds such a field at no cost. But a program's serializer must not run twice, so then we look first.
+    if node.holds(runs_serializers):
+        expected = expectation(node, _Classes(checks_scalars=True))
+        write, by_object = to_json, then(fix, to_json)
+    else:
+        expected = expectation(node, _Classes(checks_scalars=False))
+        write, by_object = write_or_fix, then(on_first_use(lambda: writable_maker(node)), write_or_fix)
     if isinstance(node, Items):
-        return if_exact(expected, write, then(rows_converter(node), if_exact(expected, write, by_object)))
+        by_object = then(
+            rows_converter(node), if_exact(expected, write, then(Reducer().checker(node), by_object))
+        )
     return if_exact(expected, write, by_object)
 
 
@@ -144,12 +153,17 @@ def _may_be_unknown(node: Node) -> bool:
     )
 
 
+@dataclasses.dataclass(frozen=True)
 class _Classes:
-    """Expects that the objects that pydantic writes have exactly their declared classes. It checks scalars itself."""
+    """Expects that the objects that pydantic writes have exactly their declared classes."""
+
+    checks_scalars: bool
 
     def is_open(self, node: Node) -> bool:
-        has_parts = node.holds(Record) or node.holds(is_secret)
-        return not has_parts or any(isinstance(member, Anything) for member in node.members)
+        if any(isinstance(member, Anything) for member in node.members):
+            return True
+        has_scalars = self.checks_scalars and (node.holds(Scalar) or node.holds(Choice))
+        return not (has_scalars or node.holds(Record) or node.holds(is_secret))
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         match node:
@@ -161,19 +175,19 @@ class _Classes:
                 for member in node.children:
                     rules |= builder.of(member, self) or dict.fromkeys(_plain_classes(member))
             case _:
-                rules[node.cls] = None
+                rules |= dict.fromkeys(_plain_classes(node))
 
 
 def _plain_classes(node: Node) -> list[type]:
     """Return the usual classes of a type's values, unless they could also stand in for another member of a union."""
-    if isinstance(node, Choice) and node.is_literal:
-        return list(map(type, node.arguments))
-    if isinstance(node, Union):
-        return [cls for member in node.children for cls in _plain_classes(member)]
-    return [] if isinstance(node, Items | Positions | Entries) else list(SCALARS.get(node.cls, (node.cls,)))
-
-
-_CLASSES = _Classes()
+    match node:
+        case Choice():  # a model with `use_enum_values` holds the values instead of the members
+            return [*map(type, (*node.arguments, *node.values)), node.cls]
+        case Union():
+            return [cls for member in node.children for cls in _plain_classes(member)]
+        case Items() | Positions() | Entries():
+            return []
+    return list(SCALARS.get(node.cls, (node.cls,)))
 
 
 class _Writer(Walker):
