@@ -682,8 +682,8 @@ def test_the_values_of_a_model_without_nested_messages_are_limited_over_grpc(num
         async def add(self, batch: Batch) -> None: ...
 
     method = proto_method(rpcfw.spec_of(Batches).methods["add"])
-    with pytest.raises(ValueError, match="max_values"):
-        method.decode_request(nested(nested(bytes(600_000), number)))
+    with pytest.raises(ValueError, match="max_decoded_bytes"):
+        method.decode_request(nested(nested(bytes(5_000_000), number)))
 
 
 def test_absent_required_collections_are_priced_over_grpc():

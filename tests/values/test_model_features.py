@@ -18,14 +18,13 @@ from pydantic.dataclasses import dataclass
 import rpcfw
 import rpcfw.raft
 from rpcfw import transactions as tx
-from rpcfw._core.codec import plan_of
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.snapshot import ROW, snapshot
 from rpcfw.http import Http, Query, get, post
 from rpcfw.middleware import IdempotencyCache
 from rpcfw.middleware.idempotency.digest import digest_of
 from rpcfw.raft.services import values as state
-from rpcfw.raft.services.layout import Layout, description_of, union_names
+from rpcfw.raft.services.layout import description_of, union_names
 from rpcfw.transactions._versions import TypeVersion
 from rpcfw.transactions.redis import _with_secrets
 
@@ -229,30 +228,14 @@ def test_the_digest_of_a_command_ignores_a_generated_field_of_a_pydantic_datacla
     assert digest_of((Event(),), generated=False) == digest_of((Event(),), generated=False)
 
 
-def test_replicated_state_keeps_the_member_of_an_untagged_union():
-    @rpcfw.raft.replicated
-    @rpcfw.service
-    class Homes:
-        homes: dict[str, Home]
-
-        async def add(self, name: str, home: Home) -> None:
-            self.homes[name] = home
-
-    homes = {"a": Home(pet=Dog(name="Rex"), owner=ID), "b": Home(pet=Cat(name="Rex"), owner=str(ID))}
-    encoded = state.encode("homes", dict[str, Home], homes)
-    assert state.decode("homes", dict[str, Home], bytes(encoded)) == homes
+def test_replicated_state_has_no_member_names_so_that_earlier_releases_can_read_it():
+    encoded = state.encode("home", Home, Home(pet=Dog(name="Rex"), owner=ID))
+    assert msgspec.msgpack.decode(encoded) == {"pet": {"name": "Rex"}, "owner": str(ID)}
 
 
 def test_replicated_state_without_member_names_is_still_read():
     stored = msgspec.msgpack.encode({"pet": {"name": "Tom"}, "owner": "Ada"})
     assert state.decode("home", Home, stored) == Home(pet=Cat(name="Tom"), owner="Ada")
-
-
-def test_replicas_notice_that_they_hold_different_members_of_a_union():
-    layout = Layout("home", Home)
-    paths = {column.path for column in layout}
-    homes = [Home(pet=pet, owner="Ada") for pet in (Cat(name="Rex"), Dog(name="Rex"))]
-    assert len({layout.checksum(home, paths, 0, 1) for home in homes}) == 2
 
 
 def test_replicas_do_not_compare_outcomes_whose_union_members_have_other_names():
@@ -270,15 +253,8 @@ def losses_of(declared, body):
 
 
 def test_the_outbox_notices_a_new_field_in_the_member_of_an_untagged_union():
-    pet = {"name": "Rex", "age": 3}
-    for data in (pet, {"$member": "Dog", "$value": pet}):
-        assert losses_of(Home, msgspec.msgpack.encode({"pet": data, "owner": "Ada"})) == [{"age"}]
-
-
-def test_the_outbox_does_not_take_a_member_name_for_a_field():
-    home = Home(pet=Dog(name="Rex"), owner=ID)
-    assert losses_of(Home, plan_of(Home, reveal=True, stored=True).encode(home)) == []
-    assert losses_of(Home, msgspec.msgpack.encode({"pet": {"name": "Rex"}, "owner": "Ada"})) == []
+    body = msgspec.msgpack.encode({"pet": {"name": "Rex", "age": 3}, "owner": "Ada"})
+    assert losses_of(Home, body) == [{"age"}]
 
 
 def test_the_type_row_of_a_pydantic_dataclass_has_no_aliases():

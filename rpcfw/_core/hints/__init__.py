@@ -11,8 +11,16 @@ from rpcfw._core.hints.annotations import (
     is_as_written,
     namespace_of,
 )
-from rpcfw._core.hints.layers import Subscript, metadata_of, subscript_of, without_annotations
-from rpcfw._core.hints.parts import alternatives_of, arguments_of, class_of, unwrapped
+from rpcfw._core.hints.parts import (
+    Subscript,
+    alternatives_of,
+    arguments_of,
+    class_of,
+    metadata_of,
+    subscript_of,
+    unwrapped,
+    without_annotations,
+)
 from rpcfw._core.hints.scope import Namespace, UnresolvedAnnotation, import_deferred
 from rpcfw._core.hints.variables import (
     Bindings,

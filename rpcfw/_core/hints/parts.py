@@ -7,7 +7,7 @@ annotations that are not messages, such as settings, and for stored data that de
 from __future__ import annotations
 
 import types
-from typing import Annotated, Any, NewType, Union, get_args, get_origin
+from typing import Annotated, Any, NamedTuple, NewType, Union, get_args, get_origin
 
 from rpcfw._core.hints.aliases import aliased, is_alias
 from rpcfw._core.hints.scope import UnresolvedAnnotation
@@ -48,3 +48,34 @@ def unwrapped(declared: Any) -> tuple[Any, list[Any]]:
         else:
             break
     return declared, notes
+
+
+class Subscript(NamedTuple):
+    """An annotation of the form ``head[arguments]``. The head of ``int | str`` is a union class."""
+
+    head: Any
+    arguments: tuple[Any, ...]
+
+
+def subscript_of(hint: object) -> Subscript | None:
+    """Return the head and the arguments of an annotation, or None if it is only a name."""
+    head = get_origin(hint)
+    return None if head is None else Subscript(head, get_args(hint))
+
+
+def metadata_of(hint: object) -> tuple[Any, ...]:
+    """Return the metadata of an `Annotated` type, or nothing for any other annotation."""
+    return get_args(hint)[1:] if get_origin(hint) is Annotated else ()
+
+
+def without_annotations(hint: object) -> tuple[Any, list[Any]]:
+    """Unwrap `Annotated` and `NewType`, and return the underlying type and its metadata (innermost first)."""
+    metadata: list[Any] = []
+    while True:
+        if get_origin(hint) is Annotated:
+            hint, *inner = get_args(hint)
+            metadata = inner + metadata
+        elif isinstance(hint, NewType):
+            hint = hint.__supertype__
+        else:
+            return hint, metadata

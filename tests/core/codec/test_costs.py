@@ -116,6 +116,7 @@ def test_the_search_for_an_invalid_key_does_not_decode_an_expensive_message_many
 
 
 def test_stored_data_is_not_subject_to_the_limits():
+    rpcfw.set_message_limits(max_containers=250_000)
     plan = plan_of(list[list[int]])
     data = plan.encode([[]] * 300_000)
     with pytest.raises(ValueError, match="max_containers"):

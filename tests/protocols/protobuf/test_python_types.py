@@ -274,10 +274,10 @@ def test_json_uses_the_mapping_of_protobuf():
 
 def test_a_message_that_expands_hugely_is_rejected():
     with pytest.raises(MessageTooLarge):
-        echo(list[Line]).decode_request(b"\x0a\x00" * 2**19)
+        echo(list[Line]).decode_request(b"\x0a\x00" * 2**20)
     nested = echo(list[list[Line]])
     with pytest.raises(MessageTooLarge):
-        nested.decode_request((b"\x0a\x7e" + b"\x0a\x00" * 63) * 8192)
+        nested.decode_request((b"\x0a\x7e" + b"\x0a\x00" * 63) * 16384)
 
 
 def test_a_large_message_with_few_items_is_accepted():

@@ -52,7 +52,14 @@ from rpcfw._core.tree import (
     node_of,
     per_node,
 )
-from rpcfw._core.tree.traits import has_note, is_encoded, is_foreign, is_table, is_unknown_to_pydantic
+from rpcfw._core.tree.traits import (
+    has_note,
+    is_encoded,
+    is_foreign,
+    is_secret,
+    is_table,
+    is_unknown_to_pydantic,
+)
 from rpcfw._core.tree.unions import LITERAL_NAME, is_untagged, member_names, named_member
 
 _KEPT_IN_DATA = (bool, int, float, str)
@@ -193,6 +200,8 @@ class _NamedMembers(Walker):
     dialect: Dialect
 
     def of(self, node: Node) -> Convert:
+        if is_secret(node) and node.children:
+            return self.of(node.children[0])
         return self.inside(node) if node.holds(is_untagged) and not has_note(node, "Json") else same
 
     def keys_of(self, field: TypedField) -> Iterable[str]:

@@ -119,9 +119,8 @@ def scalar_fixer(node: Node) -> Convert:
     """
     members = [member for member in node.members if member.cls not in _BINARY and member.cls is not object]
     accepted = {cls for member in node.members for cls in SCALARS.get(member.cls, (member.cls,))}
-    accepted |= {
-        type(each) for member in node.members for each in member.arguments
-    }  # the values of a Literal
+    choices = [member for member in node.members if isinstance(member, Choice)]
+    accepted |= {type(each) for choice in choices for each in (*choice.arguments, *choice.values)}
 
     def fix(value: object) -> object:
         if value is None or type(value) in accepted:
@@ -137,7 +136,7 @@ def scalar_fixer(node: Node) -> Convert:
     return fix
 
 
-def is_fragile_union(node: Node) -> bool:
+def _is_fragile_union(node: Node) -> bool:
     """Return whether pydantic would skip the serializers in a union because of a number in a `Decimal` field."""
     return len(node.members) > 1 and holds_encoded(node) and node.holds(_is_decimal, Reach.OUTSIDE_MODELS)
 
@@ -224,7 +223,7 @@ class _Conformer(Walker):
         return then(rows_converter(node), super().items(node))
 
     def union(self, node: Union) -> Convert:
-        if not self.validates and not self.fixes_scalars and is_fragile_union(node):
+        if not self.validates and not self.fixes_scalars and _is_fragile_union(node):
             return dataclasses.replace(self, fixes_scalars=True).union(node)
         convert = super().union(node)
         return (lambda value: None if value is None else convert(value)) if node.is_nullable else convert

@@ -33,6 +33,8 @@ def explain_encoding(error: Exception, value: object, references: Container[int]
             return MessageError(f"{place}: nested too deeply, or contains itself")
         if reason:
             return MessageError(f"{place}: {shown(part)} {reason}", f"{place}: a value {reason}")
+    if type(error).__name__ == "PydanticSerializationError":
+        return MessageError(f"{error}; correct the value, or the serializer of its model")
     return MessageError(str(error))
 
 
