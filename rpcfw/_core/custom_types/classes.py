@@ -9,10 +9,9 @@ import types
 import uuid
 from typing import Any
 
-from rpcfw._core.hints import ARRAYS, MAPS, SETS, unwrapped
+from rpcfw._core.hints import ARRAYS, MAPS, SETS
 from rpcfw._core.hints.shape import sort_of
 
-__all__ = ["has_wire_format", "unwrapped"]
 
 _BUILT_IN = frozenset(
     {Any, object, types.NoneType, types.UnionType, bool, int, float, str, bytes, bytearray, memoryview, tuple}

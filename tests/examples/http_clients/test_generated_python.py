@@ -49,8 +49,8 @@ class Generated:
         call = importlib.import_module(f"{self.package.__name__}.api.{tag}.{operation}").sync_detailed
         hints = call.__annotations__
         if fields := {name: arguments.pop(name) for name in [*arguments] if name not in hints}:
-            body = (*typing.get_args(hints["body"]), hints["body"])[0]
-            items = typing.get_args(body)
+            body = (*typing.get_args(hints["body"]), hints["body"])[0]  # noqa: TID251
+            items = typing.get_args(body)  # noqa: TID251
             arguments["body"] = (
                 [*map(items[0].from_dict, *fields.values())] if items else body.from_dict(fields)
             )
