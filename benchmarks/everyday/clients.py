@@ -18,7 +18,9 @@ from benchmarks.everyday.subject import Caller
 @contextlib.asynccontextmanager
 async def over_http(address: str, case: Case) -> AsyncIterator[Caller]:
     """Yield the call of a case, as JSON over HTTP/1.1."""
-    async with aiohttp.ClientSession(f"http://{address}", raise_for_status=True) as session:
+    # rpcfw compresses a response if the client accepts that, and FastAPI does not. Both must do the same work.
+    no_gzip = {"accept-encoding": "identity"}
+    async with aiohttp.ClientSession(f"http://{address}", headers=no_gzip, raise_for_status=True) as session:
 
         async def submit(body: bytes) -> bytes:
             headers = {"content-type": "application/json"}

@@ -12,7 +12,6 @@ from typing import Any
 from rpcfw._core.hints import ARRAYS, MAPS, SETS
 from rpcfw._core.hints.shape import sort_of
 
-
 _BUILT_IN = frozenset(
     {Any, object, types.NoneType, types.UnionType, bool, int, float, str, bytes, bytearray, memoryview, tuple}
     | {datetime.datetime, datetime.date, datetime.time, datetime.timedelta, decimal.Decimal, uuid.UUID}

@@ -24,8 +24,10 @@ from rpcfw._core.tree.nodes import (
     Anything,
     Custom,
     Foreign,
+    Items,
     Model,
     Node,
+    PydanticClass,
     Reach,
     Record,
     Reference,
@@ -89,6 +91,13 @@ def is_array(node: Node) -> bool:
 def is_table(node: Node) -> bool:
     """Return whether a type is a SQLModel table."""
     return isinstance(node, Model) and node.is_table
+
+
+def is_pydantics(node: Node) -> bool:
+    """Return whether one call of pydantic handles the JSON of a type: one of its classes, or a list of one."""
+    if isinstance(node, Items) and node.cls is list:
+        return isinstance(node.item, PydanticClass) and not node.item.wrapped
+    return isinstance(node, PydanticClass)
 
 
 def is_described(node: Node) -> bool:

@@ -6,7 +6,7 @@ import array
 import contextlib
 import itertools
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -28,6 +28,7 @@ from rpcfw._core.codec.limits.costs import CostModel, cost_model, validated_part
 from rpcfw._core.codec.limits.fail_fast import copies_json
 from rpcfw._core.codec.limits.prices import prices_of
 from rpcfw._core.hints.shape import REQUIRED
+from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Node, Record, node_of
 
 MAX_DEPTH = 128
@@ -52,18 +53,15 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
         suspects = data.count(b"[") + data.count(b"{")
         if suspects <= MAX_DEPTH and not may_exceed(model, Counts(suspects, len(data))):
             return
-    structure = _structure(data)
-    counts = _counts(structure)
+    containers, commas, depth = _measure(data)
+    counts = Counts(containers, containers + commas)
     with _reporting_limits():
-        check_counts(model, counts._replace(values=structure.count(b",")), "arrays and objects")
+        check_counts(model, Counts(containers, commas), "arrays and objects")
         check_prices([price_of_counts(model, counts)])
-    # An invalid document can have any number of closing brackets, but is rejected at the first surplus one.
-    steps = structure.translate(_STEPS, b",")[: 2 * counts.containers]
-    if max(itertools.accumulate(array.array("b", steps)), default=0) > MAX_DEPTH:
-        raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")
-    if may_exceed(model, counts):
-        with _reporting_limits():
+        if depth <= MAX_DEPTH and may_exceed(model, counts):
             check_price(model, counts, lambda: json.loads(data), _recount, is_json=True)  # it accepts NaN too
+    if depth > MAX_DEPTH:
+        raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")
 
 
 @contextlib.contextmanager
@@ -94,7 +92,7 @@ def checking_copies(node: Node, parse: Convert) -> Convert:
         message = json.loads(data)
         yield from prices_of(model, message, is_json=True, copy_price=_copy_price_of)
         # pydantic validates the values that a repeated key hides.
-        if _recount(message) != _counts(_structure(data)):
+        if _recount(message) != _counts(data):
             yield copies * max(0, _copy_price(data) - _copy_price(msgspec.json.encode(message)))
 
     def parse_checked(data: bytes) -> object:
@@ -107,7 +105,7 @@ def checking_copies(node: Node, parse: Convert) -> Convert:
 
 
 def _copy_price(data: bytes) -> int:
-    containers, values = _counts(_structure(data))
+    containers, values = _counts(data)
     return len(data) + containers * _COPIED_CONTAINER_BYTES + values * _COPIED_VALUE_BYTES
 
 
@@ -115,20 +113,32 @@ def _copy_price_of(row: object) -> int:
     return _copy_price(json.dumps(row).encode())
 
 
-def _counts(structure: bytes) -> Counts:
-    containers = structure.count(b"[") + structure.count(b"{")
-    return Counts(containers, containers + structure.count(b","))
+def _counts(data: bytes) -> Counts:
+    containers, commas, _ = _measure(data)
+    return Counts(containers, containers + commas)
 
 
 def _recount(value: object) -> Counts:
-    return _counts(_structure(msgspec.json.encode(value)))
+    return _counts(msgspec.json.encode(value))
+
+
+def _measure_in_python(data: bytes) -> tuple[int, int, int]:
+    structure = _structure(data)
+    containers = structure.count(b"[") + structure.count(b"{")
+    # An invalid document can have any number of closing brackets, but is rejected at the first surplus one.
+    steps = structure.translate(_STEPS, b",")[: 2 * containers]
+    return containers, structure.count(b","), max(itertools.accumulate(array.array("b", steps)), default=0)
+
+
+_measure: Callable[[bytes], tuple[int, int, int]] = records.json_counts if records else _measure_in_python
+"""Returns the number of arrays and objects in a document, the number of commas, and the greatest depth."""
 
 
 def _structure(data: bytes) -> bytes:
     """Return the brackets and commas of a JSON document that are outside of strings."""
-    marks = (
-        data.replace(b"\\\\", b"").replace(b'\\"', b"").translate(None, _NOT_STRUCTURE).replace(b'""', b"")
-    )
+    if data.find(b"\\") >= 0:  # searching for one byte is much faster than `replace`
+        data = data.replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = data.translate(None, _NOT_STRUCTURE).replace(b'""', b"")
     outside, in_string = [], 0
     for start in range(0, len(marks), _SLICE_BYTES):  # in slices, to bound the size of the list
         parts = marks[start : start + _SLICE_BYTES].split(b'"')

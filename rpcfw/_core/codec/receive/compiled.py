@@ -274,8 +274,11 @@ class _ModelReader:
         own = {key: schema[key] for key in schema.keys() - {"items_schema"}}
         validate = SchemaValidator(own).validate_python
 
+        is_checked = not _CONSTRAINTS.isdisjoint(schema) or "tz_constraint" in schema or "now_op" in schema
+        read_timestamp = then(msgspec.msgpack.Decoder().decode, validate if is_checked else same)
+
         def validate_datetime(value: str | bytes) -> object:
-            return validate(msgspec.msgpack.decode(value) if isinstance(value, bytes) else value)
+            return read_timestamp(value) if type(value) is bytes else validate(value)
 
         return shape._replace(validate=validate_datetime if kind == "datetime" else validate)
 

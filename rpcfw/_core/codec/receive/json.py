@@ -11,7 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from rpcfw._core.codec.common.errors import MessageError
-from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.common.functions import Convert, on_first_use
 from rpcfw._core.codec.limits.bounds import unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.fail_fast import json_validator
@@ -22,12 +22,13 @@ from rpcfw._core.codec.receive.json_literals import COARSE, Literals
 from rpcfw._core.codec.receive.models import JSON, pydantic_reads_json
 from rpcfw._core.codec.receive.targets import decoder_of
 from rpcfw._core.hints.shape import sort_of
-from rpcfw._core.tree import Model, Node
-from rpcfw._core.tree.traits import holds_secrets
+from rpcfw._core.tree import Model, Node, node_of
+from rpcfw._core.tree.traits import holds_secrets, is_pydantics
 
 _LONG_NUMBER = b"0" * 19
 """An integer with fewer digits than this always fits in 64 bits."""
 _MAX_EXPLAINED_BYTES = 1 << 20
+_LONG_BYTES = 4096
 
 
 def _fields_of_model(value: object) -> object:
@@ -51,7 +52,7 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
     if isinstance(node, Model) and not node.wrapped and pydantic_reads_json(node):
         parse = json_validator(node)
     else:
-        parse = decoder_of(node, JSON)
+        parse = _in_one_step(node, decoder_of(node, JSON), is_arguments)
     parse = checking_copies(node, parse)
     literals = Literals(node)
     rewrite = literals.before
@@ -84,6 +85,68 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
         return value
 
     return counting_messages(node, decode)
+
+
+def _in_one_step(node: Node, parse: Convert, is_arguments: bool) -> Convert:
+    """Wrap a parser so that pydantic reads the models of a long document straight from its text.
+
+    `parse` would create built-in data first, and encode it again for each model. It still reports all errors.
+    """
+    if not any(map(_is_read_whole, node.children if is_arguments else [node])):
+        return parse
+    attempt = on_first_use(lambda: _arguments_parser(node) if is_arguments else _text_parser(node))
+
+    def parse_long(data: bytes) -> object:
+        if len(data) >= _LONG_BYTES:
+            with contextlib.suppress(ValueError, msgspec.DecodeError):
+                return attempt(data)
+        return parse(data)
+
+    return parse_long
+
+
+def _is_read_whole(node: Node) -> bool:
+    return is_pydantics(node) and not node.wrapped and pydantic_reads_json(node)
+
+
+def _text_parser(node: Node) -> Convert:
+    validate = json_validator(node)
+
+    def parse_text(data: bytes) -> object:
+        if (
+            data.find(b"NaN") >= 0 or data.find(b"Infinity") >= 0
+        ):  # only pydantic accepts these outside of strings
+            msgspec.json.decode(data, type=msgspec.Raw)
+        return validate(data)
+
+    return parse_text
+
+
+def _arguments_parser(node: Node) -> Convert:
+    fields = msgspec.structs.fields(node.cls)
+    validators = {
+        field.name: json_validator(child)
+        for field, child in zip(fields, node.children, strict=True)
+        if _is_read_whole(child)
+    }
+    with_texts = [
+        (
+            field.name,
+            msgspec.Raw if field.name in validators else child.declared,
+            msgspec.field(default=field.default, default_factory=field.default_factory),
+        )
+        for field, child in zip(fields, node.children, strict=True)
+    ]
+    parse = decoder_of(node_of(msgspec.defstruct("arguments", with_texts, kw_only=True)), JSON)
+
+    def parse_arguments(data: bytes) -> object:
+        values = msgspec.structs.asdict(parse(data))
+        for name, validate in validators.items():
+            if type(values[name]) is msgspec.Raw:  # otherwise, it is the default
+                values[name] = validate(bytes(values[name]))
+        return node.cls(**values)
+
+    return parse_arguments
 
 
 def _explain(error: Exception, data: bytes, parse: Convert, node: Node) -> MessageError:

@@ -79,6 +79,7 @@ class Literals:
         if has_hooks and self._has_decimals:
             patterns.update(_INEXACT)
         self._has_numbers = bool(patterns)
+        self._find_number_field = _number_field_finder(node) if patterns else None
         if self._may_be_nan:
             patterns.update(_NOT_FINITE)
         if self._has_times:
@@ -90,10 +91,11 @@ class Literals:
         self.after: Callable[[bytes], bytes] = same if has_code else self._if_small
 
     def _if_suspect(self, data: bytes, coarse: bytes, has_digits: bool) -> bytes:
-        if not (  # `find` is faster than `in`
+        # `find` is faster than `in`.
+        if not (
             (has_digits and self._has_times)
             or (self._may_be_nan and (coarse.find(b'"nnn') >= 0 or data.find(b"\\") >= 0))
-            or (self._has_numbers and (coarse.find(b"0e") >= 0 or _FRACTION(data)))
+            or (self._has_numbers and self._may_have_fraction(data, coarse))
         ):
             return data
         folded = data.translate(_FINE, b"_") + b","
@@ -101,6 +103,12 @@ class Literals:
             if search(folded):
                 return self._if_small(data) if self._is_only_for_integers else self._rewritten(data)
         return data
+
+    def _may_have_fraction(self, data: bytes, coarse: bytes) -> bool:
+        # The floats of other fields often look suspect, and rewriting a document takes longer than decoding it.
+        if self._find_number_field and not self._find_number_field(data) and data.find(b"\\u") < 0:
+            return False
+        return coarse.find(b"0e") >= 0 or bool(_FRACTION(data))
 
     def _if_small(self, data: bytes) -> bytes:
         return self._rewritten(data) if len(data) <= MAX_REWRITTEN_BYTES else data
@@ -113,6 +121,27 @@ class Literals:
         except (msgspec.DecodeError, UnicodeDecodeError):
             return data
         return msgspec.json.encode(self._rewrite(document))
+
+
+def _number_field_finder(node: Node) -> Callable[[bytes], object] | None:
+    """Return a search for a field that may need its number rewritten, or None if such a number can have no name."""
+    records = [part for part in node.walk() if isinstance(part, Record)]
+    has_unnamed = any(record.shape.is_wrapper or record.shape.layout == "array" for record in records)
+    if has_unnamed or node.holds(Custom) or _holds_number(node, in_model=False):
+        return None
+    keys = {
+        re.escape(msgspec.json.encode(key))
+        for record in records
+        for field in record.fields
+        if _holds_number(field.node, in_model=isinstance(record, PydanticClass))
+        for key in (field.name, *field.aliases)
+    }
+    return re.compile(b"(?:" + b"|".join(sorted(keys)) + rb")\s*:\s*(?:[\[{]|-?\d+[.eE])").search
+
+
+def _holds_number(node: Node, *, in_model: bool) -> bool:
+    has_integers = not in_model and node.holds(_is_integer, Reach.OUTSIDE_CLASSES)
+    return has_integers or node.holds(_is_decimal, Reach.OUTSIDE_CLASSES)
 
 
 def exact_encoder(node: Node) -> Convert:

@@ -71,6 +71,7 @@ from rpcfw._core.tree import (
 from rpcfw._core.tree.classes import is_sent_as_text
 from rpcfw._core.tree.traits import (
     is_encoded,
+    is_pydantics,
     is_secret,
     is_table,
     is_unknown_to_pydantic,
@@ -81,6 +82,7 @@ from rpcfw._core.tree.traits import (
 )
 
 _NOT_FINITE = "JSON cannot represent NaN or infinity; return None instead, or request msgpack"
+_BATCH_ROWS = 64
 
 
 def _write_foreign(value: object) -> object:
@@ -98,19 +100,12 @@ encode_json: Callable[[object], bytes] = msgspec.json.Encoder(enc_hook=_write_fo
 @per_node
 def json_writer(node: Node) -> Convert:
     """Return a function that encodes the declared fields of a value as JSON."""
-    if not node.wrapped and _is_pydantics(node):
+    if not node.wrapped and is_pydantics(node):
         return _pydantic_writer(node)
     # The rules check the floats of declared fields, but not those in `Any`.
     encode_exact = _encode_finite if node.holds(Anything, Reach.OUTSIDE_MODELS) else encode_json
     convert = then(Reducer().checker(node), _WRITER.always(node))
     return if_exact(expectation(node, _WRITER), encode_exact, then(convert, _encode_finite))
-
-
-def _is_pydantics(node: Node) -> bool:
-    """Return whether one call of pydantic writes a type: one of its classes, or a list of one."""
-    if isinstance(node, Items) and node.cls is list:
-        return isinstance(node.item, PydanticClass) and not node.item.wrapped
-    return isinstance(node, PydanticClass)
 
 
 @per_node
@@ -142,7 +137,26 @@ def _pydantic_writer(node: Node) -> Convert:
         by_object = then(
             rows_converter(node), if_exact(expected, write, then(Reducer().checker(node), by_object))
         )
+        by_object = _in_batches(by_object)
     return if_exact(expected, write, by_object)
+
+
+def _in_batches(write: Convert) -> Convert:
+    """Wrap the writer of a list of rows so that few of their models exist at a time.
+
+    A thousand live models start the garbage collector so often that it takes as long as converting them.
+    """
+
+    def write_batches(rows: object) -> object:
+        if type(rows) is list and len(rows) > _BATCH_ROWS:
+            with contextlib.suppress(PlacedError):  # its index would be that within the batch
+                batches = [
+                    write(rows[start : start + _BATCH_ROWS]) for start in range(0, len(rows), _BATCH_ROWS)
+                ]
+                return b"[%b]" % b",".join(batch[1:-1] for batch in batches)
+        return write(rows)
+
+    return write_batches
 
 
 def _may_be_unknown(node: Node) -> bool:
@@ -249,7 +263,7 @@ class _Writer(Walker):
             return then(functools.partial(_custom_json, node), msgspec.Raw)
         if is_secret(node):
             return secret_maker(node.cls)
-        if _is_pydantics(node):
+        if is_pydantics(node):
             return then(_pydantic_writer(node.bare), msgspec.Raw)
         if is_scalar(node):
             return then(scalar_fixer(node), _checked_scalar)
