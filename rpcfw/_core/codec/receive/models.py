@@ -215,8 +215,7 @@ class _NamedMembers(Walker):
             for name, member in zip(member_names(node), node.members, strict=True)
         }
 
-        # Without a name, pydantic selects the member. Text goes to the first scalar that is sent as text.
-        prepare = _ModelInput(BUILT_IN, is_strict=True).inside(node) if _has_ambiguous_scalars(node) else same
+        prepare = _unnamed_input(node)
 
         def read(data: object) -> object:
             if (named := named_member(data)) is None:
@@ -327,6 +326,28 @@ def _columns_model(table: Model) -> Node:
     }
     config = ConfigDict(arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=())
     return node_of(create_model(table.cls.__name__, __config__=config, **columns))
+
+
+class _MarkedInput(_ModelInput):
+    """A `_ModelInput` for data in which the unset fields still have their marks."""
+
+    def keys_of(self, field: TypedField) -> Iterable[str]:
+        return (*super().keys_of(field), PREFIX + field.name)
+
+    def _table(self, node: Model) -> Convert:
+        return _ModelInput(self.dialect, self.is_strict)._table(node)  # it would drop the marked columns
+
+
+def _unnamed_input(union: Union) -> Convert:
+    """Return a function that prepares the data of an untagged union for pydantic, which then selects the member."""
+    # Text goes to the first scalar that is sent as text.
+    if _has_ambiguous_scalars(union) or union.holds(_is_strict_class):
+        return _MarkedInput(BUILT_IN, is_strict=True).inside(union)
+    return _ModelInput(BUILT_IN, is_strict=False).inside(union) if union.holds(_needs_preparation) else same
+
+
+def _is_strict_class(node: Node) -> bool:
+    return isinstance(node, PydanticClass) and is_strict(schema_of(node))
 
 
 def _needs_preparation(node: Node) -> bool:
