@@ -9,6 +9,7 @@ from uuid import UUID
 import jsonschema
 import pydantic
 import pytest
+import sqlmodel
 
 from rpcfw._protocols.http.schemas.json_schema import Schemas
 
@@ -50,6 +51,11 @@ class Envelope(pydantic.BaseModel, Generic[T]):
     extra: object | None = None
 
 
+class DescribedRow(sqlmodel.SQLModel, table=True):
+    id: int = sqlmodel.Field(default=None, primary_key=True)
+    name: str
+
+
 def schema_of(declared: Any, mode: Any = "serialization") -> dict[str, Any]:
     schemas = Schemas()
     schema, definitions = schemas.resolve(schemas.of(declared, mode), "#/$defs/")
@@ -84,3 +90,11 @@ def test_an_untagged_union_is_any_of_its_members():
     schema = schema_of(Text | Caption)
     assert schema["anyOf"] == [{"$ref": "#/$defs/Text"}, {"$ref": "#/$defs/Caption"}]
     assert "discriminator" not in schema
+
+
+@pytest.mark.parametrize("mode", ["validation", "serialization"])
+def test_a_column_whose_default_is_none_can_be_null(mode: str) -> None:
+    validator = jsonschema.Draft202012Validator(schema_of(DescribedRow, mode))
+    assert validator.is_valid({"id": None, "name": "a"})
+    assert validator.is_valid({"id": 1, "name": "a"})
+    assert not validator.is_valid({"id": "1", "name": "a"})

@@ -10,7 +10,7 @@ from pydantic import TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, JsonSchemaValue
 
 from rpcfw._core.custom_types import custom_of
-from rpcfw._core.tree import Node
+from rpcfw._core.tree import Anything, Model, Node, node_of
 from rpcfw._core.tree.unions import is_untagged
 
 _CUSTOM = "x-rpcfw-custom"
@@ -65,6 +65,27 @@ def pydantic_schema(
     return dict(completed({**schemas[0, mode], **definitions}))
 
 
+def _unsaved_columns(table: Model, mode: JsonSchemaMode) -> set[str]:
+    """Return the JSON names of the columns that are None in a new row, although their types do not include None."""
+    names = set[str]()
+    for field in table.fields:
+        accepts_none = field.node.is_nullable or any(
+            isinstance(each, Anything) for each in field.node.members
+        )
+        if field.default is None and not accepts_none:
+            info = table.cls.model_fields[field.name]
+            alias = info.validation_alias if mode == "validation" else info.serialization_alias
+            names.add(alias if isinstance(alias, str) else field.name)
+    return names
+
+
+def _with_null(described: JsonSchemaValue) -> JsonSchemaValue:
+    """Return the schema of a field that also accepts null, in the form that pydantic uses for ``X | None``."""
+    notes = {key: entry for key, entry in described.items() if key in ("title", "description", "default")}
+    value = {key: entry for key, entry in described.items() if key not in notes}
+    return {"anyOf": [value, {"type": "null"}], **notes}
+
+
 class _Generator(GenerateJsonSchema):
     """Adjusts pydantic's schemas to the values that a server accepts and sends."""
 
@@ -74,6 +95,15 @@ class _Generator(GenerateJsonSchema):
         if self.mode == "serialization" and field["type"] != "typed-dict-field":
             return field.get("serialization_exclude_if") is None
         return super().field_is_required(field, total)
+
+    def model_schema(self, schema: Any) -> JsonSchemaValue:
+        described = super().model_schema(schema)
+        model = node_of(schema["cls"])
+        if isinstance(model, Model) and model.is_table:
+            properties = described.get("properties", {})
+            for name in _unsaved_columns(model, self.mode) & properties.keys():
+                properties[name] = _with_null(properties[name])
+        return described
 
     def int_schema(self, schema: Any) -> JsonSchemaValue:
         return {**super().int_schema(schema), "format": "int64"}
