@@ -4,16 +4,20 @@ Use this in command-line tools, consoles and proxies. The client only checks met
 validates the values. Results are returned as built-in types (dict, list, str, bytes and numbers), not as message
 classes.
 
+Values of untagged unions are returned without the names of their members. In an argument, pydantic selects the member,
+unless you pass ``{"$member": NAME, "$value": VALUE}``.
+
 A gRPC server must provide reflection. The fields of a request are then the method's arguments, and a client stream is
 the argument ``requests``. Messages are dicts, and enum values are names.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 import msgspec
@@ -21,10 +25,13 @@ import msgspec
 from rpcfw._core.idempotency_keys import KEY, REPLICATED
 from rpcfw._core.interface import REQUIRED, CallKind, Marker, MethodSpec, Parameter, Schema, ServiceSpec
 from rpcfw._core.interface.fingerprint import Fingerprint, Fingerprints
+from rpcfw._core.interface.unions import names_in, schemas_in
 from rpcfw._core.metadata import Metadata
 from rpcfw._core.reflection import Reflection, ServiceInfo
 from rpcfw._core.text.method_names import declared_name
+from rpcfw._core.tree.unions import without_names
 from rpcfw._imports import _keeper
+from rpcfw._protocols.calls.reply_stream import ReplyStream
 from rpcfw._protocols.calls.stub import (
     Caller,
     Stub,
@@ -147,7 +154,9 @@ class GenericStub(Stub):
         spec = self.method(method)
         if spec.kind.streams_out:
             raise TypeError(f"{spec.path} returns a stream; use `.stream({method!r}, ...)` instead")
-        return self._call(spec, bind_arguments(spec, (), arguments))
+        reply: Awaitable[Any] = self._call(spec, bind_arguments(spec, (), arguments))
+        unnamed = _unnamed_replies(spec)
+        return reply if unnamed is None else unnamed.result(reply)
 
     def stream(self, method: str, /, **arguments: Any) -> AsyncIterator[Any]:
         """Call a method that returns a stream.
@@ -159,7 +168,11 @@ class GenericStub(Stub):
         spec = self.method(method)
         if not spec.kind.streams_out:
             raise TypeError(f"{spec.path} returns a single value; use `.call({method!r}, ...)` instead")
-        return self._stream(spec, bind_arguments(spec, (), arguments))
+        bound = bind_arguments(spec, (), arguments)
+        unnamed = _unnamed_replies(spec)
+        if unnamed is None:
+            return self._stream(spec, bound)
+        return ReplyStream(spec.path, lambda: unnamed.stream(self._call(spec, bound)))
 
     def method(self, name: str) -> MethodSpec:
         """Look up a method by its wire name, its gRPC name or its full name.
@@ -179,6 +192,45 @@ class GenericStub(Stub):
         return found
 
 
+@dataclasses.dataclass(frozen=True)
+class _UnnamedReplies:
+    """Removes the member names of untagged unions from a method's results, stream items and declared errors."""
+
+    # Names are found by their shape, because a schema describes the inside of a recursive alias as `Any`.
+    names: frozenset[str | None]
+
+    async def result(self, reply: Awaitable[object]) -> object:
+        with self._errors():
+            return without_names(await reply, self.names)
+
+    async def stream(self, reply: Awaitable[AsyncGenerator[object]]) -> AsyncIterator[object]:
+        with self._errors():
+            return self._items(await reply)
+
+    async def _items(self, items: AsyncGenerator[object]) -> AsyncIterator[object]:
+        with self._errors():
+            async with contextlib.aclosing(items):
+                async for item in items:
+                    yield without_names(item, self.names)
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except GenericError as error:
+            fields = vars(error)
+            fields.update({name: without_names(value, self.names) for name, value in fields.items()})
+            raise
+
+
+@functools.lru_cache(maxsize=1024)
+def _unnamed_replies(method: MethodSpec) -> _UnnamedReplies | None:
+    """Return None if the replies of a method have no untagged unions."""
+    replies = [method.schema["result"], *(error["type"] for error in method.schema["raises"])]
+    names = names_in(replies, method.definitions)
+    return _UnnamedReplies(names) if names else None
+
+
 @functools.lru_cache(maxsize=1024)
 def _check_callable(method: MethodSpec) -> None:
     if has_references(method.schema, method.definitions):
@@ -190,20 +242,8 @@ def _check_callable(method: MethodSpec) -> None:
 
 def has_references(method: Schema, definitions: Mapping[str, Schema]) -> bool:
     """Return whether the schema of a method has a reference in its parameters or its result, at any depth."""
-    pending, seen = [method["result"], *(each["type"] for each in method["parameters"])], set[str]()
-    while pending:
-        part = pending.pop()
-        kind = part["kind"]
-        if "reference" in part:
-            return True
-        if kind == "ref" and part["name"] not in seen:
-            seen.add(part["name"])
-            pending += [field["type"] for field in definitions[part["name"]]["fields"]]
-        elif kind in ("array", "set", "map"):
-            pending.append(part["values" if kind == "map" else "items"])
-        elif kind in ("tuple", "union"):
-            pending += part["items" if kind == "tuple" else "members"]
-    return False
+    declared = [method["result"], *(each["type"] for each in method["parameters"])]
+    return any("reference" in part for part in schemas_in(declared, definitions))
 
 
 class GenericError(Exception):

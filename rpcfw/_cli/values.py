@@ -3,6 +3,9 @@
 ``key=value`` is parsed by the parameter's type: numbers, true and false, unquoted strings, JSON for lists and messages,
 and seconds or ISO 8601 for durations. Bytes are UTF-8 text or ``base64:...``. ``@FILE`` reads bytes or JSON from a
 file. Bytes in replies are printed as ``base64:...``.
+
+A value of an untagged union is sent with the name of its member if only one member matches it, or if the user has
+written the name. Otherwise, pydantic selects the member on the server, which also knows the validators.
 """
 
 from __future__ import annotations
@@ -18,12 +21,13 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from rpcfw._cli.fit import BASE64, fit_of
 from rpcfw._core.interface import Schema
 from rpcfw._core.interface.notation import spell
-from rpcfw._core.interface.unions import required_fields
+from rpcfw._core.interface.unions import names_in, required_fields
 from rpcfw._core.text.text_input import RepeatedNameError, TextError, json_of, text_of
+from rpcfw._core.tree.unions import MEMBER_KEY, VALUE_KEY, named_member, without_names
 
-BASE64 = "base64:"
 _TRUE, _FALSE = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
 _SECONDS = re.compile(r"-?\d+(\.\d+)?")
 _ANY: Schema = {"kind": "any"}
@@ -118,6 +122,8 @@ class ValueReader:
             ]
         if kind == "map" and isinstance(value, dict):
             return self._map(value, schema, path)
+        if schema.get("untagged") and value is not None:
+            return self._untagged(value, schema, path)
         if kind == "union" and (member := self._member(value, schema)) is not None:
             return self.from_json(value, member, path)
         is_packed = (
@@ -209,6 +215,38 @@ class ValueReader:
                 )
         return values
 
+    def _untagged(self, value: object, union: Schema, path: str) -> object:
+        if named := named_member(value):
+            return self._named(*named, union, path)
+        member = self._member(value, union)
+        if member is None:
+            return _untyped(value, path)
+        names = names_in([union], self._definitions)
+        # The server only reads the names inside a member if that member has a name too.
+        has_inner_names = without_names(value, names) != value
+        if self._candidates(value, union) == [member] or has_inner_names:
+            return self._named(union["names"][union["members"].index(member)], value, union, path)
+        return without_names(self.from_json(value, member, path), names)
+
+    def _candidates(self, value: object, union: Schema) -> list[Schema]:
+        """Return the members of an untagged union that the user may mean."""
+        matching = [member for member in union["members"] if fit_of(value, member, self._definitions)]
+        if matching or not isinstance(value, dict):
+            return matching
+        # Without a name, pydantic could avoid an invalid field by selecting a class that ignores it.
+        return [member for member in union["members"] if value.keys() <= self._field_names(member)]
+
+    def _field_names(self, schema: Schema) -> set[str]:
+        fields = self._definitions[schema["name"]]["fields"] if schema["kind"] == "ref" else []
+        return {field["name"] for field in fields}
+
+    def _named(self, name: str, value: object, union: Schema, path: str) -> dict[str, object]:
+        if name not in union["names"]:
+            known = ", ".join(filter(None, union["names"]))
+            raise ValueProblem(f"{path}: the union has no member {name!r}; its members are {known}")
+        member = union["members"][union["names"].index(name)]
+        return {MEMBER_KEY: name, VALUE_KEY: self.from_json(value, member, path)}
+
     def _union_from_text(self, text: str, schema: Schema, path: str) -> Any:
         members = [member for member in schema["members"] if member["kind"] != "null"]
         if text == "null" and len(members) < len(schema["members"]):
@@ -216,11 +254,16 @@ class ValueReader:
         if len(members) == 1:
             return self.from_text(text, members[0], path)
         value = _json_or_text(text, path)
+        is_untagged = schema.get("untagged", False)
+        if is_untagged and named_member(value):
+            return self.from_json(value, schema, path)
         if not isinstance(value, str) and self._member(value, schema) is not None:
             return self.from_json(value, schema, path)
         textual = self._member(text, schema)
         if textual is None:
             raise self._problem(text, schema, path)
+        if is_untagged:
+            return self.from_json(text, schema, path)
         return self.from_text(text, textual, path)
 
     def _member(self, value: Any, union: Schema) -> Schema | None:
@@ -230,12 +273,19 @@ class ValueReader:
             members = [member for member in union["members"] if member["kind"] == "decimal"] or members
         if len(members) > 1 and "discriminator" in union:
             members = [m for m in members if self._is_selected(m, value, union["discriminator"])]
+        if union.get("untagged"):
+            return max(members, key=lambda member: self._rank(member, value), default=None)
         # Match an object to an array-like class only if no other member accepts it.
         if isinstance(value, dict):
             members.sort(
                 key=lambda m: m["kind"] == "ref" and self._definitions[m["name"]]["layout"] == "array"
             )
         return members[0] if members else None
+
+    def _rank(self, member: Schema, value: object) -> tuple[int, int]:
+        """Rank a member of an untagged union. If none fits, errors refer to the class that has most of the fields."""
+        known = self._field_names(member).intersection(value if isinstance(value, dict) else ())
+        return fit_of(value, member, self._definitions), len(known)
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
         """Return whether a value's tag matches a member of a tagged union. A member without a tag matches any value."""
@@ -253,6 +303,8 @@ class ValueReader:
             return isinstance(
                 value, dict if self._definitions[member["name"]]["layout"] == "map" else dict | list
             )
+        if kind == "union":
+            return self._member(value, member) is not None
         if kind == "enum":
             return any(type(value) is type(known) for known in member["values"])
         if kind in ("int", "float"):

@@ -11,7 +11,7 @@ Members are sorted, so that their order in the source does not matter.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from rpcfw._core.interface.kinds import Definitions, Schema
@@ -84,6 +84,28 @@ def with_none(untagged: Schema) -> Schema:
         return untagged
     members = [{"kind": "null"}, *untagged["members"]]
     return {**untagged, "members": members, "names": [None, *untagged["names"]]}
+
+
+def schemas_in(types: Iterable[Schema], definitions: Mapping[str, Schema]) -> Iterator[Schema]:
+    """Yield some types and all types inside them, except dict keys. The fields of each class are visited once."""
+    pending = list(types)
+    seen = set[str]()
+    while pending:
+        part = pending.pop()
+        yield part
+        kind = part["kind"]
+        if kind == "ref" and part["name"] not in seen:
+            seen.add(part["name"])
+            pending += [field["type"] for field in definitions[part["name"]]["fields"]]
+        elif kind in ("array", "set", "map"):
+            pending.append(part["values" if kind == "map" else "items"])
+        elif kind in ("tuple", "union"):
+            pending += part["items" if kind == "tuple" else "members"]
+
+
+def names_in(types: Iterable[Schema], definitions: Mapping[str, Schema]) -> frozenset[str | None]:
+    """Return the member names of all untagged unions in some types."""
+    return frozenset(name for part in schemas_in(types, definitions) for name in part.get("names", ()))
 
 
 def sort_members(union: Schema, definitions: Definitions) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import enum
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.tree.nodes import (
@@ -84,6 +84,17 @@ def named_member(data: object) -> tuple[str, object] | None:
     if type(data) is dict and len(data) == 2 and VALUE_KEY in data and type(data.get(MEMBER_KEY)) is str:
         return data[MEMBER_KEY], data[VALUE_KEY]
     return None
+
+
+def without_names(data: object, names: Container[str | None]) -> object:
+    """Return a copy of built-in data in which each value that has one of some member names stands alone."""
+    if (named := named_member(data)) and named[0] in names:
+        return without_names(named[1], names)
+    if type(data) is dict:
+        return {key: without_names(part, names) for key, part in data.items()}
+    if type(data) is list:
+        return [without_names(part, names) for part in data]
+    return data
 
 
 @per_node
