@@ -208,7 +208,7 @@ def reducer_for(stored: bool, names_members: bool) -> Reducer:
 
 def _reducing(node: Node, reducer: Reducer, exact: Convert, finish: Convert, reveal: bool) -> Convert:
     """Return a function that passes an exact value to `exact`, and any other value to `finish` once it is reduced."""
-    reduce = then(then(reducer.checker(node), reducer.of(node)), finish)
+    reduce = then(reducer.checker(node), reducer.of(node), finish)
     return if_exact(reducer.expected(node), exact, revealing(reduce) if reveal else reduce)
 
 

@@ -7,8 +7,8 @@ have, does it contain a secret? They ask its node, so that none of them takes an
     node.members[0].item.fields  # the fields of Order, each with a node of its own
     node.holds(Model)            # whether there is a pydantic model at any depth
 
-`nodes` has the kinds of node, `traits` the questions about their metadata, and `unions` the rules for unions. The tree
-imports no codec library.
+`nodes` has the kinds of node, and `traits` the questions about their metadata. `unions` decides how the members of a
+union differ, and `members` finds the one that a value belongs to. The tree imports no codec library.
 """
 
 from rpcfw._core.tree.nodes import (

@@ -36,7 +36,8 @@ from rpcfw._core.tree import (
     Union,
     node_of,
 )
-from rpcfw._core.tree.classes import applies_to, decorators_of, reads_input
+from rpcfw._core.tree.classes import decorators_of, reads_input
+from rpcfw._core.tree.model_fields import serializer_mode
 from rpcfw._core.tree.traits import (
     foreign_kind,
     has_encoding,
@@ -352,12 +353,7 @@ class Forms:
 
 def has_serializer(record: PydanticClass, field: TypedField) -> bool:
     """Return whether a serializer writes a field of a pydantic class. Those of nested classes do not count."""
-    decorators = decorators_of(record.cls)
-    return (
-        bool(decorators.model_serializers)
-        or any(applies_to(each, field.name) for each in decorators.field_serializers.values())
-        or field.node.holds(serializers_of, Reach.OUTSIDE_CLASSES)
-    )
+    return bool(decorators_of(record.cls).model_serializers or serializer_mode(record, field))
 
 
 def _field(name: str, declared: object, default: object = REQUIRED) -> TypedField:

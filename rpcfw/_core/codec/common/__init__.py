@@ -1,1 +1,1 @@
-"""The parts that sending and receiving share: errors, the walker, union members, and the fields of models."""
+"""The parts that sending and receiving share: errors, the walker, unset fields, and access to pydantic and msgspec."""

@@ -126,7 +126,7 @@ def _unchanged_columns(
     for name, sample in first.items():
         if not is_deep and isinstance(sample, dict | list | tuple):
             continue
-        held = [
+        held: list[object] = [
             each.get(name) if type(each) is dict else getattr(each, str(name), None) for each in originals
         ]
         written = [each.get(name) if type(each) is dict else None for each in dumped]

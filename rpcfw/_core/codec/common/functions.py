@@ -20,12 +20,12 @@ def same(value: T) -> T:
     return value
 
 
-def then(first: Convert, second: Convert) -> Convert:
-    """Return a function that passes the result of `first` to `second`."""
-    if first is same:
-        return second
-    if second is same:
-        return first
+def then(first: Convert, second: Convert, *more: Convert) -> Convert:
+    """Return a function that passes the result of each of some functions to the next."""
+    if more:
+        return then(first, then(second, *more))
+    if first is same or second is same:
+        return second if first is same else first
     return lambda value: second(first(value))
 
 

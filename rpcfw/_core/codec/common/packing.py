@@ -12,18 +12,18 @@ from typing import Any, NamedTuple
 import msgspec
 
 import rpcfw._core.speedups  # noqa: F401  # before its submodules, or threads can deadlock
-from rpcfw._core.codec.common.built_ins import built_in_converter
 from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.dumping import dump, lost_secret
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.codec.common.json_text import UnsetRemover, holds_json_models
 from rpcfw._core.codec.common.marks import PREFIX, marked_name, with_marks, with_prefixes
-from rpcfw._core.codec.common.model_fields import is_conditional, mode_for, serializer_mode, written_fields
 from rpcfw._core.custom_types import MessageType, custom_of
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Anything, Foreign, Items, Model, Node, Union, node_of, per_node
+from rpcfw._core.tree.built_ins import built_in_converter
 from rpcfw._core.tree.classes import decorators_of, is_secret_class, is_sent_as_text, mask_of, per_class
+from rpcfw._core.tree.model_fields import is_conditional, mode_for, serializer_mode, written_fields
 
 _MISSING = object()
 _MAX_CACHED = 4096

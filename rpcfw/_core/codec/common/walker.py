@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import ClassVar
 
-from rpcfw._core.codec.common.built_ins import SCALARS, items_of
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.functions import Convert, at, on_first_use, same
-from rpcfw._core.codec.common.members import selector_of
+from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._core.tree import Entries, Items, Node, Positions, Record, TypedField, Union
+from rpcfw._core.tree.built_ins import SCALARS, items_of
+from rpcfw._core.tree.members import selector_of
 
 
 class Walker:
@@ -93,7 +94,7 @@ class Walker:
 
     def union(self, node: Union) -> Convert:
         """Return the function for a union."""
-        select = selector_of(node).select
+        select = selector_of(node, PREFIX).select
         converters = [self.of(member) for member in node.members]
 
         def convert_member(value: object) -> object:

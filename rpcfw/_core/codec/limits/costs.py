@@ -203,8 +203,7 @@ class CostModel:
             case Scalar() | Anything():
                 cost.size = _SCALAR_BYTES.get(node.cls, 0)
             case Choice():
-                if issubclass(node.cls, int | enum.Flag) and _creates_members(node.cls):
-                    cost.enum = node.cls
+                cost.enum = node.cls if _creates_members(node.cls) else None
             case Record() if node.shape.is_wrapper:
                 cost.size = _OBJECT_BYTES // 2
                 cost.members = (self._cost(node.children[0], repeats, _has_discriminator(node, "root")),)
@@ -311,7 +310,9 @@ def _has_discriminator(node: Record, name: str) -> bool:
 
 
 def _creates_members(cls: Any) -> bool:
-    return bool(cls._missing_.__qualname__ != "Enum._missing_")
+    """Return whether a class is an enum that creates a member for an unknown number."""
+    is_numeric = issubclass(cls, int | enum.Flag)
+    return is_numeric and bool(cls._missing_.__qualname__ != "Enum._missing_")
 
 
 def _unknown_field_bytes(node: Record) -> int:

@@ -28,7 +28,7 @@ from rpcfw._core.tree import Node, per_node
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
-    from pydantic_core import ErrorDetails, SchemaValidator
+    from pydantic_core import SchemaValidator
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
 _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
@@ -136,7 +136,7 @@ def _presence(value: object) -> str | None:
     return None if type(value) is _Missing else _PRESENT
 
 
-def _renamed(problem: ErrorDetails) -> Any:
+def _renamed(problem: Any) -> Any:
     """Return the details from which pydantic recreates an error. A `_Missing` is reported as "Field required"."""
     from pydantic_core import PydanticCustomError
 

@@ -8,21 +8,22 @@ They may also be dicts with text keys, or have validators that receive only the 
 from __future__ import annotations
 
 import dataclasses
+import datetime
 import enum
 import functools
 import inspect
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
-from rpcfw._core.codec.common.core_schemas import Schema, is_strict, member_schemas, schema_of
+from rpcfw._core.codec.common.core_schemas import Schema, definitions_in, is_strict, member_schemas, schema_of
 from rpcfw._core.codec.common.functions import Convert, same, then
-from rpcfw._core.codec.common.model_fields import serializer_mode
 from rpcfw._core.codec.limits.bounds import GUARDED_BYTES
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.speedups import choice
 from rpcfw._core.tree import Items, Model, Node, PydanticClass, Record, Scalar, Union, node_of, per_node
+from rpcfw._core.tree.model_fields import serializer_mode
 from rpcfw._core.tree.traits import is_unknown_to_pydantic
 from rpcfw._core.tree.unions import is_untagged
 
@@ -32,6 +33,7 @@ _DICT = 128
 """The bit flag that makes `Shape.item` describe the values of a dict."""
 _TIMESTAMP = 64
 """The bit flag for a msgpack timestamp, which `Shape.validate` receives as encoded bytes."""
+_decode_timestamp = msgspec.msgpack.Decoder(datetime.datetime).decode
 MAX_FIELDS = 64
 _MAX_PLACES = 1000
 """The maximum number of nodes in a `Shape` tree.
@@ -104,7 +106,7 @@ def _without_user_code(shape: Shape) -> Shape:
 def model_shape(model: Model) -> Shape | None:
     """Return the shape of a pydantic model, or None unless the C extension can validate it without the user's code."""
     try:
-        shape = _ExtendedReader(iter(range(_MAX_PLACES))).shape_of(model)
+        shape = _ModelReader(iter(range(_MAX_PLACES))).shape_of(model)
     except _UnsupportedError:
         return None
     return shape if _without_user_code(shape) == shape else None
@@ -135,7 +137,7 @@ def _shape_of(node: Node, within: tuple[Node, ...], places: Iterator[int]) -> Sh
         case Union():
             return _union_of([_shape_of(child, within, places) for child in node.children])
         case Model():
-            return _ExtendedReader(places).shape_of(node)
+            return _ModelReader(places).shape_of(node)
         case Record(sort="dataclass", arguments=()) if not isinstance(node, PydanticClass) and is_simple(
             node.cls
         ):
@@ -189,6 +191,8 @@ _HARMLESS = {
     **dict.fromkeys((*_SCALAR_KINDS, "nullable"), _ANYWHERE),
     "union": _ANYWHERE | {"choices"},
     "list": _ANYWHERE | {"items_schema"},
+    "dict": _ANYWHERE | {"keys_schema", "values_schema"},
+    "function-after": _ANYWHERE | {"function"},
     "default": _ANYWHERE | {"default", "default_factory", "default_factory_takes_data", "validate_default"},
     "definitions": _ANYWHERE | {"definitions"},
     "definition-ref": _ANYWHERE | {"schema_ref"},
@@ -205,8 +209,8 @@ _HARMLESS = {
 class _ModelReader:
     """Converts pydantic core schemas to type descriptions for the C extension's decoder.
 
-    The C extension decodes models whose validators run no user code. Other models, and unrecognized schemas, are left
-    to pydantic.
+    The only code of the user that the C extension runs is an "after" validator of a value that contains no model.
+    Models with other validators, and unrecognized schemas, are left to pydantic.
     """
 
     def __init__(self, places: Iterator[int]) -> None:
@@ -214,6 +218,8 @@ class _ModelReader:
         self._definitions: dict[str, Schema] = {}
         self._is_strict = False
         self._conversions = 0
+        self._has_dicts_or_validators = False
+        self._has_plain_defaults = True
 
     def shape_of(self, model: Model) -> Shape:
         """Describe a pydantic model for the C extension's decoder. Raises _UnsupportedError if that is not possible."""
@@ -222,38 +228,51 @@ class _ModelReader:
         except TypeError as error:  # such as a name that is defined later
             raise _UnsupportedError from error
         self._is_strict = is_strict(schema)
-        return self._shape_in(schema, ())
+        self._definitions = definitions_in(schema)
+        shape = self._shape_in(schema, ())
+        if self._has_dicts_or_validators and (
+            not self._has_plain_defaults or model.holds(is_unknown_to_pydantic)
+        ):
+            raise _UnsupportedError
+        return shape
 
     def _shape_in(self, schema: Schema, within: tuple[str, ...]) -> Shape:
-        """Convert a pydantic core schema to a `Shape` for the C decoder."""
-        # `within` holds the names of the enclosing schema definitions, and is used to detect recursion.
+        """Convert a core schema. `within` holds the names of the definitions around it, to detect recursion."""
         if next(self._places, None) is None:
             raise _UnsupportedError
         if schema.get("type") in (*_CONVERTED_KINDS, "literal") or not _CONSTRAINTS.isdisjoint(schema):
             return self._validated_shape(schema, within)
-        kind = _checked(schema)["type"]
-        if kind in _SCALAR_KINDS:
-            return Shape(_SCALAR_KINDS[kind])
-        if kind == "model":
-            return self._shape_of_fields(schema, within)
-        if kind == "list":
-            return Shape(item=self._shape_in(schema.get("items_schema", {}), within))
-        if kind == "union":
-            parts = [self._shape_in(member, within) for member in member_schemas(schema)]
-            if any(map(_is_validated, parts)):  # pydantic would try the other members too
-                raise _UnsupportedError
-            return _union_of(parts)
-        if kind == "definition-ref":
-            name = schema["schema_ref"]
-            if name in within:
-                raise _UnsupportedError
-            return self._shape_in(self._definitions[name], (*within, name))
-        self._definitions |= {part["ref"]: part for part in schema.get("definitions", ())}
-        conversions = self._conversions
-        inner = self._shape_in(schema["schema"], within)
-        if not _keeps_default(schema, is_converted=self._conversions > conversions):
-            raise _UnsupportedError
-        return _union_of([Shape(_SCALARS[type(None)]), inner]) if kind == "nullable" else inner
+        match _checked(schema):
+            case {"type": kind} if kind in _SCALAR_KINDS:
+                return Shape(_SCALAR_KINDS[kind])
+            case {"type": "model"}:
+                return self._shape_of_fields(schema, within)
+            case {"type": "list", "items_schema": items}:
+                return Shape(item=self._shape_in(items, within))
+            case {"keys_schema": keys, "values_schema": values} if self._shape_in(keys, within) == Shape(
+                _SCALARS[str]
+            ):
+                self._has_dicts_or_validators = True
+                return Shape(_DICT, self._shape_in(values, within))
+            case {"function": {"type": "no-info", "function": function}}:
+                self._has_dicts_or_validators = True
+                return self._followed_by(function, self._shape_in(schema["schema"], within))
+            case {"type": "union"}:
+                parts = [self._shape_in(member, within) for member in member_schemas(schema)]
+                if not any(map(_is_validated, parts)):  # otherwise, pydantic would try the other members too
+                    return _union_of(parts)
+            case {"schema_ref": name} if name not in within:
+                return self._shape_in(self._definitions[name], (*within, name))
+            case {"type": "nullable"}:
+                return _union_of([Shape(_SCALARS[type(None)]), self._shape_in(schema["schema"], within)])
+            case {"type": "default" | "definitions"}:
+                conversions = self._conversions
+                inner = self._shape_in(schema["schema"], within)
+                if schema["type"] == "default" and not _has_plain_default(schema, inner):
+                    self._has_plain_defaults = False
+                if _keeps_default(schema, is_converted=self._conversions > conversions):
+                    return inner
+        raise _UnsupportedError
 
     def _validated_shape(self, schema: Schema, within: tuple[str, ...]) -> Shape:
         """Describe a scalar or a list that the C decoder passes to a pydantic validator."""
@@ -271,11 +290,10 @@ class _ModelReader:
             shape = self._shape_in({key: schema[key] for key in schema.keys() - _CONSTRAINTS}, within)
         else:
             raise _UnsupportedError
-        own = {key: schema[key] for key in schema.keys() - {"items_schema"}}
+        own: Any = {key: schema[key] for key in schema.keys() - {"items_schema"}}
         validate = SchemaValidator(own).validate_python
-
-        is_checked = not _CONSTRAINTS.isdisjoint(schema) or "tz_constraint" in schema or "now_op" in schema
-        read_timestamp = then(msgspec.msgpack.Decoder().decode, validate if is_checked else same)
+        is_checked = not schema.keys().isdisjoint({*_CONSTRAINTS, "tz_constraint", "now_op"})
+        read_timestamp = then(_decode_timestamp, validate) if is_checked else _decode_timestamp
 
         def validate_datetime(value: str | bytes) -> object:
             return read_timestamp(value) if type(value) is bytes else validate(value)
@@ -307,35 +325,6 @@ class _ModelReader:
             for name, part in _empty_state().items()
         )
         return Shape(cls=cls, fields=shapes, state=state)
-
-
-class _ExtendedReader(_ModelReader):
-    """Also describes dicts with text keys, and the "after" validators of values that contain no model."""
-
-    def __init__(self, places: Iterator[int]) -> None:
-        super().__init__(places)
-        self._is_extended, self._has_plain_defaults = False, True
-
-    def shape_of(self, model: Model) -> Shape:
-        shape = super().shape_of(model)
-        if self._is_extended and (not self._has_plain_defaults or model.holds(is_unknown_to_pydantic)):
-            raise _UnsupportedError
-        return shape
-
-    def _shape_in(self, schema: Schema, within: tuple[str, ...]) -> Shape:
-        kind, keys = schema.get("type"), schema.keys() - _ANYWHERE
-        if kind == "dict" and keys == {"keys_schema", "values_schema"}:
-            if self._shape_in(schema["keys_schema"], within) != Shape(_SCALARS[str]):
-                raise _UnsupportedError
-            self._is_extended = True
-            return Shape(_DICT, self._shape_in(schema["values_schema"], within))
-        if kind == "function-after" and keys == {"function"} and schema["function"]["type"] == "no-info":
-            self._is_extended = True
-            return self._followed_by(schema["function"]["function"], self._shape_in(schema["schema"], within))
-        shape = super()._shape_in(schema, within)
-        if kind == "default":
-            self._has_plain_defaults &= _has_plain_default(schema, shape)
-        return shape
 
     def _followed_by(self, function: Convert, shape: Shape) -> Shape:
         part = shape

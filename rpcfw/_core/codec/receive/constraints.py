@@ -40,13 +40,11 @@ def has_constraints(node: Node) -> bool:
     return any(map(_is_rule, node.notes))
 
 
-def _is_rule(note: object) -> bool:
+def _is_rule(note: Any) -> bool:
     if hasattr(note, "when_used"):  # it affects serialization only
         return False
-    if hasattr(note, "metadata") and hasattr(
-        note, "annotation"
-    ):  # pydantic's Field, maybe with a description only
-        return bool(note.metadata)
+    if hasattr(note, "metadata") and hasattr(note, "annotation"):
+        return bool(note.metadata)  # pydantic's Field may only have a description
     cls = note if isinstance(note, type) else type(note)
     return cls.__module__.partition(".")[0] in _MAKERS or hasattr(note, "__get_pydantic_core_schema__")
 

@@ -26,13 +26,13 @@ from rpcfw._core.codec.common.core_schemas import (
 from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.common.marks import PREFIX, expose_marks, is_marked, unmarked, without_marks
-from rpcfw._core.codec.common.model_fields import written_fields
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value, packer_of
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.schema_walker import RECORDS, SchemaWalker, item_schemas, literal_values
 from rpcfw._core.hints.shape import PLAIN_FACTORIES, sort_of
 from rpcfw._core.tree import Model, Node, Record, node_of
 from rpcfw._core.tree.classes import decorators_of
+from rpcfw._core.tree.model_fields import written_fields
 from rpcfw._core.tree.traits import has_encoding, holds_messages, holds_secrets, serializers_of
 
 _EMPTY: tuple[object, ...] = (None, "", b"", [], {})

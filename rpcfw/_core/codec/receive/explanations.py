@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.common.built_ins import built_in_converter
 from rpcfw._core.codec.common.errors import MessageError, MessageTooLarge, PlacedError, shown
 from rpcfw._core.codec.common.functions import Buffer, Convert
 from rpcfw._core.codec.limits.bounds import LIMITS, LimitError
@@ -21,6 +20,7 @@ from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.msgpack import decode_untyped
 from rpcfw._core.codec.limits.prices import prices_of
 from rpcfw._core.tree import Choice, Node, Record
+from rpcfw._core.tree.built_ins import built_in_converter
 from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
 from rpcfw._core.tree.paths import nodes_at
 from rpcfw._core.tree.traits import holds_secrets
@@ -111,8 +111,8 @@ def _explain_msgspec(error: Exception, data: Buffer, decode: Convert, node: Node
 
 
 def _pydantic_problems(error: BaseException | None) -> list[dict[str, Any]]:
-    errors = getattr(error, "errors", None)
-    return list(errors()) if callable(errors) else []
+    errors: Callable[[], list[dict[str, Any]]] | None = getattr(error, "errors", None)
+    return errors() if callable(errors) else []
 
 
 def _allowed_values(expected: Sequence[Node]) -> str:

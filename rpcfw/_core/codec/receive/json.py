@@ -22,7 +22,7 @@ from rpcfw._core.codec.receive.json_literals import COARSE, Literals
 from rpcfw._core.codec.receive.models import JSON, pydantic_reads_json
 from rpcfw._core.codec.receive.targets import decoder_of
 from rpcfw._core.hints.shape import sort_of
-from rpcfw._core.tree import Model, Node, node_of
+from rpcfw._core.tree import Model, Node, Record, node_of
 from rpcfw._core.tree.traits import holds_secrets, is_pydantics
 
 _LONG_NUMBER = b"0" * 19
@@ -94,7 +94,8 @@ def _in_one_step(node: Node, parse: Convert, is_arguments: bool) -> Convert:
     """
     if not any(map(_is_read_whole, node.children if is_arguments else [node])):
         return parse
-    attempt = on_first_use(lambda: _arguments_parser(node) if is_arguments else _text_parser(node))
+    make_parser: Callable[..., Convert] = _arguments_parser if is_arguments else _text_parser
+    attempt = on_first_use(lambda: make_parser(node))
 
     def parse_long(data: bytes) -> object:
         if len(data) >= _LONG_BYTES:
@@ -122,21 +123,15 @@ def _text_parser(node: Node) -> Convert:
     return parse_text
 
 
-def _arguments_parser(node: Node) -> Convert:
-    fields = msgspec.structs.fields(node.cls)
+def _arguments_parser(node: Record) -> Convert:
     validators = {
-        field.name: json_validator(child)
-        for field, child in zip(fields, node.children, strict=True)
-        if _is_read_whole(child)
+        field.name: json_validator(field.node) for field in node.fields if _is_read_whole(field.node)
     }
-    with_texts = [
-        (
-            field.name,
-            msgspec.Raw if field.name in validators else child.declared,
-            msgspec.field(default=field.default, default_factory=field.default_factory),
-        )
-        for field, child in zip(fields, node.children, strict=True)
-    ]
+    make_field: Callable[..., object] = msgspec.field
+    with_texts = []
+    for field, info in zip(node.fields, msgspec.structs.fields(node.cls), strict=True):
+        default = make_field(default=info.default, default_factory=info.default_factory)
+        with_texts.append((field.name, msgspec.Raw if field.name in validators else field.type, default))
     parse = decoder_of(node_of(msgspec.defstruct("arguments", with_texts, kw_only=True)), JSON)
 
     def parse_arguments(data: bytes) -> object:

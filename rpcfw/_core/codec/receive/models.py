@@ -22,7 +22,6 @@ from rpcfw._core.codec.common.core_schemas import is_known_to_pydantic, is_stric
 from rpcfw._core.codec.common.errors import PlacedError, shown
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
-from rpcfw._core.codec.common.model_fields import serializer_mode
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.limits.fail_fast import json_validator, python_validator
 from rpcfw._core.codec.limits.protobuf import count_message
@@ -52,6 +51,7 @@ from rpcfw._core.tree import (
     node_of,
     per_node,
 )
+from rpcfw._core.tree.model_fields import serializer_mode
 from rpcfw._core.tree.traits import (
     has_note,
     is_encoded,

@@ -24,7 +24,7 @@ from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.functions import Convert, at, same, then
 from rpcfw._core.codec.common.instances import construct
-from rpcfw._core.codec.common.members import DataclassChooser, selector_of
+from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.constraints import InputValidator, constraints_validator, has_constraints
 from rpcfw._core.codec.receive.explanations import steps_of
@@ -42,6 +42,7 @@ from rpcfw._core.tree import (
     Unsupported,
     per_node,
 )
+from rpcfw._core.tree.members import DataclassChooser, selector_of
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import is_foreign, sees_input
 from rpcfw._core.tree.unions import is_untagged, joins_dataclasses
@@ -367,7 +368,7 @@ def _reader_of(node: Node) -> Callable[[Dialect], Convert]:
 
 def _union_reader(node: Node, dialect: Dialect) -> Convert:
     """Return a function that selects the member of a union for built-in data, and converts the data to it."""
-    select = selector_of(node).select
+    select = selector_of(node, PREFIX).select
     chooser = DataclassChooser(node) if joins_dataclasses(node) else None
     converters = [converter_of(member, dialect) for member in node.members]
     fallback = next((place for place, member in enumerate(node.members) if sees_input(member)), 0)

@@ -15,13 +15,11 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._core.codec.common.built_ins import SCALARS
 from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.functions import Convert, at, same, then
 from rpcfw._core.codec.common.instances import blank, construct
 from rpcfw._core.codec.common.marks import without_marks
-from rpcfw._core.codec.common.model_fields import serializer_mode, untyped_computed_fields, writes_own_classes
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.constraints import with_validators
 from rpcfw._core.codec.receive.explanations import explained
@@ -58,7 +56,9 @@ from rpcfw._core.tree import (
     node_of,
     per_node,
 )
+from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.classes import changes_writers, has_own_model_validate, has_validators, is_secret_class
+from rpcfw._core.tree.model_fields import serializer_mode, untyped_computed_fields, writes_own_classes
 from rpcfw._core.tree.traits import (
     holds_encoded,
     holds_messages,
@@ -92,13 +92,8 @@ def writable_maker(node: Node, *, fixes_scalars: bool = False) -> Convert:
 
 
 def narrower(node: Node) -> Convert:
-    """Return a function that converts the objects in a value to their declared classes, and validates nothing else."""
+    """Return a function that converts the objects in a value to their declared classes, as a serializer needs them."""
     return _Conformer(validates=False).of(node)
-
-
-def narrowing(node: Node, serialize: Convert) -> Convert:
-    """Wrap a pydantic serializer so that it only receives instances of exactly the declared classes."""
-    return then(narrower(node), serialize)
 
 
 def secret_maker(cls: type) -> Convert:
@@ -201,7 +196,7 @@ class _Conformer(Walker):
         if _is_opaque(node):
             check = self._with_validators(node, same)
             if check is not same and isinstance(node, Custom) and is_array(node):
-                return then(then(node.conversion.encode, node.conversion.decode), check)
+                return then(node.conversion.encode, node.conversion.decode, check)
             return check
         # msgspec would change such parts if it validated the value as a whole.
         has_special_parts = (

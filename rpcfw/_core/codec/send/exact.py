@@ -9,12 +9,13 @@ import dataclasses
 import functools
 import sys
 from collections.abc import Callable
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.speedups.choice import records
-from rpcfw._core.tree import Entries, Items, Node, Positions, Record, TypedField
+from rpcfw._core.tree import Choice, Entries, Items, Node, Positions, Record, TypedField, Union
+from rpcfw._core.tree.built_ins import SCALARS
 
 # The kinds of rule, with their details. The numbers must match exact.h.
 ITEMS: Final = 0
@@ -93,16 +94,47 @@ def if_exact(expected: Expected, exact: Convert, otherwise: Convert) -> Convert:
     return functools.partial(records.if_exact if records else _if_exact, expected, exact, otherwise)
 
 
-class Policy(Protocol):
-    """Decides what a format expects of each type. Equal policies share their results."""
+class Policy:
+    """Decides what a format expects of each type. Equal policies share their results.
+
+    By default, it expects the declared class of every part that is not open.
+    """
 
     def is_open(self, node: Node) -> bool:
         """Return whether any value of a type can be encoded as it is."""
-        ...
+        raise NotImplementedError
+
+    def is_stored(self, node: Record) -> bool:
+        """Return whether an instance of a class must have all of its fields in its `__dict__`."""
+        return False
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         """Add the rules for a type that is not open."""
-        ...
+        match node:
+            case Items() | Positions() | Entries():
+                fill_collection(rules, node, lambda part: builder.of(part, self))
+            case Record():
+                fill_record(
+                    rules, node, lambda field: builder.of(field.node, self), is_stored=self.is_stored(node)
+                )
+            case Union():
+                # If members share a class, as two kinds of list do, one that has rules must take precedence.
+                for member in filter(self.is_open, node.children):
+                    rules |= dict.fromkeys(_usual_classes(member))
+                for member in node.children:
+                    rules |= builder.of(member, self) or {}
+            case _:
+                rules |= dict.fromkeys(_usual_classes(node))
+
+
+def _usual_classes(node: Node) -> list[type]:
+    match node:
+        case Choice():  # a model with `use_enum_values` holds the values instead of the members
+            choices = node.arguments if node.is_literal else node.cls
+            return [type(each) for each in (*choices, *node.values)]
+        case Union():
+            return [cls for member in node.children for cls in _usual_classes(member)]
+    return list(SCALARS.get(node.cls, (node.cls,)))
 
 
 @dataclasses.dataclass

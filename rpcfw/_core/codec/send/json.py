@@ -12,13 +12,11 @@ import decimal
 import functools
 import json
 import math
-import operator
 import re
 from collections.abc import Callable
 
 import msgspec
 
-from rpcfw._core.codec.common.built_ins import SCALARS
 from rpcfw._core.codec.common.core_schemas import adapter_of, is_known_to_pydantic
 from rpcfw._core.codec.common.errors import PlacedError
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
@@ -27,23 +25,21 @@ from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.send.conform import (
     instance_maker,
     is_scalar,
-    narrowing,
+    narrower,
     scalar_fixer,
     secret_maker,
     writable_maker,
 )
 from rpcfw._core.codec.send.exact import (
     Builder,
-    Expected,
+    Policy,
     Rules,
     expectation,
-    fill_collection,
-    fill_record,
     has_class_defaults,
     if_exact,
-    never,
 )
 from rpcfw._core.codec.send.msgpack import Reducer
+from rpcfw._core.codec.send.records import fields_reader, record_writer
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
@@ -63,11 +59,11 @@ from rpcfw._core.tree import (
     Reach,
     Record,
     Scalar,
-    TypedField,
     Union,
     node_of,
     per_node,
 )
+from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.classes import is_sent_as_text
 from rpcfw._core.tree.traits import (
     is_encoded,
@@ -83,6 +79,7 @@ from rpcfw._core.tree.traits import (
 
 _NOT_FINITE = "JSON cannot represent NaN or infinity; return None instead, or request msgpack"
 _BATCH_ROWS = 64
+_IS_FINITE: Rules = {float: math.isfinite, decimal.Decimal: decimal.Decimal.is_finite}
 
 
 def _write_foreign(value: object) -> object:
@@ -126,19 +123,15 @@ def _pydantic_writer(node: Node) -> Convert:
             pass
         return to_json(fix(value))
 
-    # pydantic finds such a field at no cost. But a program's serializer must not run twice, so then we look first.
-    if node.holds(runs_serializers):
-        expected = expectation(node, _Classes(checks_scalars=True))
-        write, by_object = to_json, then(fix, to_json)
-    else:
-        expected = expectation(node, _Classes(checks_scalars=False))
-        write, by_object = write_or_fix, then(on_first_use(lambda: writable_maker(node)), write_or_fix)
-    if isinstance(node, Items):
-        by_object = then(
-            rows_converter(node), if_exact(expected, write, then(Reducer().checker(node), by_object))
-        )
-        by_object = _in_batches(by_object)
-    return if_exact(expected, write, by_object)
+    # pydantic finds such a field at no cost. But a program's serializer must not run twice, so it needs a test first.
+    has_serializers = node.holds(runs_serializers)
+    expected = expectation(node, _Classes(checks_scalars=has_serializers))
+    write: Convert = to_json if has_serializers else write_or_fix
+    conform = fix if has_serializers else on_first_use(lambda: writable_maker(node))
+    if not isinstance(node, Items):
+        return if_exact(expected, write, then(conform, write))
+    by_item = if_exact(expected, write, then(Reducer().checker(node), conform, write))
+    return if_exact(expected, write, _in_batches(then(rows_converter(node), by_item)))
 
 
 def _in_batches(write: Convert) -> Convert:
@@ -150,25 +143,20 @@ def _in_batches(write: Convert) -> Convert:
     def write_batches(rows: object) -> object:
         if type(rows) is list and len(rows) > _BATCH_ROWS:
             with contextlib.suppress(PlacedError):  # its index would be that within the batch
-                batches = [
-                    write(rows[start : start + _BATCH_ROWS]) for start in range(0, len(rows), _BATCH_ROWS)
-                ]
-                return b"[%b]" % b",".join(batch[1:-1] for batch in batches)
+                starts = range(0, len(rows), _BATCH_ROWS)
+                return b"[%b]" % b",".join(write(rows[at : at + _BATCH_ROWS])[1:-1] for at in starts)
         return write(rows)
 
     return write_batches
 
 
 def _may_be_unknown(node: Node) -> bool:
-    return (
-        isinstance(node, Anything)
-        or is_unknown_to_pydantic(node)
-        or (isinstance(node, Model) and node.shape.allows_extra)
-    )
+    has_extra = isinstance(node, Model) and node.shape.allows_extra
+    return has_extra or isinstance(node, Anything) or is_unknown_to_pydantic(node)
 
 
 @dataclasses.dataclass(frozen=True)
-class _Classes:
+class _Classes(Policy):
     """Expects that the objects that pydantic writes have exactly their declared classes."""
 
     checks_scalars: bool
@@ -179,32 +167,11 @@ class _Classes:
         has_scalars = self.checks_scalars and (node.holds(Scalar) or node.holds(Choice))
         return not (has_scalars or node.holds(Record) or node.holds(is_secret))
 
-    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
-        match node:
-            case Items() | Positions() | Entries():
-                fill_collection(rules, node, lambda part: builder.of(part, self))
-            case Record():  # the columns of a table may not be loaded yet
-                fill_record(rules, node, lambda field: builder.of(field.node, self), is_stored=is_table(node))
-            case Union():
-                for member in node.children:
-                    rules |= builder.of(member, self) or dict.fromkeys(_plain_classes(member))
-            case _:
-                rules |= dict.fromkeys(_plain_classes(node))
+    def is_stored(self, node: Record) -> bool:
+        return is_table(node)  # its columns may not be loaded yet
 
 
-def _plain_classes(node: Node) -> list[type]:
-    """Return the usual classes of a type's values, unless they could also stand in for another member of a union."""
-    match node:
-        case Choice():  # a model with `use_enum_values` holds the values instead of the members
-            return [*map(type, (*node.arguments, *node.values)), node.cls]
-        case Union():
-            return [cls for member in node.children for cls in _plain_classes(member)]
-        case Items() | Positions() | Entries():
-            return []
-    return list(SCALARS.get(node.cls, (node.cls,)))
-
-
-class _Writer(Walker):
+class _Writer(Walker, Policy):
     """Converts the values that msgspec would not write as declared. It is also the `Policy` that finds them."""
 
     rejects_objects = True
@@ -217,35 +184,17 @@ class _Writer(Walker):
         is_checked = isinstance(node, Scalar | Choice | Items | Positions | Entries | Record | Custom)
         return not (is_checked or is_secret(node) or is_sent_as_text(node.cls))
 
+    def is_stored(self, node: Record) -> bool:
+        return has_class_defaults(node)
+
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
-        if is_encoded(node) or serializers_of(node):
+        if is_encoded(node) or serializers_of(node) or isinstance(node, PydanticClass | Custom):
             return
-
-        def of_field(field: TypedField) -> Expected:
-            expected = builder.of(field.node, self)
-            # A rule of a recursive type may still be incomplete, and is then only too strict.
-            return expected | {msgspec.UnsetType: None} if expected and field.may_be_absent else expected
-
-        match node:
-            case Scalar():
-                rules |= dict.fromkeys(SCALARS[node.cls])
-                if finite := {float: math.isfinite, decimal.Decimal: decimal.Decimal.is_finite}.get(node.cls):
-                    rules[node.cls] = finite
-            case Choice():
-                rules |= dict.fromkeys(_plain_classes(node))
-            case Union():
-                for member in node.children:
-                    rules |= builder.of(member, self) or {}
-            case Entries() if self.key(node.key) is not same:
-                rules[dict] = never
-            case Items() | Positions() | Entries():
-                fill_collection(rules, node, lambda part: builder.of(part, self))
-            case PydanticClass() | Custom():
-                pass
-            case Record():
-                fill_record(rules, node, of_field, is_stored=has_class_defaults(node))
-            case _:
-                rules[node.cls] = None
+        if isinstance(node, Entries) and self.key(node.key) is not same:
+            return
+        super().fill(rules, node, builder)
+        if node.cls in _IS_FINITE:
+            rules[node.cls] = _IS_FINITE[node.cls]
 
     def of(self, node: Node) -> Convert:
         """Return the function that converts a value if necessary."""
@@ -254,9 +203,8 @@ class _Writer(Walker):
     def always(self, node: Node) -> Convert:
         """Return the function that converts a value without testing it first. An instance becomes its fields."""
         if is_encoded(node):
-            return narrowing(
-                node, then(functools.partial(adapter_of(node).dump_json, by_alias=True), msgspec.Raw)
-            )
+            write = functools.partial(adapter_of(node).dump_json, by_alias=True)
+            return then(narrower(node), write, msgspec.Raw)
         if serializers_of(node):
             return serializer_of(node, self.always, parse=_parsed)
         if isinstance(node, Custom):
@@ -280,23 +228,12 @@ class _Writer(Walker):
         return then(rows_converter(node), if_exact(expectation(node, self), same, super().items(node)))
 
     def record(self, node: Record) -> Convert:
-        steps = [(field.name, self.of(field.node)) for field in node.fields]
-        read = _typed_dict_reader(node) if node.sort == "typed dict" else _instance_reader(node)
-        shape = node.shape
-
-        def write_fields(value: object) -> object:
-            fields = read(value)
-            for name, convert in steps:
-                try:
-                    if name in fields:
-                        fields[name] = convert(fields[name])
-                except PlacedError as error:
-                    raise error.within(f".{name}") from None
-            if shape.tag:
-                fields = {shape.tag[0]: shape.tag[1], **fields}
-            return list(fields.values()) if shape.layout == "array" else fields
-
-        return write_fields
+        read = (
+            _typed_dict_reader(node)
+            if node.sort == "typed dict"
+            else fields_reader(node, omits_defaults=True)
+        )
+        return record_writer(node, read, {field.name: self.of(field.node) for field in node.fields})
 
 
 _WRITER = _Writer()
@@ -311,33 +248,6 @@ def _typed_dict_reader(node: Record) -> Convert:
         return instance_maker(node)(fields) if has_validators and is_stand_in else fields
 
     return read
-
-
-def _instance_reader(node: Record) -> Convert:
-    """Return a function that returns the fields of an instance that msgspec would write."""
-    names = [field.name for field in node.fields]
-    # The further names make the result a tuple even if the class has fewer than two fields.
-    get = operator.attrgetter(*(field.attribute for field in node.fields), "__class__", "__class__")
-    optional = [field for field in node.fields if field.may_be_absent and node.shape.layout == "map"]
-    omits_defaults = node.sort == "struct" and node.cls.__struct_config__.omit_defaults
-
-    def read(value: object) -> object:
-        instance = value if isinstance(value, node.cls) else instance_maker(node)(value)
-        fields = dict(zip(names, get(instance), strict=False))
-        for field in optional:
-            part = fields[field.name]
-            if part is msgspec.UNSET or (omits_defaults and _is_default(part, field.default)):
-                del fields[field.name]
-        return fields
-
-    return read
-
-
-def _is_default(value: object, default: object) -> bool:
-    """Return whether msgspec omits a field of a Struct that has `omit_defaults`."""
-    return value is default or (
-        type(value) is type(default) and type(value) in (list, set, dict) and not value
-    )
 
 
 def _checked_scalar(value: object) -> object:

@@ -12,22 +12,20 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.common.arrays import pack_array
-from rpcfw._core.codec.common.built_ins import SCALARS, items_of
 from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.functions import Convert, at, on_first_use, same, then
 from rpcfw._core.codec.common.json_text import UnsetRemover, holds_json_models
 from rpcfw._core.codec.common.marks import with_marks
-from rpcfw._core.codec.common.members import selector_of
-from rpcfw._core.codec.common.model_fields import is_native, mode_of_encoded, written_fields
 from rpcfw._core.codec.common.packing import encode_revealing, packer_of
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.send import stored
-from rpcfw._core.codec.send.conform import instance_maker, narrowing, secret_maker
+from rpcfw._core.codec.send.conform import instance_maker, narrower, secret_maker
 from rpcfw._core.codec.send.exact import (
     Builder,
     Expected,
+    Policy,
     Rules,
     expectation,
     fill_collection,
@@ -37,6 +35,7 @@ from rpcfw._core.codec.send.exact import (
     is_exact,
     never,
 )
+from rpcfw._core.codec.send.records import fields_reader, record_writer
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
@@ -54,12 +53,14 @@ from rpcfw._core.tree import (
     Reach,
     Record,
     Reference,
-    Scalar,
     TypedField,
     Union,
     node_of,
 )
+from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.classes import decorators_of
+from rpcfw._core.tree.members import selector_of
+from rpcfw._core.tree.model_fields import is_native, mode_of_encoded, written_fields
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
     has_encoding,
@@ -95,7 +96,7 @@ class Purpose(enum.Enum):
 
 
 @dataclasses.dataclass(frozen=True)
-class Reducer(Walker):
+class Reducer(Walker, Policy):
     """Builds the functions that reduce values. It is also the `Policy` that says which values need no reduction.
 
     Attributes:
@@ -223,10 +224,6 @@ class Reducer(Walker):
             rules |= reducer._rules_of_special(node)
             return
         match node:
-            case Scalar():
-                rules |= dict.fromkeys(SCALARS[node.cls])
-            case Choice(is_literal=True):
-                rules |= dict.fromkeys(map(type, (*node.arguments, *node.values)))
             case Union():
                 self._fill_union(rules, node, builder)
             case Entries() if reducer.key(node.key) is not same:
@@ -237,8 +234,10 @@ class Reducer(Walker):
                 )
             case Record():
                 reducer._fill_record(rules, node, builder)
-            case _:
+            case Choice(is_literal=False):  # any other value is validated first
                 rules[node.cls] = None
+            case _:
+                super().fill(rules, node, builder)
 
     def _rules_of_special(self, node: Node) -> Rules:
         if is_encoded(node) or serializers_of(node):
@@ -389,34 +388,12 @@ class Reducer(Walker):
     def record(self, node: Record) -> Convert:
         """Return the function that returns the declared fields of an object as a dict or a list."""
         if not isinstance(node, Model):
-            return self._plain_record(node)
+            read = functools.partial(given_fields, node) if node.sort == "typed dict" else fields_reader(node)
+            deep = [field for field in node.fields if self.may_change(field.node)]
+            return record_writer(node, read, {field.name: self.of(field.node) for field in deep})
         if self._is_restorable(node):
             return stored.RestorableModel(node, functools.partial(self._model, node)).reduce
         return self._model(node, frozenset())
-
-    def _plain_record(self, node: Record) -> Convert:
-        deep = self._deep_fields(node)
-        parts = {field.name: self.of(field.node) for field in node.fields if field.name in deep}
-        shape = node.shape
-
-        def reduce(value: object) -> object:
-            if node.sort == "typed dict":
-                given = given_fields(node, value)
-            else:
-                instance = value if isinstance(value, node.cls) else instance_maker(node)(value)
-                given = {
-                    field.name: getattr(instance, field.attribute, msgspec.UNSET) for field in node.fields
-                }
-                if shape.layout == "map":  # an array has a value at every position
-                    given = {name: part for name, part in given.items() if part is not msgspec.UNSET}
-            for name, convert in parts.items():
-                if given.get(name, msgspec.UNSET) is not msgspec.UNSET:
-                    given[name] = at(f".{name}", convert, given[name])
-            if shape.tag:
-                given = {shape.tag[0]: shape.tag[1], **given}
-            return list(given.values()) if shape.layout == "array" else given
-
-        return reduce
 
     def _model(self, node: Model, skipped: frozenset[str]) -> Convert:
         """Return the function for a model. The fields in `skipped` bypass their serializers."""
@@ -475,9 +452,9 @@ def _encoder(node: Node) -> Convert:
     serializer = adapter_of(node_of(_without_json_serializers(node))).serializer
     write = functools.partial(dump, serializer, mode=mode_of_encoded(node))
     if not holds_json_models(node):
-        return narrowing(node, write)
+        return then(narrower(node), write)
     remover = UnsetRemover(node)
-    return narrowing(node, lambda value: remover.remove(value, write(value)))
+    return then(narrower(node), lambda value: remover.remove(value, write(value)))
 
 
 def _without_json_serializers(node: Node) -> object:

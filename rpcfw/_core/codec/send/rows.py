@@ -14,10 +14,18 @@ import msgspec
 from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.limits.fail_fast import python_validator
 from rpcfw._core.codec.receive.targets import target_of
-from rpcfw._core.codec.send.exact import ATTRIBUTES, Builder, Rules, expectation, fill_collection, is_exact
+from rpcfw._core.codec.send.exact import (
+    ATTRIBUTES,
+    Builder,
+    Expected,
+    Policy,
+    Rules,
+    expectation,
+    is_exact,
+)
 from rpcfw._core.codec.send.stand_ins import copy_unset, has_required_fields
 from rpcfw._core.hints.shape import REQUIRED, sort_of
-from rpcfw._core.tree import Entries, Items, Model, Node, Positions, PydanticClass, Record, node_of, per_node
+from rpcfw._core.tree import Items, Model, Node, PydanticClass, Record, node_of, per_node
 from rpcfw._core.tree.classes import has_own_model_validate, reads_input
 from rpcfw._core.tree.traits import (
     has_encoding,
@@ -158,23 +166,19 @@ def _accepts_unrelated(node: Node) -> bool:
     )
 
 
-class _Related:
+class _Related(Policy):
     """Expects that each model without required fields has at least one field set."""
 
     def is_open(self, node: Node) -> bool:
         return not node.holds(_accepts_unrelated)
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
-        if isinstance(node, Items | Positions | Entries):
-            fill_collection(rules, node, lambda part: builder.of(part, self))
-        elif isinstance(node, Model):
-            not_empty: Rules = {set: len}
-            attributes = [("__pydantic_fields_set__", not_empty if _accepts_unrelated(node) else None)]
+        if isinstance(node, Model) and _accepts_unrelated(node):
+            attributes: list[tuple[str, Expected]] = [("__pydantic_fields_set__", {set: len})]
             rules[node.cls] = (ATTRIBUTES, attributes)
             attributes += [(field.name, builder.of(field.node, self)) for field in node.fields]
-        elif not isinstance(node, Record):
-            for member in node.children:
-                rules |= builder.of(member, self) or {member.cls: None}
+        else:
+            super().fill(rules, node, builder)
 
 
 _RELATED = _Related()

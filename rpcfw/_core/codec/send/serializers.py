@@ -19,16 +19,16 @@ from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Annotated, Any
 
-from rpcfw._core.codec.common.built_ins import SCALARS, items_of
 from rpcfw._core.codec.common.core_schemas import adapter_of, schema_of, serializing_type
 from rpcfw._core.codec.common.dumping import dump, restore
-from rpcfw._core.codec.common.functions import Convert, on_first_use, same
+from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
 from rpcfw._core.codec.common.marks import as_marked_key, as_text_key
 from rpcfw._core.codec.common.walker import Walker
-from rpcfw._core.codec.send.conform import instance_maker, narrowing
+from rpcfw._core.codec.send.conform import instance_maker, narrower
 from rpcfw._core.codec.send.stand_ins import as_plain_data
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.tree import Custom, Model, Node, Reach, Record, node_of
+from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.traits import (
     has_encoding,
     holds_encoded,
@@ -72,13 +72,13 @@ def serializer_of(node: Node, writers: Writers | None = None, *, parse: Convert 
     else:  # pydantic's JSON mode writes bytes as text instead of base64
         needs_writers = _has_bytes(inner) and not _writes_bytes_as_text(inner, note)
     if writers and (needs_writers or inner.holds(Record)):
-        return narrowing(inner, _applied(note, node, writers, parse))
+        return then(narrower(inner), _applied(note, node, writers, parse))
     write = _applied_for_json(note, node) if parse else _applied_by_pydantic(node)
     if inner.cls is float:
         return lambda value: write(float(value) if type(value) is int else value)
     if inner.cls in _CONVERTED or issubclass(inner.cls, enum.Enum):
         return lambda value: write(value if isinstance(value, inner.cls) else instance_maker(inner)(value))
-    return narrowing(inner, write)
+    return then(narrower(inner), write)
 
 
 def _has_bytes(node: Node) -> bool:

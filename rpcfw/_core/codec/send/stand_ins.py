@@ -9,16 +9,16 @@ from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
 from typing import Any, ParamSpec, TypeVar
 
-from rpcfw._core.codec.common.built_ins import SCALARS
 from rpcfw._core.codec.common.core_schemas import adapter_of
 from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.marks import without_marks
-from rpcfw._core.codec.common.model_fields import mode_of_encoded
 from rpcfw._core.codec.common.packing import data_converter
 from rpcfw._core.hints.shape import REQUIRED, sort_of
 from rpcfw._core.tree import Custom, Model, PydanticClass, Reach, Record, node_of, per_node
+from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.classes import has_validators, is_secret_class, reads_input
+from rpcfw._core.tree.model_fields import mode_of_encoded
 from rpcfw._core.tree.traits import has_validator_note, is_encoded, is_table
 
 P = ParamSpec("P")
@@ -152,25 +152,28 @@ def as_scalar_input(classes: tuple[type, ...], value: object) -> object:
     return value
 
 
-def copy_unset(source: Any, created: Any, *, may_move: bool = False) -> None:
+def copy_unset(source: object, created: Any, *, may_move: bool = False) -> None:
     """Mark optional fields as unset, at any depth, if they are unset in the model that they were read from.
 
     `may_move` says that an enclosing field has a validator, which may have reordered the items of a list.
     """
-    if type(source) is list and type(created) is list:
+    if type(source) is list and type(source) is type(created):
         for old, new in zip(source, created, strict=False):
             normalized = () if may_move else getattr(old, "__pydantic_fields_set__", ())
             if _has_same_scalars(old, new, ignored=normalized):
                 copy_unset(old, new, may_move=may_move)
         return
-    if type(source) is type(created) or not hasattr(source, "__pydantic_fields_set__"):
+    if (
+        type(source) is type(created)
+        or (explicit := getattr(source, "__pydantic_fields_set__", None)) is None
+    ):
         return
     origin, model = node_of(type(source)), node_of(type(created))
     # The loaded columns of a SQLModel row are unset too.
     if not isinstance(model, Model) or model.shape.is_wrapper or is_table(origin):
         return
     for field in model.fields:
-        if field.name in source.__pydantic_fields_set__:
+        if field.name in explicit:
             old, new = vars(source).get(field.name), vars(created).get(field.name)
             copy_unset(old, new, may_move=may_move or field.name in _validated_fields(model))
         elif field.default is not REQUIRED and field.name in origin.cls.model_fields:

@@ -15,7 +15,6 @@ from contextvars import ContextVar
 from typing import Any
 
 from rpcfw._core.codec.common.functions import Convert, on_first_use
-from rpcfw._core.codec.common.model_fields import is_conditional, is_plain_field, serializer_mode
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value, packer_of
 from rpcfw._core.codec.receive.models import BUILT_IN
 from rpcfw._core.codec.receive.targets import decoder_of
@@ -24,6 +23,7 @@ from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import is_revealing
 from rpcfw._core.tree import Model, Node, Reach, TypedField, per_node
 from rpcfw._core.tree.classes import changes_writers, decorators_of, has_validators, reads_input
+from rpcfw._core.tree.model_fields import is_conditional, is_plain_field, serializer_mode
 from rpcfw._core.tree.traits import holds_secrets, is_open, runs_validators, takes_input
 
 _MINUTE = datetime.timedelta(minutes=1)

@@ -7,10 +7,10 @@ import enum
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from rpcfw._core.codec.common.built_ins import SCALARS, built_in_converter, items_of
-from rpcfw._core.codec.common.marks import PREFIX
 from rpcfw._core.hints.shape import REQUIRED
-from rpcfw._core.tree import (
+from rpcfw._core.tree.built_ins import SCALARS, built_in_converter, items_of
+from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
+from rpcfw._core.tree.nodes import (
     Anything,
     Choice,
     Entries,
@@ -22,7 +22,6 @@ from rpcfw._core.tree import (
     Union,
     per_node,
 )
-from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text
 from rpcfw._core.tree.reader import SCALAR_KINDS
 from rpcfw._core.tree.traits import foreign_kind
 from rpcfw._core.tree.unions import is_untagged, own_fields, tags_of
@@ -51,7 +50,7 @@ class _Data:
         return all(matches), len(matches), len(self.names & fields.keys()), -len(self.names)
 
 
-def _data_of(member: Node) -> _Data:
+def _data_of(member: Node, prefix: str = "") -> _Data:
     match member:
         case Entries():
             return _Data((dict,))
@@ -66,18 +65,23 @@ def _data_of(member: Node) -> _Data:
             names = frozenset(name for field in member.fields for name in (field.name, *field.aliases))
             if tag := member.shape.tag:
                 return _Data((kind,), names, (((tag[0],), [tag[1]]),))
-            keys = {field.name: (PREFIX + field.name, field.name, *field.aliases) for field in member.fields}
+            keys = {field.name: (prefix + field.name, field.name, *field.aliases) for field in member.fields}
             return _Data((kind,), names, tuple((keys[name], tags) for name, tags in tags_of(member).items()))
     return _Data((member.cls if member.cls in (bool, int, float) else str,))
 
 
 class Selector:
-    """Finds the member of a union for an instance, for another object with its fields, or for built-in data."""
+    """Finds the member of a union for an instance, for another object with its fields, or for built-in data.
 
-    def __init__(self, union: Node) -> None:
+    Args:
+        union: The union.
+        prefix: The text that may precede the name of an unset field in decoded data.
+    """
+
+    def __init__(self, union: Node, prefix: str) -> None:
         self._members = union.members
         self._is_untagged = is_untagged(union)
-        self._data = [_data_of(member) for member in union.members]
+        self._data = [_data_of(member, prefix) for member in union.members]
         self._tag_keys = {key for data in self._data for keys, _ in data.tags for key in keys}
         self._by_class: dict[type, int] = {}
         for place, member in enumerate(union.members):
@@ -133,9 +137,9 @@ class Selector:
 
 
 @per_node
-def selector_of(union: Node) -> Selector:
+def selector_of(union: Node, prefix: str = "") -> Selector:
     """Return the cached selector of a union."""
-    return Selector(union)
+    return Selector(union, prefix)
 
 
 def _kind_of(value: object) -> type:
@@ -187,7 +191,7 @@ def _is_instance(node: Node, value: object, exactly: bool) -> bool:
     if isinstance(node, Foreign) and not isinstance(value, node.cls):  # an `EmailStr` is a plain `str`
         cls: type = type(value)
         return foreign_kind(node.cls) == ("str" if is_sent_as_text(cls) else SCALAR_KINDS.get(cls, ""))
-    return isinstance(value, SCALARS.get(node.cls, node.cls))
+    return isinstance(value, SCALARS.get(node.cls) or node.cls)
 
 
 def _is_sequence(node: Items | Positions, value: object, exactly: bool) -> bool:

@@ -11,7 +11,8 @@ import re
 from typing import Any, Literal
 
 from rpcfw._core.hints import annotations_of
-from rpcfw._core.tree import (
+from rpcfw._core.tree.classes import applies_to, decorators_of, is_sent_as_text
+from rpcfw._core.tree.nodes import (
     Custom,
     Foreign,
     Model,
@@ -24,7 +25,6 @@ from rpcfw._core.tree import (
     Unsupported,
     per_node,
 )
-from rpcfw._core.tree.classes import applies_to, decorators_of, is_sent_as_text
 from rpcfw._core.tree.traits import has_encoding, has_note, is_described, is_open, is_secret, serializers_of
 from rpcfw._core.tree.unions import is_untagged
 
@@ -38,7 +38,7 @@ _UNTYPED = re.compile(r"(?i)\b(any|object|jsonvalue|(dict|mapping|list|tuple|seq
 @per_node
 def written_fields(model: Model) -> dict[str, Mode]:
     """Return the fields of a model that pydantic must serialize, each with its mode."""
-    modes = {field.name: _mode_of_field(model, field) for field in model.fields}
+    modes: dict[str, Mode] = {field.name: _mode_of_field(model, field) for field in model.fields}
     return {name: mode for name, mode in modes.items() if mode}
 
 

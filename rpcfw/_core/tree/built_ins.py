@@ -10,10 +10,9 @@ import datetime
 import decimal
 import functools
 import numbers
-from collections.abc import Collection, Mapping, Sequence, Set, ValuesView
+from collections.abc import Callable, Collection, Mapping, Sequence, Set, ValuesView
 from typing import Any
 
-from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.tree.reader import SCALAR_KINDS
 
 _BINARY = (bytes, bytearray, memoryview)
@@ -56,7 +55,7 @@ def _from_array_library(value: Any) -> object:
     return value.tolist()
 
 
-_CONVERTERS: tuple[tuple[type, Convert], ...] = (
+_CONVERTERS: tuple[tuple[type, Callable[[Any], object]], ...] = (
     (str, str.__str__),
     (int, int.__int__),
     (float, float.__float__),
@@ -76,7 +75,7 @@ _CONVERTERS: tuple[tuple[type, Convert], ...] = (
 
 
 @functools.lru_cache(maxsize=4096)
-def built_in_converter(cls: type) -> Convert | None:
+def built_in_converter(cls: type) -> Callable[[Any], object] | None:
     """Return the function that converts instances of a class to a built-in type, or None."""
     # before float, which may be the base of a numpy scalar
     if hasattr(cls, "dtype") and hasattr(cls, "tolist"):

@@ -1,0 +1,58 @@
+"""Replaces an instance of a dataclass, a Struct or a NamedTuple with its declared fields, for msgpack and JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from rpcfw._core.codec.common.errors import PlacedError
+from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.tree import Record
+
+
+def fields_reader(node: Record, *, omits_defaults: bool = False) -> Convert:
+    """Return a function that returns the declared fields of an instance or of a stand-in, by their names on the wire.
+
+    If `omits_defaults` is true, a Struct with `omit_defaults` loses the same fields as when msgspec writes it.
+    """
+    is_map = node.shape.layout == "map"  # an array has a value at every position
+    omits_defaults = omits_defaults and node.sort == "struct" and node.cls.__struct_config__.omit_defaults
+
+    def read(value: object) -> dict[str, object]:
+        instance = value if isinstance(value, node.cls) else instance_maker(node)(value)
+        fields = {}
+        for field in node.fields:
+            part = getattr(instance, field.attribute, msgspec.UNSET)
+            if not (
+                is_map and (part is msgspec.UNSET or (omits_defaults and _is_default(part, field.default)))
+            ):
+                fields[field.name] = part
+        return fields
+
+    return read
+
+
+def _is_default(value: object, default: object) -> bool:
+    is_empty = type(value) in (list, set, dict) and not value
+    return value is default or (is_empty and type(value) is type(default))
+
+
+def record_writer(node: Record, read: Convert, converters: Mapping[str, Convert]) -> Convert:
+    """Return a function that reads the fields of a value, converts some of them, and returns a dict or a list."""
+    shape = node.shape
+
+    def write(value: object) -> object:
+        fields = read(value)
+        for name, convert in converters.items():
+            try:
+                if fields.get(name, msgspec.UNSET) is not msgspec.UNSET:
+                    fields[name] = convert(fields[name])
+            except PlacedError as error:
+                raise error.within(f".{name}") from None
+        if shape.tag:
+            fields = {shape.tag[0]: shape.tag[1], **fields}
+        return list(fields.values()) if shape.layout == "array" else fields
+
+    return write
