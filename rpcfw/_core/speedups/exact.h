@@ -4,13 +4,13 @@ rules, and has the same test in Python.
 Each function returns 1 or 0, or -1 with an exception set. A rule or an attribute can run Python code that changes the
 value, so the functions hold a reference to each part while they test it. */
 
-enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED };
+enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED, RULE_FEW_ITEMS };
+#define FEW 16
 
 static int satisfies(PyObject *rule, PyObject *value);
 
-static inline int matches(PyObject *expected, PyObject *value) {
-    if (expected == Py_None) return 1;
-    PyObject *rule = PyDict_GetItemWithError(expected, (PyObject *)Py_TYPE(value));
+/* `rule` is the result of looking up the value's class, so it is NULL if that class is not expected. */
+static inline int follows(PyObject *rule, PyObject *value) {
     if (rule == NULL) return PyErr_Occurred() ? -1 : 0;
     if (rule == Py_None) return 1;
     if (Py_EnterRecursiveCall(" while checking a value")) return -1;
@@ -21,12 +21,23 @@ static inline int matches(PyObject *expected, PyObject *value) {
     return result;
 }
 
+static inline int matches(PyObject *expected, PyObject *value) {
+    if (expected == Py_None) return 1;
+    return follows(PyDict_GetItemWithError(expected, (PyObject *)Py_TYPE(value)), value);
+}
+
 static int items_match(PyObject *expected, PyObject *value) {
-    PyObject *items = PySequence_Fast(value, "expected a collection");
+    if (expected == Py_None) return 1;
+    PyObject *items = PyList_CheckExact(value) ? Py_NewRef(value) : PySequence_Tuple(value);
     if (items == NULL) return -1;
+    PyTypeObject *cls = NULL; /* the items usually have one class, whose rule is then looked up only once */
+    PyObject *rule = NULL;
     int result = 1;
-    for (Py_ssize_t i = 0; result > 0 && i < PySequence_Fast_GET_SIZE(items); i++)
-        result = matches(expected, PySequence_Fast_GET_ITEM(items, i));
+    for (Py_ssize_t i = 0; result > 0 && i < PySequence_Fast_GET_SIZE(items); i++) {
+        PyObject *item = PySequence_Fast_GET_ITEM(items, i);
+        if (Py_TYPE(item) != cls) rule = PyDict_GetItemWithError(expected, (PyObject *)(cls = Py_TYPE(item)));
+        result = follows(rule, item);
+    }
     Py_DECREF(items);
     return result;
 }
@@ -102,6 +113,7 @@ static int satisfies(PyObject *rule, PyObject *value) {
     PyObject *details = PyTuple_GET_ITEM(rule, 1);
     switch (PyLong_AsLong(PyTuple_GET_ITEM(rule, 0))) {
     case RULE_ITEMS: return items_match(details, value);
+    case RULE_FEW_ITEMS: return PyObject_Length(value) <= FEW ? items_match(details, value) : 0;
     case RULE_VALUES: return values_match(details, value);
     case RULE_POSITIONS: return positions_match(details, value);
     case RULE_KEYS: return keys_match(details, value);

@@ -45,12 +45,16 @@ def on_first_use(build: Callable[[], Convert]) -> Convert:
     built: list[Convert] = []
 
     def first_call(value: object) -> object:
-        built.append(build())
+        if not built:
+            built.append(build())
         target = built[0]  # if two threads get here, both must install the same function
-        parts = target if type(target) is functools.partial else functools.partial(target)
-        # A wrapper in Python would slow down every later call, so the partial is pointed at the new function.
-        lazy.__setstate__((parts.func, parts.args, parts.keywords, None))  # type: ignore[attr-defined]
-        return target(value)
+        try:
+            return target(value)
+        finally:
+            # A wrapper in Python would slow down every later call, so the partial is pointed at the new function.
+            # That function may have been such a partial too, until it was called.
+            parts = target if type(target) is functools.partial else functools.partial(target)
+            lazy.__setstate__((parts.func, parts.args, parts.keywords, None))  # type: ignore[attr-defined]
 
     lazy = functools.partial(first_call)
     return lazy

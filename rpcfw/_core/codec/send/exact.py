@@ -30,6 +30,9 @@ ATTRIBUTES: Final = 4
 """A list of names, each with the `Expected` for that attribute if the object has it."""
 STORED: Final = 5
 """A list of names, each with the `Expected` for a value that must be in the object's `__dict__`."""
+FEW_ITEMS: Final = 6
+"""Like `ITEMS`, but the collection must not have more than `FEW` items."""
+FEW: Final = 16
 
 Rule: TypeAlias = tuple[int, Any] | Callable[[Any], object] | None
 """What an object of an expected class must satisfy: a kind of rule with its details, a function, or nothing."""
@@ -52,8 +55,10 @@ def _is_exact(expected: Expected, value: Any) -> bool:
     if not isinstance(rule, tuple):
         return bool(rule(value))
     kind, details = rule
-    if kind in (ITEMS, VALUES):
-        for part in value if kind == ITEMS else value.values():  # noqa: SIM110  # a generator is slower
+    if kind == FEW_ITEMS and len(value) > FEW:
+        return False
+    if kind in (ITEMS, FEW_ITEMS, VALUES):
+        for part in value.values() if kind == VALUES else value:  # noqa: SIM110  # a generator is slower
             if not _is_exact(details, part):
                 return False
         return True

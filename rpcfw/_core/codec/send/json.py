@@ -14,6 +14,7 @@ import json
 import math
 import re
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -31,7 +32,9 @@ from rpcfw._core.codec.send.conform import (
     writable_maker,
 )
 from rpcfw._core.codec.send.exact import (
+    FEW_ITEMS,
     Builder,
+    Expected,
     Policy,
     Rules,
     expectation,
@@ -107,27 +110,36 @@ def json_writer(node: Node) -> Convert:
 
 @per_node
 def _pydantic_writer(node: Node) -> Convert:
+    """Return the function that writes a pydantic class, or a list of one.
+
+    A field may hold a value of another class than it declares, which must be converted first. pydantic can report that,
+    at a fixed price for each call. So short values are tested beforehand instead, as are those with serializers, which
+    must not run twice.
+    """
     from pydantic_core import PydanticSerializationError
 
     fallback = _in_model if node.holds(_may_be_unknown) else None
-    to_json: Callable[..., bytes] = functools.partial(
-        adapter_of(node).serializer.to_json, by_alias=True, fallback=fallback
-    )
-
+    to_json = adapter_of(node).serializer.to_json
     fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
+    options: dict[str, Any] = {"fallback": fallback} if fallback else {}
+    write: Convert = functools.partial(to_json, by_alias=True, **options)
 
     def write_or_fix(value: object) -> object:
         try:
-            return to_json(value, warnings="error")
-        except PydanticSerializationError:  # usually, a field holds a value of another class than it declares
+            return to_json(value, by_alias=True, fallback=fallback, warnings="error")
+        except PydanticSerializationError:
             pass
-        return to_json(fix(value))
+        return write(fix(value))
 
-    # pydantic finds such a field at no cost. But a program's serializer must not run twice, so it needs a test first.
-    has_serializers = node.holds(runs_serializers)
-    expected = expectation(node, _Classes(checks_scalars=has_serializers))
-    write: Convert = to_json if has_serializers else write_or_fix
-    conform = fix if has_serializers else on_first_use(lambda: writable_maker(node))
+    if node.holds(runs_serializers):
+        return _conforming(node, expectation(node, _Classes(checks_scalars=True)), fix, write)
+    conform = on_first_use(lambda: writable_maker(node))
+    write_any = _conforming(node, expectation(node, _Classes(checks_scalars=False)), conform, write_or_fix)
+    return if_exact(expectation(node, _Classes(checks_scalars=True, is_short=True)), write, write_any)
+
+
+def _conforming(node: Node, expected: Expected, conform: Convert, write: Convert) -> Convert:
+    """Return a function that passes a value to `write`, after converting it unless it is as expected."""
     if not isinstance(node, Items):
         return if_exact(expected, write, then(conform, write))
     by_item = if_exact(expected, write, then(Reducer().checker(node), conform, write))
@@ -157,9 +169,15 @@ def _may_be_unknown(node: Node) -> bool:
 
 @dataclasses.dataclass(frozen=True)
 class _Classes(Policy):
-    """Expects that the objects that pydantic writes have exactly their declared classes."""
+    """Expects that the objects that pydantic writes have exactly their declared classes.
+
+    Attributes:
+        checks_scalars: Whether that includes the scalars.
+        is_short: Whether lists must also be short.
+    """
 
     checks_scalars: bool
+    is_short: bool = False
 
     def is_open(self, node: Node) -> bool:
         if any(isinstance(member, Anything) for member in node.members):
@@ -168,7 +186,13 @@ class _Classes(Policy):
         return not (has_scalars or node.holds(Record) or node.holds(is_secret))
 
     def is_stored(self, node: Record) -> bool:
-        return is_table(node)  # its columns may not be loaded yet
+        # The columns of a table may not be loaded yet. For other models, `__dict__` is only faster than `getattr`.
+        return is_table(node) or (self.checks_scalars and isinstance(node, Model))
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        super().fill(rules, node, builder)
+        if self.is_short and isinstance(node, Items):
+            rules[list] = (FEW_ITEMS, builder.of(node.item, self))
 
 
 class _Writer(Walker, Policy):
