@@ -1,7 +1,7 @@
 """`Plan`, which holds the msgpack encoder and decoder of one type, and the JSON functions of a type.
 
-The functions are built on first use, because a server calls few of its methods in each format. Only types that a
-library may turn out to reject are built at once, so that the error appears at startup.
+The functions for classes take long to build, and a server calls few of its methods in each format, so they are built on
+first use. Types that a library may turn out to reject are built at once, so that the error appears at startup.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from rpcfw._core.tree import (
     Model,
     Node,
     Reach,
+    Record,
     Scalar,
     Union,
     node_of,
@@ -135,8 +136,9 @@ class Plan:
 
 
 def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
-    """Return the result of `build`, which is called on first use unless one of some types may be rejected."""
-    return build() if any(map(_may_be_rejected, nodes)) else on_first_use(build)
+    """Return the result of `build`. It is called on first use if some types have classes, unless one may be rejected."""
+    can_wait = not any(map(_may_be_rejected, nodes)) and any(node.holds(Record) for node in nodes)
+    return on_first_use(build) if can_wait else build()
 
 
 def lazy_decoders(build: Callable[[], Decoders], *nodes: Node) -> Decoders:

@@ -7,26 +7,33 @@ value, so the functions hold a reference to each part while they test it. */
 enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED, RULE_FEW_ITEMS };
 #define FEW 16
 
-static int satisfies(PyObject *rule, PyObject *value);
+static int satisfies(PyObject *rule, PyObject *value, int depth);
 
-/* `rule` is the result of looking up the value's class, so it is NULL if that class is not expected. */
-static inline int follows(PyObject *rule, PyObject *value) {
-    if (rule == NULL) return PyErr_Occurred() ? -1 : 0;
+/* Return the rule for a class, or NULL if it is not expected. It is usually the first, which is faster to test. */
+static inline PyObject *rule_for(PyObject *expected, PyTypeObject *cls) {
+    PyObject *first, *rule;
+    Py_ssize_t at = 0;
+    if (PyDict_Next(expected, &at, &first, &rule) && first == (PyObject *)cls) return rule;
+    return PyDict_GetItemWithError(expected, (PyObject *)cls);
+}
+
+static inline int follows(PyObject *rule, PyObject *value, int depth) {
     if (rule == Py_None) return 1;
-    if (Py_EnterRecursiveCall(" while checking a value")) return -1;
+    if (rule == NULL) return PyErr_Occurred() ? -1 : 0;
+    int is_deep = depth > 16; /* the value may contain itself */
+    if (is_deep && Py_EnterRecursiveCall(" while checking a value")) return -1;
     Py_INCREF(value);
-    int result = satisfies(rule, value);
+    int result = satisfies(rule, value, depth + 1);
     Py_DECREF(value);
-    Py_LeaveRecursiveCall();
+    if (is_deep) Py_LeaveRecursiveCall();
     return result;
 }
 
-static inline int matches(PyObject *expected, PyObject *value) {
-    if (expected == Py_None) return 1;
-    return follows(PyDict_GetItemWithError(expected, (PyObject *)Py_TYPE(value)), value);
+static inline int matches(PyObject *expected, PyObject *value, int depth) {
+    return expected == Py_None ? 1 : follows(rule_for(expected, Py_TYPE(value)), value, depth);
 }
 
-static int items_match(PyObject *expected, PyObject *value) {
+static int items_match(PyObject *expected, PyObject *value, int depth) {
     if (expected == Py_None) return 1;
     PyObject *items = PyList_CheckExact(value) ? Py_NewRef(value) : PySequence_Tuple(value);
     if (items == NULL) return -1;
@@ -35,48 +42,48 @@ static int items_match(PyObject *expected, PyObject *value) {
     int result = 1;
     for (Py_ssize_t i = 0; result > 0 && i < PySequence_Fast_GET_SIZE(items); i++) {
         PyObject *item = PySequence_Fast_GET_ITEM(items, i);
-        if (Py_TYPE(item) != cls) rule = PyDict_GetItemWithError(expected, (PyObject *)(cls = Py_TYPE(item)));
-        result = follows(rule, item);
+        if (Py_TYPE(item) != cls) rule = rule_for(expected, cls = Py_TYPE(item));
+        result = follows(rule, item, depth);
     }
     Py_DECREF(items);
     return result;
 }
 
-static int positions_match(PyObject *positions, PyObject *value) {
+static int positions_match(PyObject *positions, PyObject *value, int depth) {
     Py_ssize_t count = PyList_GET_SIZE(positions);
     int result = PySequence_Fast_GET_SIZE(value) == count;
     for (Py_ssize_t i = 0; result > 0 && i < count; i++) {
         if (PySequence_Fast_GET_SIZE(value) != count) return 0;
-        result = matches(PyList_GET_ITEM(positions, i), PySequence_Fast_GET_ITEM(value, i));
+        result = matches(PyList_GET_ITEM(positions, i), PySequence_Fast_GET_ITEM(value, i), depth);
     }
     return result;
 }
 
-static int values_match(PyObject *expected, PyObject *value) {
+static int values_match(PyObject *expected, PyObject *value, int depth) {
     PyObject *part;
     int result = 1;
-    for (Py_ssize_t at = 0; result > 0 && PyDict_Next(value, &at, NULL, &part);) result = matches(expected, part);
+    for (Py_ssize_t at = 0; result > 0 && PyDict_Next(value, &at, NULL, &part);) result = matches(expected, part, depth);
     return result;
 }
 
-static int keys_match(PyObject *keys, PyObject *value) {
+static int keys_match(PyObject *keys, PyObject *value, int depth) {
     PyObject *key, *part;
     int result = 1;
     for (Py_ssize_t at = 0; result > 0 && PyDict_Next(value, &at, &key, &part);) {
         if (!PyUnicode_CheckExact(key)) return 0; /* comparing another key could run Python code */
         PyObject *expected = PyDict_GetItemWithError(keys, key);
-        result = expected == NULL ? 0 : matches(expected, part);
+        result = expected == NULL ? 0 : matches(expected, part, depth);
     }
     return result;
 }
 
-static int attributes_match(PyObject *attributes, PyObject *value) {
+static int attributes_match(PyObject *attributes, PyObject *value, int depth) {
     int result = 1;
     for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(attributes); i++) {
         PyObject *pair = PyList_GET_ITEM(attributes, i);
         PyObject *part = PyObject_GetAttr(value, PyTuple_GET_ITEM(pair, 0));
         if (part != NULL) {
-            result = matches(PyTuple_GET_ITEM(pair, 1), part);
+            result = matches(PyTuple_GET_ITEM(pair, 1), part, depth);
             Py_DECREF(part);
         } else if (PyErr_ExceptionMatches(PyExc_AttributeError) || PyErr_ExceptionMatches(PyExc_KeyError)) {
             PyErr_Clear(); /* the field is not set */
@@ -87,15 +94,17 @@ static int attributes_match(PyObject *attributes, PyObject *value) {
     return result;
 }
 
-static int stored_match(PyObject *attributes, PyObject *value) {
+static int stored_match(PyObject *attributes, PyObject *value, int depth) {
     PyObject *state = PyObject_GenericGetDict(value, NULL);
     if (state == NULL) return -1;
     int result = 1;
-    for (Py_ssize_t i = 0; result > 0 && i < PyList_GET_SIZE(attributes); i++) {
-        PyObject *pair = PyList_GET_ITEM(attributes, i);
-        PyObject *part = PyDict_GetItemWithError(state, PyTuple_GET_ITEM(pair, 0));
+    for (Py_ssize_t i = 0, at = 0; result > 0 && i < PyList_GET_SIZE(attributes); i++) {
+        PyObject *pair = PyList_GET_ITEM(attributes, i), *name, *part;
+        /* The fields are usually stored in their declared order, and then need no lookup. */
+        if (!PyDict_Next(state, &at, &name, &part) || name != PyTuple_GET_ITEM(pair, 0))
+            part = PyDict_GetItemWithError(state, PyTuple_GET_ITEM(pair, 0));
         if (part != NULL)
-            result = matches(PyTuple_GET_ITEM(pair, 1), part);
+            result = matches(PyTuple_GET_ITEM(pair, 1), part, depth);
         else
             result = PyErr_Occurred() ? -1 : 0;
     }
@@ -103,7 +112,7 @@ static int stored_match(PyObject *attributes, PyObject *value) {
     return result;
 }
 
-static int satisfies(PyObject *rule, PyObject *value) {
+static int satisfies(PyObject *rule, PyObject *value, int depth) {
     if (!PyTuple_CheckExact(rule)) {
         PyObject *answer = PyObject_CallOneArg(rule, value);
         int result = answer == NULL ? -1 : PyObject_IsTrue(answer);
@@ -112,13 +121,13 @@ static int satisfies(PyObject *rule, PyObject *value) {
     }
     PyObject *details = PyTuple_GET_ITEM(rule, 1);
     switch (PyLong_AsLong(PyTuple_GET_ITEM(rule, 0))) {
-    case RULE_ITEMS: return items_match(details, value);
-    case RULE_FEW_ITEMS: return PyObject_Length(value) <= FEW ? items_match(details, value) : 0;
-    case RULE_VALUES: return values_match(details, value);
-    case RULE_POSITIONS: return positions_match(details, value);
-    case RULE_KEYS: return keys_match(details, value);
-    case RULE_ATTRIBUTES: return attributes_match(details, value);
-    case RULE_STORED: return stored_match(details, value);
+    case RULE_ITEMS: return items_match(details, value, depth);
+    case RULE_FEW_ITEMS: return PyObject_Length(value) <= FEW ? items_match(details, value, depth) : 0;
+    case RULE_VALUES: return values_match(details, value, depth);
+    case RULE_POSITIONS: return positions_match(details, value, depth);
+    case RULE_KEYS: return keys_match(details, value, depth);
+    case RULE_ATTRIBUTES: return attributes_match(details, value, depth);
+    case RULE_STORED: return stored_match(details, value, depth);
     }
     PyErr_SetString(PyExc_ValueError, "unknown kind of rule");
     return -1;
@@ -127,13 +136,13 @@ static int satisfies(PyObject *rule, PyObject *value) {
 /* Takes (expected, value). */
 static PyObject *is_exact(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 2) return PyErr_Format(PyExc_TypeError, "is_exact takes what is expected, and one value");
-    int result = matches(given[0], given[1]);
+    int result = matches(given[0], given[1], 0);
     return result < 0 ? NULL : PyBool_FromLong(result);
 }
 
 /* Pass a value to one of two functions. Takes (expected, exact, otherwise, value). */
 static PyObject *if_exact(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 4) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
-    int result = matches(given[0], given[3]);
+    int result = matches(given[0], given[3], 0);
     return result < 0 ? NULL : PyObject_CallOneArg(given[result ? 1 : 2], given[3]);
 }
