@@ -1,6 +1,7 @@
 """Messages that are small on the wire and large in memory, and a server with 800 MiB that receives them.
 
 `python -m tests.protocols.amplifiers [SHAPE ...]` prints the server's peak memory and CPU time for each request.
+A name such as `wide_model_in_table` selects a shape in one of the `PLACES`.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ import logging
 import operator
 import os
 import pathlib
+import struct
 import sys
 import time
 import types
@@ -24,6 +26,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 import pydantic
+import sqlmodel
 
 import rpcfw
 from rpcfw._protocols.protobuf.messages import ProtoEnum
@@ -37,6 +40,7 @@ from tests.protocols.http.raw import Connection
 from tests.protocols.mcp import raw as mcp
 
 CAP_BYTES = 800 << 20
+MAX_MESSAGE_BYTES = 16 << 20
 ROOT = pathlib.Path(__file__).parents[2]
 
 
@@ -86,6 +90,20 @@ class NumericExtras(pydantic.BaseModel, extra="allow"):
     __pydantic_extra__: dict[str, float]
 
 
+class Cheap(pydantic.BaseModel):
+    cheap: int
+
+
+class Row(sqlmodel.SQLModel, table=True):
+    __tablename__ = "amplifiers_row"
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+
+
+@pydantic.dataclasses.dataclass
+class Point:
+    x: int = 0
+
+
 class TypedExtras(pydantic.BaseModel, extra="allow"):
     __pydantic_extra__: dict[str, Literal[tuple(f"country_{n}" for n in range(250))]]
 
@@ -101,6 +119,7 @@ class Shape:
     connect: Any = None
     in_model: bool = True
     is_held: bool = False
+    place: str = ""  # one of PLACES, or "unknown_field"
 
 
 def repeated(wrap, value, times):
@@ -211,6 +230,23 @@ ORDINARY = {
 }
 """Large requests that must succeed."""
 
+Attribute = pydantic.create_model("Attribute", key=str, value=model("Value", 1, (int, ...)))
+BATCHES = {
+    "spans": Shape(
+        pydantic.create_model("Span", name=str, attributes=list[Attribute]),
+        {"name": "GET /", "attributes": [{"key": "key1", "value": {"f0": 1}}] * 16},
+        8192,
+        nested(nested(b"GET /") + nested(nested(b"key1") + nested(b"\x08\x01", 2), 2) * 16),
+    ),
+    "embeddings": Shape(
+        model("Embedding", 1, (list[float], ...)),
+        {"f0": [0.123456789] * 1536},
+        400,
+        nested(nested(struct.pack("<d", 0.123456789) * 1536)),
+    ),
+}
+"""Ordinary requests with more than 250,000 objects or 500,000 values."""
+
 BORDERLINE = {
     "most_retries": dataclasses.replace(
         AMPLIFYING["recursive_union"], item=repeated(lambda inner: {"left": inner}, {"kind": "x"}, 14)
@@ -226,25 +262,95 @@ BORDERLINE = {
 }
 """The most expensive requests within the limits. They are only measured."""
 
+WIDE_TEXT = "\u0101"  # the shortest string that becomes a new object of 80 bytes
+ANY_MAP = nested(nested(nested(nested(b"a") + nested(b"\x08\x00", 2)), 5))
+ANY_LIST = nested(nested(b"", 6))
+Empty = model("Empty", 0, None)
+WideMember = model("WideMember", 300, (list[int], []))
+
+CROWDED = {
+    "maps_in_any": Shape(Any, {"a": None}, 900_000, ANY_MAP, in_model=False),
+    "full_maps_in_any": Shape(
+        Any, {WIDE_TEXT: WIDE_TEXT, "\u0102": WIDE_TEXT}, 900_000, None, in_model=False
+    ),
+    "lists_in_any": Shape(Any, [], 900_000, ANY_LIST, in_model=False),
+    "maps_in_model": Shape(Any, {"a": None}, 700_000, ANY_MAP),
+    "lists_in_model": Shape(Any, [], 900_000, ANY_LIST),
+    "deep_lists_in_model": Shape(Any, repeated(lambda inner: [inner], 0, 20), 40_000, None),
+    "deep_maps_in_model": Shape(Any, repeated(lambda inner: {"a": inner}, 0, 20), 40_000, None),
+    "unknown_maps": Shape(int, {"a": None}, 700_000, None, place="unknown_field"),
+    "unknown_lists": Shape(int, [], 900_000, None, place="unknown_field"),
+    "typed_maps": Shape(dict[str, int], {"a": 0}, 700_000, nested(nested(nested(b"a")))),
+    "short_strings": Shape(str, WIDE_TEXT, 2_800_000, nested(WIDE_TEXT.encode())),
+    "small_ints": Shape(int, -9, 2_800_000, b"\x08\x01"),
+    "ints_in_any": Shape(Any, -9, 2_800_000, None),
+    "empty_models": Shape(Empty, {}, 900_000),
+    "small_models": Shape(model("One", 1, (int, 0)), {"f0": 1}, 700_000, nested(b"\x08\x01")),
+    "empty_dataclasses": Shape(record("Nothing", 0, int), {}, 900_000, in_model=False),
+    "pydantic_dataclasses": Shape(Point, {}, 800_000, in_model=False),
+    "table_rows": Shape(Row, {}, 170_000, in_model=False),
+    "named_items": Shape(Empty | Cheap, {"$member": "Empty", "$value": {}}, 300_000, nested(nested(b""))),
+    "unnamed_items": Shape(Empty | Cheap, {}, 700_000, None),
+    "fake_names": Shape(WideMember | Cheap, {"$member": "Cheap", "$value": {"cheap": 0}}, 20_000, None),
+}
+"""Requests with very many small values, and slightly more than the limit allows. `Server.fill` shortens them."""
+
+PLACES = ("named_member", "unnamed_member", "fake_member", "pydantic_dataclass", "table")
+"""The places that a shape's list can have, other than a field of the argument."""
+PLACED = {
+    f"{name}_in_{place}": dataclasses.replace(shape, place=place)
+    for name, shape in (INVALID | AMPLIFYING).items()
+    for place in PLACES
+    if shape.declared is not WideStruct  # pydantic does not support it
+}
+
 HELD = Shape(record("Sets", 14, set[str], default_factory=set), {}, 60_000, in_model=False, is_held=True)
 """A request within the limits, whose objects stay in memory like those of a call that is still running."""
 
-SHAPES = INVALID | AMPLIFYING | ORDINARY | BORDERLINE | {"held": HELD}
+SHAPES = INVALID | AMPLIFYING | ORDINARY | BATCHES | BORDERLINE | CROWDED | PLACED | {"held": HELD}
 PROTOCOLS = ("native", "json", "gzip", "msgpack", "query", "ndjson", "mcp", "grpc", "connect")
+MAIN_PROTOCOLS = ("native", "json", "grpc")
+
+
+def class_of(name, shape):
+    """Return the class of the argument that holds a shape."""
+    name, rows = f"Batch_{name}", list[shape.declared]
+    if shape.place == "table":
+        namespace = {
+            "__annotations__": {"rows": rows, "id": int | None},
+            "rows": sqlmodel.Field(sa_type=sqlmodel.JSON),
+            "id": sqlmodel.Field(default=None, primary_key=True),
+        }
+        return type(sqlmodel.SQLModel)(name, (sqlmodel.SQLModel,), namespace, table=True)
+    if shape.place == "pydantic_dataclass":
+        return pydantic.dataclasses.dataclass(type(name, (), {"__annotations__": {"rows": rows}}))
+    if shape.place.endswith("member"):
+        return pydantic.create_model(name, rows=pydantic.create_model(f"{name}_member", rows=rows) | Cheap)
+    if shape.in_model:
+        return pydantic.create_model(name, rows=rows)
+    return dataclasses.make_dataclass(name, [("rows", rows)])
+
+
+def data_of(name, shape, rows):
+    """Return the built-in data of that argument."""
+    match shape.place:
+        case "named_member":
+            return {"rows": {"$member": f"Batch_{name}_member", "$value": {"rows": rows}}}
+        case "unnamed_member":
+            return {"rows": {"rows": rows}}
+        case "fake_member":  # the name is not that of the member that pydantic selects
+            return {"rows": {"$member": "Cheap", "$value": {"cheap": 0}, "rows": rows}}
+        case "unknown_field":
+            return {"rows": [], "unknown": rows}
+    return {"rows": rows}
 
 
 def methods_of(name, shape):
-    fields = {"rows": list[shape.declared]}
-    if shape.in_model:
-        batch = pydantic.create_model(f"Batch_{name}", **fields)
-    else:
-        batch = dataclasses.make_dataclass(f"Batch_{name}", fields.items())
-
-    held = []
+    batch, held = class_of(name, shape), []
 
     async def put(self, batch: batch) -> int:
         held.extend([batch] * shape.is_held)
-        return len(batch.rows)
+        return len(getattr(batch.rows, "rows", batch.rows))
 
     async def get(self, batch: batch) -> int:
         return len(batch.rows)
@@ -271,6 +377,10 @@ def service_of(names):
 
 def carries(protocol, shape):
     """Return whether a protocol can carry a shape."""
+    if shape.place in ("unnamed_member", "fake_member") and protocol == "grpc":
+        return False  # a `oneof` always says which member it is
+    if shape.place and protocol not in MAIN_PROTOCOLS:
+        return False
     if protocol == "query":
         return len(msgspec.json.encode(shape.item)) * shape.count < 8_000
     return shape.proto is not None or protocol not in ("grpc", "connect")
@@ -285,17 +395,32 @@ class Server:
     async def usage(self):
         return (await self._http(f"/{SERVICE}/usage", b"{}", {})).json()
 
-    async def send(self, protocol, name):
+    async def fill(self, protocol, name):
+        """Send fewer and fewer items of a shape until they are within the limits, and return their number."""
+        shape = SHAPES[name]
+        item = {"native": msgspec.msgpack.encode(shape.item), "grpc": shape.proto}.get(protocol)
+        count = min(
+            shape.count, (MAX_MESSAGE_BYTES - 1024) // len(item or msgspec.json.encode(shape.item) + b",")
+        )
+        while (reply := await self.send(protocol, name, count)) != ("OK", ""):
+            assert "memory" in reply[1], (name, count, reply)
+            count = count * 9 // 10
+        return count
+
+    async def send(self, protocol, name, count=None):
         """Send a shape, and return the code and the message of the reply."""
         shape, rpc_path = SHAPES[name], f"/{SERVICE}/{name.title().replace('_', '')}"
-        batch = {
-            "rows": [shape.connect if shape.connect and protocol == "connect" else shape.item] * shape.count
-        }
+        count = count or shape.count
+        item = shape.connect if shape.connect and protocol == "connect" else shape.item
+        batch = data_of(name, shape, [item] * count)
         if protocol == "native":
             return await self._native(name, msgspec.msgpack.encode({"batch": batch}))
         if protocol == "grpc":
+            message = shape.proto * count
+            if shape.place == "named_member":
+                message = nested(nested(message))
             with contextlib.closing(await Peer.open(self.endpoint)) as peer:
-                reply = await peer.ask(rpc_path, framed(nested(shape.proto * shape.count)))
+                reply = await peer.ask(rpc_path, framed(nested(message)))
             return reply.code, urllib.parse.unquote(
                 {**reply.headers, **reply.trailers}.get("grpc-message", "")
             )
@@ -338,7 +463,7 @@ class Server:
 
 @contextlib.asynccontextmanager
 async def capped_server(*names):
-    """Start a server for some shapes in a process that may allocate 800 MiB."""
+    """Start a server for some shapes in a process with 800 MiB of address space."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", __spec__.name, "--serve", *names, stdin=pipe, stdout=pipe, cwd=ROOT
@@ -353,7 +478,7 @@ async def capped_server(*names):
 
 async def serve(names):
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_DATA, (CAP_BYTES, CAP_BYTES))
+    resource.setrlimit(resource.RLIMIT_AS, (CAP_BYTES, CAP_BYTES))
     logging.disable(logging.WARNING)
     service = service_of(names)()
     async with rpcfw.serve(
@@ -379,5 +504,5 @@ if __name__ == "__main__":
     asyncio.run(
         serve(given[1:])
         if "--serve" in given
-        else measure(given or [name for name in SHAPES if not SHAPES[name].is_held])
+        else measure(given or [name for name in SHAPES if not SHAPES[name].is_held and name not in PLACED])
     )

@@ -1,8 +1,21 @@
 """Every protocol rejects a message that would use too much memory when it is decoded, and accepts ordinary ones."""
 
+import itertools
+
 import pytest
 
-from tests.protocols.amplifiers import AMPLIFYING, INVALID, ORDINARY, PROTOCOLS, capped_server, carries
+from tests.protocols.amplifiers import (
+    AMPLIFYING,
+    BATCHES,
+    CROWDED,
+    INVALID,
+    MAIN_PROTOCOLS,
+    ORDINARY,
+    PLACED,
+    PROTOCOLS,
+    capped_server,
+    carries,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -60,3 +73,43 @@ async def test_requests_within_the_limit_are_rejected_before_they_together_exhau
         replies = [await server.send(protocol, "held") for _ in range(5)]
         assert replies[:2] == [("OK", "")] * 2
         assert "more than the free memory" in replies[-1][1]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("place", "protocol"),
+    sorted(
+        {(shape.place, each) for shape in PLACED.values() for each in MAIN_PROTOCOLS if carries(each, shape)}
+    ),
+)
+async def test_an_amplifier_is_rejected_inside_a_union_a_pydantic_dataclass_or_a_table(place, protocol):
+    names = [name for name, shape in PLACED.items() if shape.place == place and carries(protocol, shape)]
+    async with capped_server(*names) as server:
+        for name in names:
+            code, message = await server.send(protocol, name)
+            assert code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"), (name, message[:200])
+            is_ignored = (place, protocol) == ("named_member", "json")  # `$value` is an unknown field there
+            if name.removesuffix(f"_in_{place}") in AMPLIFYING and not is_ignored:
+                assert "rpcfw.set_message_limits(" in message, (name, message[:200])
+
+
+def crowded_cases():
+    for name, shape in CROWDED.items():
+        for protocol in MAIN_PROTOCOLS:
+            if carries(protocol, shape):
+                is_worst = (name, protocol) == ("maps_in_model", "json")
+                yield pytest.param(name, protocol, marks=() if is_worst else pytest.mark.long)
+
+
+@pytest.mark.parametrize(("name", "protocol"), [*crowded_cases()])
+async def test_the_server_survives_the_largest_request_that_the_limits_allow(name, protocol):
+    async with capped_server(name) as server:
+        await server.fill(protocol, name)
+        _, peak_mib = await server.usage()
+    assert peak_mib < 640
+
+
+async def test_large_batches_of_spans_and_embeddings_are_accepted_by_default():
+    async with capped_server(*BATCHES) as server:
+        for name, protocol in itertools.product(BATCHES, MAIN_PROTOCOLS):
+            assert await server.send(protocol, name) == ("OK", ""), (name, protocol)

@@ -23,8 +23,11 @@ _DECODED_BYTES = 256 << 20
 _FREE_CONTAINERS = 250_000
 _FREE_VALUES = 500_000
 """The prices in `costs` leave out what every container and value needs. That is negligible up to these counts."""
-_FURTHER_CONTAINER_BYTES = 192
-_FURTHER_VALUE_BYTES = 64
+_FURTHER_CONTAINER_BYTES = 384
+_FURTHER_VALUE_BYTES = 128
+_PARSED_CONTAINER_BYTES = 640
+_PARSED_VALUE_BYTES = 64
+"""The prices of pydantic's own copy of a JSON document, which reserves room for eight values in every container."""
 _UNTYPED_VALUE_BYTES = 40
 
 
@@ -117,21 +120,27 @@ def unchecked_bytes(model: CostModel) -> int:
     return size
 
 
-def price_of_counts(model: CostModel, counts: Counts) -> int:
+def price_of_counts(model: CostModel, counts: Counts, *, is_json: bool = False) -> int:
     """Return the price of the containers and values of a message that has more than the free ones."""
-    price = max(0, counts.containers - LIMITS.free_containers) * _FURTHER_CONTAINER_BYTES
+    containers = max(0, counts.containers - LIMITS.free_containers)
+    price = containers * _FURTHER_CONTAINER_BYTES
     if model.has_models:  # their data is decoded twice: without a type, and then by pydantic
-        price += max(0, counts.values - LIMITS.free_values) * _FURTHER_VALUE_BYTES
+        values = max(0, counts.values - LIMITS.free_values)
+        price += values * _FURTHER_VALUE_BYTES
+        if is_json:
+            price += containers * _PARSED_CONTAINER_BYTES + values * _PARSED_VALUE_BYTES
     return price
 
 
-def may_exceed(model: CostModel, counts: Counts, unknown: int | None = None) -> bool:
+def may_exceed(
+    model: CostModel, counts: Counts, unknown: int | None = None, *, is_json: bool = False
+) -> bool:
     """Return whether a message with at most these counts, and `unknown` unknown enum numbers, may exceed a limit."""
     if LIMITS.max_containers and counts.containers > LIMITS.max_containers:
         return True
     if _limits_values(model) and counts.values > LIMITS.free_values:
         return True
-    return is_too_expensive(model.at_most(*counts, unknown) + price_of_counts(model, counts))
+    return is_too_expensive(model.at_most(*counts, unknown) + price_of_counts(model, counts, is_json=is_json))
 
 
 def _limits_values(model: CostModel) -> bool:
@@ -198,12 +207,13 @@ def check_price(
         is_json: Whether the message is JSON.
     """
     for_containers = price_of_counts(model, counts._replace(values=0))
-    check_prices([price_of_counts(model, counts)])
+    for_counts = price_of_counts(model, counts, is_json=is_json)
+    check_prices([for_counts])
     check_prices([for_containers, counts.values * _UNTYPED_VALUE_BYTES])  # before `decode` creates them
     message = decode()
 
     def prices() -> Iterable[int]:
-        yield price_of_counts(model, counts)
+        yield for_counts
         yield from prices_of(model, message, is_json=is_json)
         # If a map repeats a key, only the last value is left. The typed decoder would create all of them.
         left = recount(message)

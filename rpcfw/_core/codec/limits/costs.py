@@ -33,7 +33,7 @@ from rpcfw._core.tree import (
     Union,
     per_node,
 )
-from rpcfw._core.tree.traits import is_foreign, sees_input
+from rpcfw._core.tree.traits import is_foreign, is_table, sees_input
 from rpcfw._core.tree.unions import is_untagged, member_names
 
 FIELD_BYTES = 48
@@ -43,6 +43,8 @@ _FAST_FIELDS = 100
 _CONTAINER_BYTES = 64
 _OBJECT_BYTES = 512
 """The price of a URL, a path, an instance of a registered class, or a call of the user's default factory."""
+_TABLE_BYTES = 1536
+"""The price of the state that SQLAlchemy keeps for each row of a table."""
 _CHECKED_BYTES = 32
 """The least price of a value with a constraint, because pydantic copies the collection that holds it."""
 HOOK_BYTES = 256
@@ -266,6 +268,8 @@ class CostModel:
         if price := _unknown_field_bytes(node):
             cost.entries = (Cost(is_recursive=False), Cost(price, is_recursive=False))
             self.per_value = max(self.per_value, price)
+        if is_table(node):
+            cost.size += _TABLE_BYTES
         for private in getattr(node.cls, "__private_attributes__", {}).values():
             cost.size += _default_bytes(private.default, private.default_factory, Cost())
 

@@ -57,8 +57,8 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
     counts = Counts(containers, containers + commas)
     with _reporting_limits():
         check_counts(model, Counts(containers, commas), "arrays and objects")
-        check_prices([price_of_counts(model, counts)])
-        if depth <= MAX_DEPTH and may_exceed(model, counts):
+        check_prices([price_of_counts(model, counts, is_json=True)])
+        if depth <= MAX_DEPTH and may_exceed(model, counts, is_json=True):
             check_price(model, counts, lambda: json.loads(data), _recount, is_json=True)  # it accepts NaN too
     if depth > MAX_DEPTH:
         raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")
