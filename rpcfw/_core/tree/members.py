@@ -118,7 +118,7 @@ class Selector:
         if len(places) < 2 or kind not in (dict, list):
             return places[0] if places else None
         if kind is dict:
-            fields = value if isinstance(value, Mapping) else self._attributes(value)
+            fields = value if isinstance(value, Mapping) else _attributes(value, self._tag_keys)
         elif self._is_untagged:
             return max(places, key=lambda place: _item_score(self._members[place], items_of(value) or ()))
         else:  # array-like Structs, whose first item is the tag
@@ -129,11 +129,12 @@ class Selector:
     def _of_kind(self, kind: type) -> list[int]:
         return [place for place, data in enumerate(self._data) if kind in data.kinds]
 
-    def _attributes(self, value: object) -> dict[str, object]:
-        """Return the names of an object's attributes. Only tags get their values, as an ORM would load the others."""
-        names = (*dir(value), *getattr(value, "_fields", ()))
-        tags = {name: getattr(value, name) for name in self._tag_keys if hasattr(value, name)}
-        return dict.fromkeys(name for name in names if name not in self._tag_keys) | tags
+
+def _attributes(value: object, tag_keys: set[str]) -> dict[str, object]:
+    """Return the names of an object's attributes. Only tags get their values, as an ORM would load the others."""
+    names = (*dir(value), *getattr(value, "_fields", ()))
+    tags = {name: getattr(value, name) for name in tag_keys if hasattr(value, name)}
+    return dict.fromkeys(name for name in names if name not in tag_keys) | tags
 
 
 @per_node
@@ -161,8 +162,9 @@ def _kind_of(value: object) -> type:
 def _item_score(member: Node, items: Iterable[object]) -> tuple[bool, int, int, int]:
     """Return how well the first of some dicts or rows matches the item type of a list."""
     first = next(iter(items), None)
-    candidates = map(_data_of, member.item.members) if isinstance(member, Items) else ()
-    fields = first if isinstance(first, Mapping) else dict.fromkeys(dir(first))
+    candidates = list(map(_data_of, member.item.members)) if isinstance(member, Items) else []
+    tag_keys = {key for data in candidates for keys, _ in data.tags for key in keys}
+    fields = first if isinstance(first, Mapping) else _attributes(first, tag_keys)
     scores = [data.score(fields) for data in candidates if _kind_of(first) in data.kinds]
     return max(scores, default=(False, 0, 0, 0))
 
@@ -233,6 +235,11 @@ class DataclassChooser:
         places = list(self._classes)
         self._owners = {name: places[index] for name, index in own_fields([*self._classes.values()]).items()}
         self._tag, self._by_tag = self._common_tag()
+        fields = [field for record in self._classes.values() for field in record.fields]
+        names = {field.name for field in fields}
+        self._aliases = {
+            alias: field.name for field in fields for alias in field.aliases if alias not in names
+        }
 
     def _common_tag(self) -> tuple[str | None, dict[object, int]]:
         tags = {place: tags_of(record) for place, record in self._classes.items()}
@@ -244,6 +251,8 @@ class DataclassChooser:
 
     def choose(self, data: dict[object, object]) -> int:
         """Return the index in `Node.members` that a map belongs to. Raises ValueError."""
+        if self._aliases:  # the JSON of a pydantic dataclass has them
+            data = data | {name: data[alias] for alias, name in self._aliases.items() if alias in data}
         if self._tag is not None:
             tag = data.get(self._tag)
             if isinstance(tag, str | int) and tag in self._by_tag:

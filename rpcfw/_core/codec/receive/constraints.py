@@ -18,7 +18,7 @@ from rpcfw._core.codec.common.functions import Convert, same
 from rpcfw._core.codec.common.marks import without_marks
 from rpcfw._core.codec.common.packing import data_converter
 from rpcfw._core.codec.limits.fail_fast import adapter_validator
-from rpcfw._core.codec.receive.defaults import UnsetFieldsAnywhere, forget_unset
+from rpcfw._core.codec.receive.defaults import UnsetFieldsAnywhere, forget_unset, marked_names
 from rpcfw._core.codec.receive.explanations import explain_conversion
 from rpcfw._core.tree import Choice, Custom, Node, Reach, Record, node_of
 from rpcfw._core.tree.reader import rewritten
@@ -29,6 +29,7 @@ from rpcfw._core.tree.traits import (
     serializers_of,
     takes_input,
 )
+from rpcfw._core.tree.unions import is_untagged
 
 _MAKERS = ("annotated_types", "pydantic", "pydantic_core")
 _OWN = Reach.OUTSIDE_CLASSES
@@ -125,6 +126,7 @@ class InputValidator:
         self._is_lax = is_lax and not self._pydantic_decides
         self._unset = UnsetFieldsAnywhere()
         self._unmark = same if is_json else self._unset.of(node.bare)
+        self._may_keep_marks = not is_json and node.holds(is_untagged)
         first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))
         rules.insert(first, BeforeValidator(self._convert_output))
         readable = _readable(node.bare, _runs_code)  # `_convert_output` validates the other parts
@@ -134,14 +136,16 @@ class InputValidator:
         """Return the value for some data. Raises ValueError."""
         if self._is_unchecked and type(data) is self._plain.cls:
             return data
-        given = without_marks(self._unmark(data))
+        pruned = self._unmark(data)
+        given = without_marks(pruned)
         try:
             value = self._validate(given if self._is_serialized else self._typed(given))
         except Exception:  # earlier releases and stored values do not apply the serializer
             if not self._is_serialized or (original := self._typed(given)) is given:
                 raise
             value = self._validate(original)
-        forget_unset(value, data, self._unset.validated)
+        unset = self._unset.validated
+        forget_unset(value, data, unset | marked_names(pruned) if self._may_keep_marks else unset)
         return value
 
     def _typed(self, data: object) -> object:

@@ -30,10 +30,11 @@ from rpcfw._core.codec.common.packing import encode_revealing, encode_value, pac
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.schema_walker import RECORDS, SchemaWalker, item_schemas, literal_values
 from rpcfw._core.hints.shape import PLAIN_FACTORIES, sort_of
-from rpcfw._core.tree import Model, Node, Record, node_of
+from rpcfw._core.tree import Model, Node, Record, Union, node_of
 from rpcfw._core.tree.classes import decorators_of
 from rpcfw._core.tree.model_fields import written_fields
 from rpcfw._core.tree.traits import has_encoding, holds_messages, holds_secrets, serializers_of
+from rpcfw._core.tree.unions import named_member
 
 _EMPTY: tuple[object, ...] = (None, "", b"", [], {})
 _Pairs = Iterable[tuple[object, object]]
@@ -138,7 +139,12 @@ def _sent_forms(model: Model, name: str, default: object) -> Iterator[object]:
             yield to_jsonable_python(default)
     if isinstance(default, datetime.datetime):
         yield default.isoformat()
-    if name in written_fields(model) and not decorators_of(model.cls).model_serializers:
+    # SQLAlchemy cannot read the other columns of a blank table.
+    if (
+        name in written_fields(model)
+        and not decorators_of(model.cls).model_serializers
+        and not model.is_table
+    ):
         blank = object.__new__(model.cls)
         blank.__setstate__({"__dict__": {name: default}, "__pydantic_fields_set__": set()})
         default = packer_of(model)(blank)[name]
@@ -166,6 +172,8 @@ def _comparable(data: object, default: object) -> object:
 
     A list is sorted if `default` has a set in its place, because the order of a set differs between processes.
     """
+    if named := named_member(data):
+        _, data = named
     if getattr(default, "__pydantic_root_model__", False):
         default = vars(default)["root"]
     if isinstance(data, dict):
@@ -177,6 +185,8 @@ def _comparable(data: object, default: object) -> object:
         if isinstance(default, list | tuple) and len(default) == len(data):
             return list(map(_comparable, data, default))
         return [_comparable(item, None) for item in data]
+    if isinstance(data, datetime.timedelta):  # from protobuf; msgpack has it as text
+        return msgspec.to_builtins(data)
     if isinstance(data, float) and math.isnan(data):
         return math.nan  # containers compare by identity first
     return data.decode("latin-1") if isinstance(data, bytes) else data
@@ -206,7 +216,9 @@ def forget_unset(result: Any, data: object, names: set[str]) -> None:
     if not names or not isinstance(data, dict | list):
         return
     pairs: _Pairs = ()
-    if getattr(result, "__pydantic_root_model__", False):
+    if named := named_member(data):
+        pairs = [(result, named[1])]
+    elif getattr(result, "__pydantic_root_model__", False):
         pairs = [(result.root, data)]
     elif isinstance(data, list):
         pairs = _paired_items(result, data)
@@ -279,6 +291,24 @@ class UnsetFieldsAnywhere(Walker):
         if isinstance(node, Model):
             return UnsetFields(schema_of(node.bare), self.validated).convert
         return self.inside(node) if holds_messages(node) else same
+
+    def union(self, node: Union) -> Convert:
+        """Return the function for a union. The data of a named member keeps its marks."""
+        convert = super().union(node)
+        return lambda data: data if named_member(data) else convert(data)
+
+
+def marked_names(data: object) -> set[str]:
+    """Return the names of the fields that are marked as unset, at any depth of some data."""
+    names, pending = set[str](), [data]
+    while pending:
+        part = pending.pop()
+        if type(part) is dict:
+            names.update(key.removeprefix(PREFIX) for key in part if is_marked(key))
+            pending += part.values()
+        elif type(part) is list:
+            pending += part
+    return names
 
 
 class DefaultsMap(NamedTuple):

@@ -2,8 +2,8 @@
 
 Before pydantic validates a model, its data is prepared in up to three steps, which most models do not need:
 
-1. `_NamedMembers` creates the values of untagged unions, so that pydantic does not have to guess their members.
-2. `UnsetFields` removes the marks of unset fields.
+1. `UnsetFields` removes the marks of unset fields.
+2. `_NamedMembers` creates the values of untagged unions, so that pydantic does not have to guess their members.
 3. `_ModelInput` creates the values that pydantic cannot create, such as arrays and the columns of tables.
 """
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import datetime
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -18,12 +19,13 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec.common.arrays import unpack_array
-from rpcfw._core.codec.common.core_schemas import is_known_to_pydantic, is_strict, schema_of
+from rpcfw._core.codec.common.core_schemas import is_known_to_pydantic, is_strict, nested_schemas, schema_of
 from rpcfw._core.codec.common.errors import PlacedError, shown
 from rpcfw._core.codec.common.functions import Convert, on_first_use, same, then
+from rpcfw._core.codec.common.instances import blank
 from rpcfw._core.codec.common.marks import PREFIX, without_marks
 from rpcfw._core.codec.common.walker import Walker
-from rpcfw._core.codec.limits.fail_fast import json_validator, python_validator
+from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from rpcfw._core.codec.limits.protobuf import count_message
 from rpcfw._core.codec.receive.constraints import has_constraints
 from rpcfw._core.codec.receive.defaults import UnsetFields
@@ -51,6 +53,7 @@ from rpcfw._core.tree import (
     node_of,
     per_node,
 )
+from rpcfw._core.tree.classes import reads_input
 from rpcfw._core.tree.model_fields import serializer_mode
 from rpcfw._core.tree.traits import (
     has_note,
@@ -59,6 +62,9 @@ from rpcfw._core.tree.traits import (
     is_secret,
     is_table,
     is_unknown_to_pydantic,
+    runs_validators,
+    sees_input,
+    takes_input,
 )
 from rpcfw._core.tree.unions import LITERAL_NAME, is_untagged, member_names, named_member
 
@@ -156,7 +162,7 @@ def validator_of(node: Node) -> Convert:
 
 @per_node
 def _marked_validator(node: Node) -> Convert:
-    return then(_NamedMembers(MARKED).of(node), UnsetFields(schema_of(node)).around(_unnamed_validator(node)))
+    return UnsetFields(schema_of(node)).around(then(_NamedMembers(MARKED).of(node), _unnamed_validator(node)))
 
 
 @per_node
@@ -165,7 +171,7 @@ def _unnamed_validator(node: Node) -> Convert:
     validate: Convert = functools.partial(python_validator(node), by_alias=False, by_name=True)
     if needs_aliases(schema):
         validate = then(Aliases(schema).convert, python_validator(node))
-    return then(_ModelInput(BUILT_IN, is_strict(schema)).of(node), validate)
+    return then(_input_of(node, BUILT_IN), validate)
 
 
 def pydantic_reads_json(node: Node) -> bool:
@@ -177,8 +183,14 @@ def pydantic_reads_json(node: Node) -> bool:
 def _json_validator(node: Node, is_deferred: bool = False) -> Convert:
     if pydantic_reads_json(node):
         return then(exact_encoder(node) if is_deferred else msgspec.json.encode, json_validator(node))
-    prepare = _ModelInput(_DEFERRED_JSON if is_deferred else JSON, is_strict(schema_of(node)))
-    return then(prepare.of(node), python_validator(node))
+    return then(_input_of(node, _DEFERRED_JSON if is_deferred else JSON), python_validator(node))
+
+
+def _input_of(node: Node, dialect: Dialect) -> Convert:
+    schema = schema_of(node)
+    configs = (part.get("config", {}) for part in nested_schemas(schema))
+    has_base64 = dialect.is_json and any(config.get("val_json_bytes") == "base64" for config in configs)
+    return _ModelInput(dialect, is_strict(schema), not fails_fast(node), has_base64).of(node)
 
 
 BUILT_IN: Dialect = Dialect(_hook(validator_of, lambda: BUILT_IN))
@@ -233,15 +245,50 @@ class _NamedMembers(Walker):
             return same
         if isinstance(member, Model):
             return explained(member.bare, functools.partial(self.dialect.hook, member.cls))
-        return explained(member.bare, _converter(member.bare, self.dialect))
+        return explained(member.bare, _MemberValue(self.dialect).of(member.bare))
+
+
+@dataclasses.dataclass(frozen=True)
+class _MemberValue(Walker):
+    """Converts the data of a named member, and leaves the validators and encodings outside of classes to pydantic.
+
+    pydantic validates the result once more, and must not decode `Base64Bytes` or run a validator a second time.
+    """
+
+    dialect: Dialect
+
+    def container(self, declared: type) -> type:
+        return declared
+
+    def key(self, node: Node) -> Convert:
+        return self.of(node)
+
+    def of(self, node: Node) -> Convert:
+        if is_untagged(node) or is_encoded(node):
+            return _NamedMembers(self.dialect).of(node)
+        if node.wrapped:
+            convert = self.of(node.bare)
+            return _if_possible(convert) if sees_input(node) else convert
+        is_instance = isinstance(node, Record) and node.sort not in ("typed dict", "named tuple")
+        is_repeatable = not node.holds(runs_validators) and not node.holds(is_encoded)
+        if is_instance or is_repeatable or not isinstance(node, Union | Record | Items | Positions | Entries):
+            return _converter(node, self.dialect)
+        return self.inside(node)
 
 
 @dataclasses.dataclass(frozen=True)
 class _ModelInput(Walker):
-    """Creates the custom types in a model's input, and for strict mode also dates, tuples and so on."""
+    """Creates the custom types in a model's input, and for strict mode also dates, tuples and so on.
+
+    Attributes:
+        needs_instances: Whether pydantic's original validator runs, which only accepts instances of strict dataclasses.
+        has_base64: Whether a model reads bytes in JSON as base64, as msgspec does.
+    """
 
     dialect: Dialect
     is_strict: bool
+    needs_instances: bool = False
+    has_base64: bool = False
 
     def container(self, declared: type) -> type:
         return declared if self.is_strict else list
@@ -250,7 +297,7 @@ class _ModelInput(Walker):
         if isinstance(node, Custom):
             is_pydantics = self.dialect.is_json and is_known_to_pydantic(node.bare)
             return same if is_pydantics else functools.partial(self._read, node)
-        if is_untagged(node) and not self.dialect.is_json:  # `_NamedMembers` has created the value
+        if is_untagged(node) and is_encoded(node) and not self.dialect.is_json:  # text may be another member
             return same
         if is_encoded(node):  # pydantic's JSON mode writes such bytes as text
             has_bytes = any(member.cls is bytes for member in node.members)
@@ -269,6 +316,10 @@ class _ModelInput(Walker):
         match node:
             case Record(sort="named tuple"):
                 return then(self.inside(node), lambda items: tuple(items) if type(items) is list else items)
+            case PydanticClass(sort="dataclass") if self.needs_instances and _declares_strict(node):
+                return then(
+                    self.inside(node), explained(node.bare, functools.partial(self._create, node.cls))
+                )
             case Items() if node.cls in (set, frozenset) and not has_constraints(node.item):
                 return self._if_valid(node.bare)  # the items must be hashable, so they cannot remain data
             case Union() | PydanticClass() | Record(sort="typed dict") | Items() | Positions() | Entries():
@@ -278,6 +329,8 @@ class _ModelInput(Walker):
         return same if node.cls in _KEPT_IN_DATA else self._if_valid(node.bare)
 
     def field(self, owner: Record, field: TypedField) -> Convert:
+        if self.is_strict and self.dialect.is_json and _reads_lax_input(owner, field):
+            return dataclasses.replace(self, is_strict=False).field(owner, field)
         convert = self.of(field.node)
         if convert is not same and isinstance(owner, Model) and serializer_mode(owner, field):
             return _if_possible(convert)  # the field's serializer may have another format
@@ -290,7 +343,16 @@ class _ModelInput(Walker):
         """Return a converter that passes invalid values on, so that pydantic reports the error."""
         if is_foreign(node):
             return _if_possible(functools.partial(python_validator(node), strict=False))
+        if self.dialect.is_json and not self.has_base64 and _needs_pydantics_json(node):
+            return _if_possible(_json_validator(node))
         return _if_possible(_converter(node, self.dialect))
+
+    def _create(self, cls: Any, data: object) -> object:
+        """Return an instance of a pydantic dataclass in the way that its constructor does."""
+        if not isinstance(data, dict):
+            return data
+        names = {} if self.dialect.is_json else {"by_alias": False, "by_name": True}
+        return cls.__pydantic_validator__.validate_python(data, self_instance=blank(cls), **names)
 
     def _read(self, node: Custom, value: object) -> object:
         try:
@@ -301,14 +363,16 @@ class _ModelInput(Walker):
     def _table(self, node: Model) -> Convert:
         """Return a function that validates the columns in a table's data, which its constructor stores unchecked."""
         columns = _columns_model(node)
-        validate = explained(columns, functools.partial(self.dialect.hook, columns.cls))
+        dialect = _DEFERRED_JSON if self.dialect.is_json else self.dialect
+        validate = explained(columns, functools.partial(dialect.hook, columns.cls))
         known = {key for field in node.fields for key in self.keys_of(field)}
+        nullable = {key for field in node.fields if field.node.is_nullable for key in self.keys_of(field)}
 
         def validate_columns(data: object) -> object:
             if not isinstance(data, dict):
                 return data
             # A row that has not been saved yet has None in the columns that the database fills in.
-            row = validate({key: part for key, part in data.items() if part is not None})
+            row = validate({key: part for key, part in data.items() if part is not None or key in nullable})
             others = {key: part for key, part in data.items() if key not in known or part is None}
             return others | {name: part for name, part in vars(row).items() if name in row.model_fields_set}
 
@@ -348,6 +412,26 @@ def _unnamed_input(union: Union) -> Convert:
 
 def _is_strict_class(node: Node) -> bool:
     return isinstance(node, PydanticClass) and is_strict(schema_of(node))
+
+
+def _needs_pydantics_json(node: Node) -> bool:
+    """Return whether msgspec would misread the JSON of a model's field: it decodes bytes, and rounds nanoseconds."""
+    differs = any(part.cls in (bytes, datetime.datetime, datetime.time) for part in node.walk())
+    return differs and not _is_skipped(node) and pydantic_reads_json(node) and is_known_to_pydantic(node)
+
+
+def _declares_strict(node: Node) -> bool:
+    config = (
+        node.cls.model_config if isinstance(node, Model) else getattr(node.cls, "__pydantic_config__", {})
+    )
+    return bool(config.get("strict")) or has_note(node, "Strict")
+
+
+def _reads_lax_input(owner: Record, field: TypedField) -> bool:
+    """Return whether a validator receives the data of a field that strict mode does not apply to."""
+    if not isinstance(owner, PydanticClass) or _declares_strict(owner) or field.node.holds(_declares_strict):
+        return False
+    return reads_input(owner.cls, field.name) or field.node.holds(takes_input)
 
 
 def _needs_preparation(node: Node) -> bool:

@@ -16,6 +16,7 @@ from rpcfw._core.codec.common.core_schemas import (
     nested_schemas,
 )
 from rpcfw._core.codec.common.marks import PREFIX, is_marked
+from rpcfw._core.tree.unions import named_member
 
 RECORDS = ("model-fields", "typed-dict", "dataclass-args")
 ANY: Schema = {"type": "any"}
@@ -45,6 +46,8 @@ class SchemaWalker:
             return value
         schema, owner = self.resolve(schema)
         if "choices" in schema:
+            if named_member(value):  # the member is decoded on its own
+                return value
             schema, owner = self._choose(schema, value)
         if isinstance(value, list):
             if items := item_schemas(schema):
@@ -83,6 +86,7 @@ class SchemaWalker:
 
     def _choose(self, union: Schema, value: dict[object, object] | list[object]) -> tuple[Schema, Schema]:
         """Return the union member that a value belongs to. Classes are distinguished by their Literal fields."""
+        candidates = []
         for member in member_schemas(union):
             schema, owner = self.resolve(member)
             if "choices" in schema:
@@ -91,8 +95,10 @@ class SchemaWalker:
                 if item_schemas(schema):
                     return schema, owner
             elif schema["type"] == "dict" or (schema["type"] in RECORDS and _has_tags(schema, value)):
-                return schema, owner
-        return ANY, ANY
+                if schema["type"] in RECORDS and _has_required_fields(schema, value):
+                    return schema, owner
+                candidates.append((schema, owner))  # in an untagged union, a later member may fit better
+        return candidates[0] if candidates else (ANY, ANY)
 
 
 def item_schemas(schema: Schema) -> list[Schema]:
@@ -112,10 +118,17 @@ def literal_values(field: Schema) -> list[object]:
     return [getattr(tag, "value", tag) for tag in field["expected"]]
 
 
+def _has_required_fields(schema: Schema, value: dict[object, object]) -> bool:
+    return all(
+        name in value or field["schema"]["type"] == "default" or not field.get("required", True)
+        for name, field in field_schemas(schema).items()
+    )
+
+
 def _has_tags(schema: Schema, value: dict[object, object]) -> bool:
+    if schema["type"] == "dataclass-args" and not _has_required_fields(schema, value):
+        return False  # required fields distinguish dataclasses
     for name, field in field_schemas(schema).items():
-        if schema["type"] == "dataclass-args" and field["schema"]["type"] != "default" and name not in value:
-            return False  # required fields distinguish dataclasses
         tags = literal_values(field)
         if tags and value.get(name, value.get(PREFIX + name, tags[0])) not in tags:
             return False

@@ -14,6 +14,7 @@ from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.marks import without_marks
 from rpcfw._core.codec.common.packing import data_converter
+from rpcfw._core.hints import UnresolvedAnnotation
 from rpcfw._core.hints.shape import REQUIRED, sort_of
 from rpcfw._core.tree import Custom, Model, PydanticClass, Reach, Record, node_of, per_node
 from rpcfw._core.tree.built_ins import SCALARS
@@ -121,7 +122,12 @@ def as_sent(node: Record, source: object, given: dict[str, object]) -> dict[str,
     """Turn the values of another class's instance into input: omit unset defaults, and encode `Base64Bytes`."""
     origin = node_of(type(source))
     assert isinstance(origin, Record)
-    own = {field.attribute: field for field in origin.fields}
+    try:
+        own = {field.attribute: field for field in origin.fields}
+    except (
+        UnresolvedAnnotation
+    ):  # the class is not declared, so it may import its types only for type checkers
+        return given
     # The loaded columns of a SQLModel row are unset too.
     explicit = own if is_table(origin) else getattr(source, "__pydantic_fields_set__", own)
     for field in node.fields:
