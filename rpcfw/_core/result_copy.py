@@ -14,6 +14,7 @@ import msgspec
 from rpcfw._core.codec import MessageError, json_encoder, plan_of
 from rpcfw._core.codec.common.arrays import receiving_arrays
 from rpcfw._core.codec.plan import in_one_buffer
+from rpcfw._core.codec.send.json import with_declared_scalars
 from rpcfw._core.hints import SETS
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Node, PydanticClass, Record, node_of, per_node
@@ -36,6 +37,7 @@ def encode_copy(declared: Any, result: Any) -> bytes:
     _warn_of_hidden_state(node)
     plan = plan_of(declared, stored=True)
     encode = in_one_buffer(plan.encode)
+    result = with_declared_scalars(node)(result)  # a Decimal in a `float` field could not be decoded
     masked = copy = encode(result)
     if holds_secrets(node) or (node.holds(PydanticClass) and b"**********" in masked):
         reveal = functools.partial(in_one_buffer(plan_of(declared, reveal=True, stored=True).encode), result)

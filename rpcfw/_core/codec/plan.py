@@ -136,7 +136,7 @@ class Plan:
 
 
 def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
-    """Return the result of `build`. It is called on first use if some types have classes, unless one may be rejected."""
+    """Return the result of `build`, which is delayed if some types have classes and none of them may be rejected."""
     can_wait = not any(map(_may_be_rejected, nodes)) and any(node.holds(Record) for node in nodes)
     return on_first_use(build) if can_wait else build()
 

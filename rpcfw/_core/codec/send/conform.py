@@ -66,6 +66,7 @@ from rpcfw._core.tree.traits import (
     is_array,
     is_encoded,
     is_secret,
+    is_table,
 )
 from rpcfw._core.tree.unions import is_untagged
 
@@ -94,6 +95,11 @@ def writable_maker(node: Node, *, fixes_scalars: bool = False) -> Convert:
 def narrower(node: Node) -> Convert:
     """Return a function that converts the objects in a value to their declared classes, as a serializer needs them."""
     return _Conformer(validates=False).of(node)
+
+
+def scalars_fixer(node: Node) -> Convert:
+    """Return a function that applies `scalar_fixer` at every depth of a value, for a copy that is decoded again."""
+    return _Conformer(validates=False, keeps_subclasses=True, fixes_scalars=True).of(node)
 
 
 def secret_maker(cls: type) -> Convert:
@@ -186,6 +192,8 @@ class _Conformer(Walker):
             return secret_maker(node.cls)
         if self.fixes_scalars and is_scalar(node):
             return scalar_fixer(node)
+        if self.fixes_scalars and _is_decimal(node):  # its serializer would pass a number on
+            return scalar_fixer(node.bare)
         if not isinstance(node, _HAS_PARTS) or any(isinstance(member, Anything) for member in node.members):
             return same
         return (
@@ -231,6 +239,7 @@ class _Conformer(Walker):
             and has_serializer
             and is_scalar(field.node)
             and has_validators(owner.cls, field.name)
+            and not is_table(owner)  # its constructor runs no validators
         ):
             return same
         return self.of(field.node)
@@ -448,7 +457,8 @@ def _from_row(model: Record, row: object) -> object:
     try:
         created = _row_validator(model)(row)
     except (PlacedError, AttributeError, TypeError):  # a validator may expect a dict
-        if not sort_of(type(row)) or not all(hasattr(row, field.name) for field in model.fields):
+        required = [field.name for field in model.fields if field.default is REQUIRED]
+        if not sort_of(type(row)) or not all(hasattr(row, name) for name in required):
             raise
         return instance_maker(model)(
             given_fields(model, row)

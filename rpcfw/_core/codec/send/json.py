@@ -28,6 +28,7 @@ from rpcfw._core.codec.send.conform import (
     is_scalar,
     narrower,
     scalar_fixer,
+    scalars_fixer,
     secret_maker,
     writable_maker,
 )
@@ -106,6 +107,13 @@ def json_writer(node: Node) -> Convert:
     encode_exact = _encode_finite if node.holds(Anything, Reach.OUTSIDE_MODELS) else encode_json
     convert = then(Reducer().checker(node), _WRITER.always(node))
     return if_exact(expectation(node, _WRITER), encode_exact, then(convert, _encode_finite))
+
+
+@per_node
+def with_declared_scalars(node: Node) -> Convert:
+    """Return a function that converts each scalar in a value to its declared type, as `json_writer` does."""
+    fix = then(Reducer().checker(node), scalars_fixer(node))
+    return if_exact(expectation(node, _Classes(checks_scalars=True)), same, fix)
 
 
 @per_node

@@ -82,6 +82,9 @@ def _attempt(item: Record, cls: type) -> Attempt | None:
         return convert if cls is dict else None
     if issubclass(cls, item.cls) or item.shape.is_wrapper or item.holds(_needs_preparation):
         return None
+    # A valid row without any fields fails the attempt, and its validators would then run again.
+    if item.holds(_accepts_unrelated) and item.holds(runs_validators):
+        return None
     if cls is dict:
         # A validator that receives a dict may modify it, and this one belongs to the program.
         return None if item.holds(reads_its_input) else _validator(rows, from_attributes=False)

@@ -1,0 +1,183 @@
+"""Converting a list of rows in one step gives the same results and errors as converting each row."""
+
+import collections
+import dataclasses
+import json
+import types
+import uuid
+from decimal import Decimal
+from typing import Annotated
+
+import pydantic
+import pytest
+from pydantic import BaseModel, Field
+
+from rpcfw._core.codec import json_encoder, plan_of
+from rpcfw._core.codec.send.rows import rows_converter
+from rpcfw._core.tree import node_of
+
+ID = uuid.UUID(int=7)
+Row = type("Row", (types.SimpleNamespace,), {})
+
+
+class User(BaseModel, from_attributes=True):
+    name: str
+    credit: Decimal = Decimal(0)
+
+
+class StoredUser(User):
+    password: str = "hash"
+
+
+class Visitor(BaseModel):
+    name: str
+    credit: Decimal = Decimal(0)
+
+
+class Team(BaseModel, from_attributes=True):
+    lead: User
+
+
+class Change(BaseModel, from_attributes=True):
+    name: str | None = None
+
+
+class Request(BaseModel, from_attributes=True):
+    change: Change
+
+
+class Aliased(BaseModel, from_attributes=True):
+    user_name: str = Field(alias="userName")
+
+
+class Crossed(BaseModel):
+    first: int = Field(alias="second")
+    second: int = Field(alias="first")
+
+
+class Closed(BaseModel, extra="forbid"):
+    name: str
+
+
+class Open(BaseModel, extra="allow"):
+    name: str
+
+
+class Strict(BaseModel, strict=True, from_attributes=True):
+    id: uuid.UUID
+
+
+@dataclasses.dataclass
+class Plain:
+    name: str
+    credit: Decimal = Decimal(0)
+
+
+@pydantic.dataclasses.dataclass
+class Checked:
+    user_name: Annotated[str, Field(alias="userName", min_length=1)]
+
+
+VALID = {
+    "dicts": (User, {"name": "Ada", "credit": 2, "password": "hash"}),
+    "rows": (User, Row(name="Ada", credit=Decimal("1.50"), password="hash")),
+    "unset field of a dict": (User, {"name": "Ada"}),
+    "unset field of a row": (User, Row(name="Ada")),
+    "unset field of another model": (User, Visitor(name="Ada")),
+    "dataclasses": (User, Plain("Ada")),
+    "named tuples": (User, collections.namedtuple("Columns", "credit name")(2, "Ada")),
+    "subclasses": (User, StoredUser(name="Ada")),
+    "subclass in a dict": (Team, {"lead": StoredUser(name="Ada")}),
+    "subclass in a row": (Team, Row(lead=StoredUser(name="Ada"))),
+    "row in a dict": (Team, {"lead": Row(name="Ada")}),
+    "UUID for text": (User, {"name": ID}),
+    "empty dicts": (Change, {}),
+    "aliases": (Aliased, {"userName": "Ada"}),
+    "names of aliased fields": (Aliased, Row(user_name="Ada")),
+    "alias and name": (Aliased, {"user_name": "Bob", "userName": "Ada"}),
+    "crossed aliases": (Crossed, {"first": 1, "second": 2}),
+    "forbidden fields": (Closed, {"name": "Ada", "password": "hash"}),
+    "extra fields": (Open, {"name": "Ada", "age": 36}),
+    "text in strict mode": (Strict, {"id": str(ID)}),
+    "dicts for a dataclass": (Plain, {"name": "Ada", "credit": "1.50", "password": "hash"}),
+    "dicts for a pydantic dataclass": (Checked, {"userName": "Ada"}),
+}
+INVALID = {
+    "missing field": (User, {"name": "Ada"}, {"credit": 1}),
+    "wrong type": (User, Row(name="Ada"), Row(name=[])),
+    "unrelated object": (Change, Row(name="Ada"), Row(colour="red")),
+    "unrelated dict": (Change, {"name": "Ada"}, {"colour": "red"}),
+    "nested unrelated object": (Request, {"change": Row(name="Ada")}, {"change": Row(colour="red")}),
+    "wrong type for a dataclass": (Plain, {"name": "Ada"}, {"name": 1}),
+    "constraint of a pydantic dataclass": (Checked, {"userName": "Ada"}, {"userName": ""}),
+}
+formats = pytest.mark.parametrize(
+    "encoder_of", [lambda declared: plan_of(declared).encode, json_encoder], ids=["msgpack", "json"]
+)
+
+
+@pytest.mark.parametrize("name", ["dicts", "rows", "dataclasses", "dicts for a dataclass"])
+def test_ordinary_rows_are_converted_in_one_step(name):
+    declared, row = VALID[name]
+    assert [*map(type, rows_converter(node_of(list[declared]))([row, row]))] == [declared] * 2
+
+
+@pytest.mark.parametrize("name", VALID)
+def test_a_list_is_written_like_its_rows(name):
+    declared, row = VALID[name]
+    assert plan_of(list[declared]).encode([row, row]) == b"\x92" + plan_of(declared).encode(row) * 2
+    assert (
+        json.loads(json_encoder(list[declared])([row, row])) == [json.loads(json_encoder(declared)(row))] * 2
+    )
+
+
+@formats
+@pytest.mark.parametrize("name", INVALID)
+def test_an_invalid_row_has_the_same_error_in_a_list(name, encoder_of):
+    declared, valid, invalid = INVALID[name]
+    messages = []
+    for container in (list, tuple):  # only a list is converted in one step
+        with pytest.raises(ValueError, match=r"\[1\]") as raised:
+            encoder_of(list[declared])(container([valid, invalid]))
+        messages.append(str(raised.value))
+    assert messages[0] == messages[1]
+
+
+@formats
+@pytest.mark.parametrize("make", [dict, Row, Plain, Visitor])
+@pytest.mark.parametrize("mode", [pydantic.BeforeValidator, pydantic.AfterValidator])
+def test_a_validator_runs_once_for_each_row(mode, make, encoder_of):
+    seen = []
+
+    class Counted(BaseModel, from_attributes=True):
+        name: Annotated[str, mode(lambda name: seen.append(name) or name)]
+
+    encoder_of(list[Counted])([make(name="Ada"), make(name="Bob")])
+    assert seen == ["Ada", "Bob"]
+
+
+@formats
+def test_a_validator_runs_once_beside_an_empty_dict(encoder_of):
+    seen = []
+
+    class Counted(BaseModel):
+        name: Annotated[str, pydantic.AfterValidator(lambda name: seen.append(name) or name)] = ""
+
+    encoder_of(list[Counted])([{"name": "Ada"}, {}])
+    assert seen == ["Ada"]
+
+
+@formats
+def test_a_validator_does_not_modify_the_programs_dicts(encoder_of):
+    class Renaming(BaseModel):
+        name: str
+
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def rename(cls, data):
+            data["name"] = data.pop("title")
+            return data
+
+    rows = [{"title": "Ada"}]
+    assert b"Ada" in encoder_of(list[Renaming])(rows)
+    assert rows == [{"title": "Ada"}]
