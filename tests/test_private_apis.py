@@ -6,6 +6,7 @@ The other tests cover those whose removal would not raise an error, because rpcf
 import ast
 import asyncio
 import dataclasses
+import functools
 import gc
 import inspect
 import re
@@ -18,6 +19,7 @@ import sqlalchemy
 import typing_extensions
 from sqlalchemy import orm
 
+from rpcfw._core.codec.common.functions import on_first_use
 from rpcfw._core.hints import is_protocol
 from rpcfw._core.snapshot import is_mapped
 from rpcfw._core.tree import node_of
@@ -132,3 +134,23 @@ def test_an_imperatively_mapped_class_is_a_row():
     key = sqlalchemy.Column("id", sqlalchemy.Integer, primary_key=True)
     registry.map_imperatively(row, sqlalchemy.Table("rows", registry.metadata, key))
     assert is_mapped(row)
+
+
+@pytest.mark.parametrize("target", [hex, functools.partial(int, base=16)], ids=["function", "partial"])
+def test_setstate_points_a_partial_at_the_function_that_is_built_on_first_use(target):
+    builds = []
+    lazy = on_first_use(lambda: builds.append(target) or target)
+    value = 255 if target is hex else "ff"
+    assert builds == []
+    assert [lazy(value), lazy(value)] == [target(value)] * 2
+    assert builds == [target]
+    assert lazy.func is getattr(target, "func", target)  # later calls pass through no wrapper
+
+
+def test_a_function_whose_first_build_fails_is_built_again():
+    targets = []
+    lazy = on_first_use(targets.pop)
+    with pytest.raises(IndexError):
+        lazy(255)
+    targets.append(hex)
+    assert lazy(255) == "0xff"
