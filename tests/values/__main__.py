@@ -56,6 +56,7 @@ class Report:
         """Print the report, and return whether the run passed."""
         for kind, failure in sorted(self.failures.items()):
             print(f"\n{kind} ({len(failure.numbers)} examples; {', '.join(sorted(failure.settings))})")
+            print("    # examples:", *sorted(failure.numbers)[:20])
             print(textwrap.indent(failure.smallest[1], "    "), end="")
         print("\nPermitted differences, in calls:")
         for name, count in sorted(self.differences.items()):
@@ -93,7 +94,8 @@ def main():
         gc.collect()
         gc.freeze()  # caches keep old classes alive, and each collection would visit them again
         progress = f"{start + len(batch)}/{len(numbers)} examples, {len(report.failures)} kinds of failure"
-        print(f"{progress}, {time.monotonic() - started:.0f} s", file=sys.stderr)
+        failed = {number for failure in report.failures.values() for number in failure.numbers} & {*batch}
+        print(f"{progress}, {time.monotonic() - started:.0f} s", *sorted(failed), file=sys.stderr)
     passed = report.show(len(numbers))
     print(f"Replay with: python -m tests.values --seed {options.seed} --examples 1 --first NUMBER")
     return 0 if passed else 1

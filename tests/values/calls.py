@@ -19,9 +19,9 @@ from rpcfw.http import Http
 from tests.protocols.mcp import raw as mcp
 from tests.values.differences import permitted_rejections
 from tests.values.json_values import NotJsonError, write_request
-from tests.values.oracle import Trip, check_hooks, comparable, compare, compare_json
+from tests.values.oracle import Trip, check_hooks, comparable, compare, compare_json, with_decimal_text
 from tests.values.prelude import FIRST_SERIAL, Unrelated, mailbox, side
-from tests.values.shapes import MODELS, SETS, Place
+from tests.values.shapes import PYDANTIC, SETS, Place
 
 POSITIONS = ("argument", "upload", "result", "download", "error")
 TIMEOUT_S = 60
@@ -156,7 +156,7 @@ class Peers:
         example, position, body = trip.example, trip.position, b"{}"
         path = f"/program{example.program.number}.Values/{position}"
         operation = self.document["paths"].get(path, {}).get("post")
-        parts = root.shape.parts(stop=MODELS)
+        parts = root.shape.parts(stop=PYDANTIC)
         if operation is None and any(part.kind == "dict" and part.items[0].kind == "bool" for part in parts):
             trip.differences.add("json-bool-keys")
             raise NotJsonError
@@ -190,9 +190,9 @@ class Peers:
         content = operation["responses"][str(response.status)]["content"][response.content_type]
         if is_declared:  # the other alternative accepts any details
             content = {"schema": content["schema"].get("anyOf", [content["schema"]])[0]}
-        if documents and trip.differences.isdisjoint(("json-nan-in-model", "json-number-in-model")):
+        if documents and "json-nan-in-model" not in trip.differences:
             self._check_schema(trip, content, documents[0])
-        if position == "result" and root.shape.kind in MODELS and example.form != "unrelated":
+        if position == "result" and root.shape.kind in PYDANTIC and example.form != "unrelated":
             await self._check_fastapi(trip, root, documents[0])
 
     async def _ask(self, path, body, headers):
@@ -223,7 +223,7 @@ class Peers:
             is_wrapped = [*tool["outputSchema"].get("properties", ())] == ["result"]
             result = structured["result"] if is_wrapped else structured
             _judge_arrival(trip, root, result if position == "download" else [result], compare_json)
-            if trip.differences.isdisjoint(("json-nan-in-model", "json-number-in-model")):
+            if "json-nan-in-model" not in trip.differences:
                 self._check_schema(trip, {"schema": tool["outputSchema"]}, structured)  # clients enforce it
 
     def _check_schema(self, trip, content, data):
@@ -250,10 +250,9 @@ class Peers:
             await self.references[program](scope, None, send)
         except (fastapi.exceptions.ResponseValidationError, ValueError):
             return  # FastAPI has no result to compare with
-        reference, result = Trip(trip.example, "JSON", "result"), json.loads(messages[1]["body"])
+        reference = Trip(trip.example, "JSON", "result")
+        result = with_decimal_text(json.loads(messages[1]["body"]), data)
         compare_json(reference, root, result)  # FastAPI loses the aliased fields of a bare generic model
-        if trip.example.form == "int for Decimal":  # FastAPI writes a number, and rpcfw the declared string
-            data, result = (json.loads(json.dumps(part), parse_int=str) for part in (data, result))
         ours, theirs = (comparable(part, has_sets=program.shape.contains(*SETS)) for part in (data, result))
         if ours != theirs and not reference.faults:
             trip.fail("the result differs from FastAPI's", f"rpcfw {ours}, FastAPI {theirs}")

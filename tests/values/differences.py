@@ -110,13 +110,6 @@ DIFFERENCES = {
         lambda sent, got: got is None,
         only_responses=True,
     ),
-    "json-number-in-model": Difference(
-        JSON,
-        "A number that you assigned to a model's `Decimal` field",
-        lambda place: place.in_model and place.shape.kind == "Decimal",
-        lambda sent, got: type(got) is int and sent == got,
-        only_responses=True,
-    ),
     "json-bytes-in-model": Difference(
         JSON,
         "`bytes` in a model",
@@ -124,8 +117,14 @@ DIFFERENCES = {
     ),
     "json-bool-keys": Difference(JSON, "A `dict` with `bool` keys outside a model", lambda place: False),
     "json-set-fields": Difference(JSON, "The unset fields of a model in a response", lambda place: False),
+    "json-untagged": Difference(
+        JSON, "A value of an [untagged union](#untagged-unions)", lambda place: False
+    ),
+    "unnamed-member": Difference(
+        BINARY, "A value of an untagged union, if its field or model has a serializer", lambda place: False
+    ),
 }
-"""The last two rows concern a whole method or body, so the test looks them up by name."""
+"""The last four rows concern more than one part of a value, so the test looks them up by name."""
 
 
 def permitted_change(trip, place, got):

@@ -13,7 +13,7 @@ from uuid import UUID
 import msgspec
 import pydantic
 
-from tests.values.shapes import MODELS, RECORDS
+from tests.values.shapes import MODELS, RECORDS, UNIONS
 
 PARSERS = {
     "Decimal": Decimal,
@@ -40,7 +40,7 @@ def layout(place, *, is_request):
         return dict(
             zip([key if type(key) is str else json.dumps(key) for key in keys], children, strict=True)
         )
-    if shape.kind in ("optional", "hooked", "union", "root model"):
+    if shape.kind in ("optional", "hooked", "root model", *UNIONS):
         return children[0] if children else None
     tag = {"type": shape.name} if "tag=True" in shape.options else {}
     if shape.kind not in RECORDS or shape.kind == "named tuple" or "array_like=True" in shape.options:
@@ -56,8 +56,8 @@ def layout(place, *, is_request):
     return members
 
 
-def write_request(place, rng):
-    """Return JSON for a value. `rng` selects among equivalent notations, such as 2 and 2.0."""
+def write_request(place, rng=None):
+    """Return JSON for a value. If given, `rng` selects among equivalent notations, such as 2 and 2.0."""
 
     def write(part):
         if isinstance(part, dict):
@@ -68,7 +68,7 @@ def write_request(place, rng):
             return part
         if not part.shape.is_leaf:
             return write(layout(part, is_request=True))
-        if not part.is_exact and rng.random() < 0.3:
+        if rng and not part.is_exact and rng.random() < 0.3:
             if part.shape.kind == "int" and abs(part.value) < 2**53:
                 return float(part.value)
             if part.shape.kind == "Decimal" and math.isfinite(part.value):
@@ -79,7 +79,8 @@ def write_request(place, rng):
 
     def may_omit(part):
         is_default = getattr(part, "field", None) and repr(part.value) == part.field.default_repr
-        return is_default and not (part.in_model or part.shape.contains(*RECORDS)) and rng.random() < 0.5
+        is_plain = is_default and not (part.in_model or part.shape.contains(*RECORDS))
+        return rng and is_plain and rng.random() < 0.5
 
     return msgspec.json.encode(write(place))
 

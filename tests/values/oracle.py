@@ -8,13 +8,13 @@ import json
 from datetime import datetime, time
 from decimal import Decimal
 
-from pydantic import SecretStr
+from pydantic import SecretStr, TypeAdapter
 
 from tests.values.differences import permitted_change
-from tests.values.json_values import PARSERS, layout, read_leaf
+from tests.values.json_values import PARSERS, layout, read_leaf, write_request
 from tests.values.prelude import SERIALS
 from tests.values.programs import Example
-from tests.values.shapes import MODELS, SETS, Place
+from tests.values.shapes import MODELS, PYDANTIC, RECORDS, SETS, Place
 
 
 @dataclasses.dataclass
@@ -56,6 +56,8 @@ def compare(trip, place, got):
         return _compare_leaf(trip, place, got)
     if shape.kind == "hooked" or (shape.kind == "optional" and value is not None and got is not None):
         return compare(trip, place.children()[""], got)
+    if shape.kind == "untagged":
+        return _compare_member(trip, place, got)
     if type(got) is not type(value):
         return trip.changed(f"{shape.kind} arrives as another type", place, got)
     expected, received = place.children(), place._replace(value=got).children()
@@ -76,11 +78,32 @@ def compare(trip, place, got):
     return None
 
 
+def _compare_member(trip, place, got):
+    """Compare the values of an untagged union. If pydantic selects another member, it must have the same data."""
+    member = place.shape.member_for(got)
+    if member is place.shape.member_for(place.value):
+        return compare(trip, place.children()[""], got)
+    if member and trip.is_json_request and _has_same_json(trip, place, member, got):
+        return trip.differences.add("json-untagged")
+    if member and place.is_unnamed and not trip.is_json_request:
+        return trip.differences.add("unnamed-member")
+    return trip.changed("a union arrives as another member", place, got)
+
+
+def _has_same_json(trip, place, member, got):
+    """Return whether the JSON of a value is also a notation for `got`, as a date is for a datetime at midnight."""
+    sent = write_request(place)
+    if member.contains(*RECORDS):
+        return json.loads(sent) == json.loads(write_request(place._replace(value=got)))
+    declared = eval(member.text, vars(trip.example.program.module))
+    return TypeAdapter(declared).validate_json(sent) == got
+
+
 def compare_json(trip, place, data):
     """Compare a parsed JSON response with the expected object, at every depth."""
     if place.shape.is_leaf:
-        if place.in_model and place.shape.kind == "Decimal" and type(place.value) is int:  # a default of 0
-            trip.differences.add("json-number-in-model")
+        if place.shape.kind == "Decimal" and type(data) is not str:  # even if the sender has stored a number
+            return trip.fail("a Decimal is not written as a string", f"payload{place.path}: {data!r}")
         return _compare_leaf(trip, place, read_leaf(place, data))
     if place.shape.kind in MODELS and len(place.value.model_fields_set) < len(place.shape.fields):
         trip.differences.add("json-set-fields")
@@ -140,24 +163,34 @@ def check_hooks(trip, root, calls):
     for place in root.walk():
         for name in place.shape.hooks:
             places[name].append(place)
+    in_members, repeated = _hooks_in_untagged_unions(trip, root)
     for name, found in places.items():
+        if name in repeated or (name in in_members and not found):  # another member may be tried
+            found.clear()
+            continue
         least, most = sum(not place.is_optional for place in found), len(found)
         if name.startswith("serializer"):
+            if trip.protocol != "JSON" and any(_is_method_of_dataclass(place.shape) for place in found):
+                least = 0  # it only runs if pydantic writes the enclosing model
             role, bounds = "serializer", {sender: (least, most)}
             if not any(place.is_optional for place in root.walk()):  # a receiver may serialize a default
                 bounds[receiver] = 0, 0
         else:
             role = "validator"
-            bounds = {
-                sender: (0, 0 if trip.example.form == "instance" else most),
-                receiver: (least, sum(not place.is_unset for place in found)),
-            }
+            bounds = {receiver: (least, sum(not place.is_unset for place in found))}
+            if trip.example.form == "instance" or name not in in_members:
+                # An object of another class may be read twice: by its attributes, and then as data.
+                bounds[sender] = 0, most * {"instance": 0, "other class": 2}.get(trip.example.form, 1)
+            if (
+                name in in_members and root.shape.has_input_validator_outside_models
+            ):  # the defaults of the member are validated
+                bounds[receiver] = least, most
         for side, (low, high) in bounds.items():
             if not low <= counts[side, name] <= high and (trip.protocol, side) != ("JSON", "client"):
                 amount = "too rarely" if counts[side, name] < low else "too often"
                 if role == "validator" and side == receiver and high < counts[side, name] <= most:
                     amount = "for an unset field"
-                in_model = any(place.in_model or place.shape.kind in MODELS for place in found)
+                in_model = any(place.in_model or place.shape.kind in PYDANTIC for place in found)
                 where = "in a model" if in_model else "outside a model"
                 trip.fail(
                     f"a {role} {where} runs {amount} on the {'sender' if side == sender else 'receiver'}",
@@ -168,14 +201,38 @@ def check_hooks(trip, root, calls):
             _check_input(trip, name, places[name], given)
 
 
+def _is_method_of_dataclass(shape):
+    return shape.kind == "pydantic dataclass" or "method of a pydantic dataclass" in shape.options
+
+
+def _hooks_in_untagged_unions(trip, root):
+    """Return the validators in the members of untagged unions, and the validators that pydantic may repeat."""
+    parts = [part for union in root.shape.parts() if union.kind == "untagged" for part in union.parts()]
+    names = {name for part in parts for name in part.hooks}
+    strict = [
+        part
+        for part in root.shape.parts()
+        if part.kind == "pydantic dataclass" and "strict=True" in part.options
+    ]
+    always = {name for part in strict for name in part.hooks}
+    if trip.is_json_request or any(place.is_unnamed for place in root.walk()):  # it tries every member
+        return names, names | always
+    # It passes an instance to the model validators of all members, and a twin may read its attributes.
+    twins = [
+        part for part in parts if part.name.startswith("Twin") and "from_attributes=True" in part.options
+    ]
+    repeated = [part for part in parts if part.kind in PYDANTIC] + [
+        part for twin in twins for part in twin.parts()
+    ]
+    return names, always | {name for part in repeated for name in part.hooks}
+
+
 def _check_input(trip, name, places, given):
-    shape = places[0].shape
-    while shape.kind == "hooked":
-        shape = shape.items[0]
+    shape = places[0].shape.unhooked
     if not name.startswith(("before", "wrap")):
         may_vary = not shape.is_leaf or shape.kind in ("Any", "Decimal")
         is_right = may_vary or type(given) in {type(place.value) for place in places}
-    elif shape.kind == "model" and isinstance(given, dict):
+    elif shape.kind in ("model", "pydantic dataclass") and isinstance(given, dict):
         keys = {key for field in shape.fields for key in (field.name, field.read_as)}
         is_right = given.keys() <= keys | {"extra1"}
     elif trip.is_json_request and shape.kind in PARSERS.keys() - {"Decimal"}:
@@ -188,6 +245,15 @@ def _check_input(trip, name, places, given):
             f"a {name.rstrip('0123456789')} hook does not receive the real input",
             f"{name} received {given!r}",
         )
+
+
+def with_decimal_text(theirs, ours):
+    """Return FastAPI's JSON with a string for the number 0 in a `Decimal` field, as rpcfw writes it."""
+    if isinstance(theirs, dict) and isinstance(ours, dict):
+        return {key: with_decimal_text(part, ours.get(key)) for key, part in theirs.items()}
+    if isinstance(theirs, list) and isinstance(ours, list) and len(theirs) == len(ours):
+        return [*map(with_decimal_text, theirs, ours)]
+    return ours if (repr(theirs), ours) == ("0", "0") else theirs
 
 
 def comparable(data, *, has_sets):

@@ -14,12 +14,14 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Op
 from uuid import UUID
 
 import msgspec
+import sqlmodel
 from msgspec import Struct
 from pydantic import (
     AfterValidator,
     Base64Bytes,
     BaseModel,
     BeforeValidator,
+    ConfigDict,
     Field,
     HttpUrl,
     PlainSerializer,
@@ -32,6 +34,8 @@ from pydantic import (
     model_serializer,
     model_validator,
 )
+from pydantic.dataclasses import dataclass as pydantic_dataclass
+from sqlmodel import SQLModel
 from typing_extensions import TypedDict  # pydantic requires this one before Python 3.12
 
 import rpcfw
@@ -44,6 +48,7 @@ side = contextvars.ContextVar("side", default="client")  # a client decodes in a
 mailbox = SimpleNamespace(outgoing=None, received=[], hook_calls=[], serial=FIRST_SERIAL)
 Role = enum.Enum("Role", {"GUEST": "guest", "ADMIN": "admin"})
 Level = enum.IntEnum("Level", {"NONE": 0, "LOW": 1, "HIGH": 9})
+Kind = enum.StrEnum("Kind", ["CARD", "CASH"])
 Access = enum.Flag("Access", ["READ", "WRITE"])
 
 
@@ -52,6 +57,16 @@ class Row:
 
     def __init__(self, **columns):
         vars(self).update(columns)
+
+
+def other_class(**fields):
+    """Return an instance of a dataclass that has some fields. Equal names give the same class."""
+    return _dataclass_with(*fields)(**fields)
+
+
+@functools.cache
+def _dataclass_with(*names):
+    return dataclasses.make_dataclass("Other", names)
 
 
 @dataclass

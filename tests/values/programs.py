@@ -10,7 +10,7 @@ import types
 from typing import NamedTuple
 
 from tests.values.samples import FORMS, LEAVES, Sampler, forms_of
-from tests.values.shapes import MODELS, RECORDS, SETS, Member, Shape
+from tests.values.shapes import PYDANTIC, RECORDS, SETS, Member, Shape
 
 EXAMPLES_PER_PROGRAM = 4
 SERVICE = """
@@ -34,14 +34,27 @@ class Values:
 OPTIONS = {
     "dataclass": ["slots=True", "frozen=True", "kw_only=True"],
     "model": ['extra="allow"|extra="forbid"', "strict=True", "from_attributes=True", "populate_by_name=True"],
+    "pydantic dataclass": ["frozen=True", "kw_only=True", "strict=True", "populate_by_name=True"],
     "struct": ['rename="upper"', "tag=True", "array_like=True|omit_defaults=True", "frozen=True"],
 }
+CONFIG = {"strict=True", "populate_by_name=True"}
 BASES = {"model": "BaseModel", "struct": "Struct", "typed dict": "TypedDict", "named tuple": "NamedTuple"}
+VALIDATED = ("model", "pydantic dataclass")
 KEYS = ["str", "str", "str", "int", "int", "UUID", "date", "Role", "Level", "bool"]
 SET_ITEMS = ["int", "str", "UUID", "date", "Role", "bytes"]
 SERIALIZED = ["int", "str", "float", "Decimal", "date", "datetime", "UUID", "Role"]
 # A union has at most one member of each group, so that JSON can distinguish them.
 UNION_GROUPS = [["int", "float", "Level"], ["bool"], ["str", "date", "UUID", "Role", "datetime", "Decimal"]]
+# The members of these unions have the same encoding.
+RIVALS = [
+    ["str", "UUID"],
+    ["date", "datetime"],
+    ["str", "date"],
+    ["Decimal", "UUID"],
+    ["str", "Role"],
+    ["int", "Level"],
+    ["int", "str", "UUID"],
+]
 VALIDATORS = ("before", "after", "wrap")
 
 
@@ -79,7 +92,8 @@ class Program:
         self.seed, self.number = seed, number
         self._rng = random.Random(f"{seed} program {number}")
         self._ids, self._classes = itertools.count(1), []
-        self.shape = self._shape(Scope(self._rng.choice([1, 1, 1, 2, 2, 3])), records=0.7)
+        scope = Scope(self._rng.choice([1, 1, 1, 2, 2, 3]))
+        self.shape = self._rows(scope) if self._rng.random() < 0.15 else self._shape(scope, records=0.7)
         self.types = "".join(self._classes) + f"Payload = {self.shape.text}\n"
         self.service = SERVICE.format(number=number)
         self.module = types.ModuleType(f"program{number}")
@@ -118,10 +132,17 @@ class Program:
             return shape
         if scope.depth > 0 and rng.random() < records:
             kinds = ["model"] * 6 + ["dataclass"] * 3 + ["typed dict", "named tuple", "root model"]
+            kinds += ["pydantic dataclass"] * 3 + ["table"] * 2
             return self._record(rng.choice(kinds + ["struct"] * 3 * (not scope.in_model)), inner)
+        if scope.in_model and rng.random() < 0.02:
+            return Shape("Any", "Optional[object]")
         if scope.depth < 0 or rng.random() < 0.55:
             return _leaf(rng.choice([*LEAVES, "int", "int", "Decimal", "Decimal", "datetime"]))
-        kind = rng.choice(["optional", "list"] * 3 + ["dict", "union"] * 2 + ["tuple", "pair", *SETS])
+        kind = rng.choice(
+            ["optional", "list"] * 3 + ["dict", "union", "untagged"] * 2 + ["tuple", "pair", *SETS]
+        )
+        if kind == "untagged":
+            return self._untagged(scope)
         if kind == "union":
             return self._union(scope)
         item = _leaf(rng.choice(SET_ITEMS)) if kind in SETS else self._shape(rng.choice([scope, inner]))
@@ -132,6 +153,48 @@ class Program:
             first = _leaf(rng.choice(KEYS)) if kind == "dict" else self._shape(inner)
             return Shape(kind, f"{kind.replace('pair', 'tuple')}[{first.text}, {item.text}]", [first, item])
         return Shape(kind, f"{kind}[{item.text}{', ...' * (kind == 'tuple')}]", [item])
+
+    def _rows(self, scope):
+        """Return a list of one class, which the sender converts in one step."""
+        kind = self._rng.choice(["model", "model", "model", "dataclass", "pydantic dataclass", "table"])
+        return _list_of(self._record(kind, scope._replace(depth=scope.depth - 1)))
+
+    def _untagged(self, scope):
+        rng = self._rng
+        family = rng.choice(["scalars", "lists"] + ["distinct", "twins", "dict"] * (scope.depth >= 0))
+        if family == "scalars":
+            members = [*map(_leaf, rng.choice(RIVALS))]
+        elif family == "lists":
+            members = [_list_of(_leaf(kind)) for kind in rng.choice([["int", "str"], *RIVALS])]
+            if "after" in scope.modes and rng.random() < 0.3:
+                item, name = members[0].items[0], f"after{next(self._ids)}"
+                text = f"Annotated[{item.text}, AfterValidator(hook('{name}'))]"
+                members[0] = _list_of(Shape("hooked", text, [item], hooks=[name]))
+        else:
+            members = self._rival_classes(family, scope)
+        rng.shuffle(members)
+        if rng.random() < 0.15:
+            members.append(_leaf("bool"))
+        shape = Shape("untagged", f"Union[{', '.join(member.text for member in members)}]", members)
+        shape.options = {family}
+        return Shape("optional", f"Optional[{shape.text}]", [shape]) if rng.random() < 0.25 else shape
+
+    def _rival_classes(self, family, scope):
+        """Return two members that are both sent as maps, or as lists of maps."""
+        rng = self._rng
+        # pydantic may call the serializer of a member more than once.
+        modes = tuple(mode for mode in scope.modes if mode != "serializer")
+        inner = scope._replace(depth=scope.depth - 1, modes=modes)
+        kinds = ["model"] * 3 + ["pydantic dataclass"] + ["typed dict", "dataclass"] * scope.in_model
+        first = self._record("model" if family == "twins" else rng.choice(kinds), inner, is_rival=True)
+        if family == "dict" and first.kind != "typed dict":
+            return [first, Shape("dict", "dict[str, int]", [_leaf("str"), _leaf("int")])]
+        if family == "twins":
+            second = dataclasses.replace(first, text=f"Twin{first.name}")
+            self._classes.append(self._classes[-1].replace(first.name, second.name))
+        else:
+            second = self._record(rng.choice(["model", "model", first.kind]), inner, is_rival=True)
+        return [_list_of(first), _list_of(second)] if rng.random() < 0.3 else [first, second]
 
     def _hooked(self, scope, records=0.35):
         name = f"{self._rng.choice(scope.modes)}{next(self._ids)}"
@@ -150,15 +213,19 @@ class Program:
         if scope.depth > 0 and rng.random() < 0.7:
             # pydantic may try each member more than once, so members have no hooks.
             inner = scope._replace(depth=scope.depth - 1, modes=())
-            kind = rng.choice(["dataclass", "model"] + ["struct"] * (not scope.in_model))
+            kind = rng.choice(["dataclass", *VALIDATED] + ["struct"] * (not scope.in_model))
+            tags = rng.choice(
+                [["Kind.CARD", "Kind.CASH"], ["Level.LOW", "Level.HIGH"], [None] * 2, [None] * 2]
+            )
             members[rng.choice([0, 0, 1]) :] = []
-            members += [self._record(kind, inner, is_member=True) for _ in range(2)]
+            members += [self._record(kind, inner, is_member=True, tag=tag) for tag in tags]
         elif rng.random() < 0.3:
-            members.append(Shape("list", "list[int]", [_leaf("int")]))
+            members.append(_list_of(_leaf("int")))
         return Shape("union", f"Union[{', '.join(member.text for member in members)}]", members)
 
-    def _record(self, kind, scope, *, is_member=False):
-        rng, is_model = self._rng, kind in MODELS
+    def _record(self, kind, scope, *, is_member=False, is_rival=False, tag=None):
+        rng, is_model = self._rng, kind in PYDANTIC
+        in_union = is_member or is_rival
         name = f"{kind.title().replace(' ', '')}{self.number}x{next(self._ids)}"
         shape = Shape(kind, name)
         shape.options = {rng.choice(text.split("|")) for text in OPTIONS.get(kind, ()) if rng.random() < 0.3}
@@ -166,7 +233,7 @@ class Program:
         if is_member and kind == "struct":
             shape.options = shape.options - {"array_like=True"} | {"tag=True"}
         scope = scope.below(is_strict="strict=True" in shape.options)
-        if scope.modes and kind in ("model", "dataclass", "struct") and rng.random() < 0.25:
+        if scope.modes and kind in (*VALIDATED, "dataclass", "struct") and rng.random() < 0.25:
             shape.hooks = [f"{rng.choice(scope.modes) if is_model else 'post_init'}{next(self._ids)}"]
         scope = scope.below(shape.hooks)._replace(in_model=scope.in_model or is_model)
         if kind == "root model":
@@ -174,33 +241,42 @@ class Program:
             self._classes.append(f"class {name}(RootModel[{shape.fields[0].shape.text}]):\n    pass\n")
             return shape
         methods = [_class_hook(hook) for hook in shape.hooks]
-        annotations, is_generic = {}, not is_member and rng.random() < 0.15
+        annotations = {}
+        is_generic = not in_union and kind not in ("table", "pydantic dataclass") and rng.random() < 0.15
         for index in range(rng.choice([1, 1, 2, 2, 3, 4])):
             is_decorated = (
-                kind == "model" and scope.modes and rng.random() < 0.2 and not (is_generic and index == 0)
+                kind in VALIDATED and scope.modes and rng.random() < 0.2 and not (is_generic and index == 0)
             )
             field = self._field(shape, self._hooked(scope) if is_decorated else self._shape(scope))
-            methods += [_field_hook(field)] if is_decorated else []
+            if is_decorated:
+                methods.append(_field_hook(field))
+                field.shape.options.add(f"method of a {kind}")
             if index == 0 and is_generic:
                 shape.text, annotations[field] = f"{name}[{field.shape.text}]", "T"
-            elif rng.random() < 0.55 and not (is_member and index == 0):
+            elif rng.random() < 0.55 and not (in_union and index == 0):
                 self._add_default(kind, field)
-        if is_member and is_model:
-            self._field(shape, _leaf(f"Literal['{name}']"), "kind")
+        if is_member and (kind == "model" or (tag and kind != "struct")):
+            self._field(shape, _leaf(f"Literal[{tag or repr(name)}]"), "kind")
+        if kind == "table":
+            key = self._field(shape, Shape("optional", "Optional[int]", [_leaf("int")]), "id")
+            key.presence, key.default = "constant", "None"
         # pydantic itself runs the model validators and serializers of a nested recursive model twice.
-        may_recurse = not (kind == "named tuple" or is_generic or is_member or (is_model and shape.hooks))
+        may_recurse = not (
+            kind in ("named tuple", "table") or is_generic or in_union or (is_model and shape.hooks)
+        )
         if may_recurse and rng.random() < 0.12:
             collection, text, default = rng.choice([("list", "list", "[]"), ("optional", "Optional", "None")])
             field = self._field(shape, Shape(collection, f"{text}['{name}']", [shape]))
             field.presence, field.default = (
                 ("not required", "") if kind == "typed dict" else ("constant", default)
             )
-        if kind in ("model", "dataclass", "struct") and rng.random() < 0.1:
+        if kind in (*VALIDATED, "dataclass", "struct") and rng.random() < 0.1:
             self._field(shape, _leaf("int")).presence = "varying"
-        if kind == "model" and rng.random() < 0.12:
+        if kind in VALIDATED and rng.random() < 0.12:
             shape.options.add("computed")
             methods.append("@computed_field\n    @property\n    def computed(self) -> int: return 42")
-        shape.fields.sort(key=lambda field: field.presence != "required")
+        # To a dataclass, a `Field` with an alias looks like a default.
+        shape.fields.sort(key=lambda field: (field.presence != "required", field.read_as != field.name))
         lines = [
             _declaration(kind, field, annotations.get(field, field.shape.text)) for field in shape.fields
         ]
@@ -210,12 +286,14 @@ class Program:
         return shape
 
     def _field(self, owner, shape, name=None):
+        if owner.kind == "table" and shape.unhooked.kind == "root model":  # any column may be None
+            shape = Shape("optional", f"Optional[{shape.text}]", [shape])
         field = Member(name := name or f"f{next(self._ids)}", shape, name, name)
         if 'rename="upper"' in owner.options:
             field.read_as = field.written_as = name.upper()
-        elif owner.kind in ("model", "struct") and name != "kind" and self._rng.random() < 0.15:
+        elif owner.kind in (*VALIDATED, "struct") and name != "kind" and self._rng.random() < 0.15:
             field.read_as = field.written_as = f"{name}Alias"
-            if owner.kind == "model" and self._rng.random() < 0.3:
+            if owner.kind in VALIDATED and self._rng.random() < 0.3:
                 field.written_as = f"{name}Out"
         owner.fields.append(field)
         return field
@@ -228,13 +306,18 @@ class Program:
         if field.shape.kind == "Decimal" and self._rng.random() < 0.15:
             field.default = "0"
         is_mutable = field.default != "None" and field.shape.contains(*RECORDS, "list", "set", "dict", "Any")
-        needs_factory = (is_mutable and kind != "model") or self._rng.random() < 0.15
+        needs_factory = is_mutable and (kind != "model" or field.shape.contains("table"))
+        needs_factory = needs_factory or self._rng.random() < 0.15
         is_empty = field.default in ("[]", "{}")
         field.presence = "factory" if needs_factory and not is_empty and kind != "named tuple" else "constant"
 
 
 def _leaf(kind):
     return Shape(kind, kind)
+
+
+def _list_of(item):
+    return Shape("list", f"list[{item.text}]", [item])
 
 
 def _mode(hook):
@@ -248,6 +331,12 @@ def _header(shape, is_generic):
         return f"@dataclass({', '.join(options)})\nclass {shape.name}({''.join(generic)}):\n".replace(
             "()", ""
         )
+    if shape.kind == "pydantic dataclass":
+        config = f"config=ConfigDict({', '.join(option for option in options if option in CONFIG)})"
+        arguments = [config, *(option for option in options if option not in CONFIG)]
+        return f"@pydantic_dataclass({', '.join(arguments)})\nclass {shape.name}:\n"
+    if shape.kind == "table":  # with its own metadata, so that a program can be loaded again
+        return f"class {shape.name}(SQLModel, table=True):\n    metadata = sqlmodel.MetaData()\n"
     return f"class {shape.name}({', '.join([BASES[shape.kind], *generic, *options])}):\n"
 
 
@@ -267,11 +356,13 @@ def _declaration(kind, field, annotation):
     if field.read_as != field.written_as:
         arguments += [f"validation_alias='{field.read_as}'", f"serialization_alias='{field.written_as}'"]
     elif field.read_as.endswith("Alias"):
-        arguments.append(f"{'alias' if kind == 'model' else 'name'}='{field.read_as}'")
+        arguments.append(f"{'alias' if kind in VALIDATED else 'name'}='{field.read_as}'")
+    if kind == "table":
+        arguments.append("primary_key=True" if field.name == "id" else "sa_type=sqlmodel.JSON")
     if arguments in ([], [f"default={field.default}"]):
         return f"{field.name}: {annotation}" + f" = {field.default}" * len(arguments)
-    function = {"model": "Field", "struct": "msgspec.field", "dataclass": "dataclasses.field"}[kind]
-    return f"{field.name}: {annotation} = {function}({', '.join(arguments)})"
+    functions = {"table": "sqlmodel.Field", "struct": "msgspec.field", "dataclass": "dataclasses.field"}
+    return f"{field.name}: {annotation} = {functions.get(kind, 'Field')}({', '.join(arguments)})"
 
 
 def _class_hook(name):

@@ -5,14 +5,14 @@ from __future__ import annotations
 import dataclasses
 import random
 
-from tests.values.shapes import MODELS, RECORDS, SETS
+from tests.values.shapes import PYDANTIC, RECORDS, SETS, UNIONS
 
 # The ordinary values of each leaf type.
 LEAVES = {
     "bool": ["False", "True"],
     "int": ["0", "2", "-7", "20000", "2**53 + 1", "-2**63"],
     "float": ["0.0", "-0.0", "2.0", "0.1", "1e300"],
-    "str": ["''", "'tea'", "'2.0'", r"'é\n\x00😀'"],
+    "str": ["''", "'tea'", "'2.0'", r"'é\n\x00😀'", "str(UUID(int=5))"],
     "bytes": ["b''", "b'tea'", "b'aGk='"],
     "Decimal": [f"Decimal('{text}')" for text in ("0", "2.0", "3.50", "1.000000000000000001", "-1E+30")],
     "UUID": ["UUID(int=0)", "UUID(int=2**127 + 5)"],
@@ -31,6 +31,8 @@ LEAVES = {
     "Access": ["Access.READ", "Access.READ | Access.WRITE"],
     "Literal['a', 'b']": ["'a'", "'b'"],
     "Literal[0, 5]": ["0", "5"],
+    "Literal[Kind.CARD]": ["Kind.CARD"],
+    "Literal[Level.LOW, Level.HIGH]": ["Level.LOW", "Level.HIGH"],
     "SecretStr": ["SecretStr('')", "SecretStr('hunter2')"],
     "Base64Bytes": ["b''", "b'hi'", "b'aGk='"],
     "HttpUrl": ["HttpUrl('https://example.org/a?b=1')", "HttpUrl('http://example.org')"],
@@ -48,7 +50,8 @@ EXTREMES = {
 }
 ENCODED = {"b''": "b''", "b'hi'": "b'aGk='", "b'aGk='": "b'YUdrPQ=='"}
 BRACKETS = {"list": "[{}]", "tuple": "tuple([{}])", "set": "set([{}])", "frozenset": "frozenset([{}])"}
-FORMS = ("subclass", "bare generic", "dict", "row", "unrelated")
+FORMS = ("subclass", "bare generic", "dict", "row", "other class", "unrelated")
+STAND_INS = ("dict", "row", "other class")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -72,10 +75,13 @@ class Sampler:
             return "None", "None"
         if kind in ("optional", "hooked"):
             return self.draw(shape.items[0])
-        if kind == "union":
+        if kind in UNIONS:
             member = rng.choice(shape.items)
-            declared, passed = dataclasses.replace(self, needs_instance=True).draw(member)
-            return declared, declared if member.is_leaf else passed  # the int 0 is no Decimal here
+            needs_instance = (
+                self.needs_instance or "distinct" not in shape.options or self.form == "unrelated"
+            )
+            declared, passed = dataclasses.replace(self, needs_instance=needs_instance).draw(member)
+            return declared, passed if member.contains(*RECORDS) else declared  # the int 0 is no Decimal here
         if kind == "pair":
             return _joined("({})", [self.draw(item) for item in shape.items])
         count = 0 if self.depth > 3 else rng.choice([0, 1, 1, 2, 3])
@@ -97,18 +103,19 @@ class Sampler:
         return text, text
 
     def _record(self, shape):
-        rng, is_model = self.rng, shape.kind in MODELS
+        rng, is_model = self.rng, shape.kind in PYDANTIC
+        validates = is_model and shape.kind != "table"
         form = self.form if self.form in forms_of(shape) and rng.random() < 0.8 else "instance"
-        if self.needs_instance and form in ("dict", "row", "unrelated"):
+        if self.needs_instance and form in (*STAND_INS, "unrelated"):
             form = "instance"
         if self.is_validated and form == "bare generic":  # the outer constructor would convert it
             form = "instance"
         inner = dataclasses.replace(
             self,
             depth=self.depth + 1,
-            is_validated=is_model or (self.is_validated and shape.kind in ("typed dict", "named tuple")),
+            is_validated=validates or (self.is_validated and shape.kind in ("typed dict", "named tuple")),
             needs_instance=self.needs_instance
-            or (is_model and (form not in ("dict", "row") or "strict=True" in shape.options)),
+            or (is_model and (form not in STAND_INS or "strict=True" in shape.options)),
         )
         # A model's constructor would validate the defaults of a NamedTuple, too.
         share = 1 if shape.kind == "named tuple" and self.is_validated else 0.5
@@ -118,42 +125,48 @@ class Sampler:
         by_alias = is_model and "populate_by_name=True" not in shape.options
         names = [field.read_as if by_alias else field.name for field in fields]
         keys = [field.read_as for field in fields] if shape.kind == "struct" else names
-        if 'extra="allow"' in shape.options and form != "row" and rng.random() < 0.6:
+        if 'extra="allow"' in shape.options and form not in ("row", "other class") and rng.random() < 0.6:
             names, keys = [*names, "extra1"], [*keys, "extra1"]
             values.append([rng.choice(LEAVES["Any"])] * 2)
         declared, passed = (
             [f"{name}={texts[index]}" for name, texts in zip(names, values, strict=True)] for index in (0, 1)
         )
         constructor = "dict" if shape.kind == "typed dict" else shape.text if is_model else shape.name
-        sender = {"bare generic": shape.name, "row": "Row", "dict": "dict"}.get(form, constructor)
+        senders = {"bare generic": shape.name, "row": "Row", "dict": "dict", "other class": "other_class"}
+        sender = senders.get(form, constructor)
+        if form == "other class":
+            passed = [f"{field.name}={texts[1]}" for field, texts in zip(fields, values, strict=True)]
         if form == "dict":
             passed = [f"{key}={texts[1]}" for key, texts in zip(keys, values, strict=True)]
         elif form == "subclass":
             sender = self._subclass(shape)
         elif form == "unrelated":
             sender, passed = "Unrelated", []
-        elif form == "row" and not passed:  # it would be an unrelated object
+        elif form in ("row", "other class") and not passed:  # it would be an unrelated object
             sender = constructor
-        if form in ("row", "subclass") and passed:
+        if form in ("row", "other class", "subclass") and passed:
             passed.append("password='hash'")
         return f"{constructor}({', '.join(declared)})", f"{sender}({', '.join(passed)})"
 
     def _subclass(self, shape):
         name = f"Stored{shape.name}"
         frozen = "frozen=True, " * ("frozen=True" in shape.options)
-        decorator = f"@dataclass({frozen}kw_only=True)\n" * (shape.kind == "dataclass")
+        decorator = f"@{shape.kind.replace(' ', '_')}({frozen}kw_only=True)\n" * shape.kind.endswith(
+            "dataclass"
+        )
         self.subclasses[name] = f"{decorator}class {name}({shape.text}):\n    password: str = ''\n"
         return name
 
 
 def forms_of(shape):
     """Return the forms that a sender may pass instead of an instance of a class."""
-    if shape.kind not in ("dataclass", "model", "struct"):
+    if shape.kind not in ("dataclass", "model", "struct", "pydantic dataclass", "table"):
         return ["unrelated"] if shape.kind in ("typed dict", "named tuple") else []
-    forms = ["subclass", "unrelated"]
+    forms = ["unrelated"] if shape.kind == "table" else ["subclass", "unrelated"]
     if not shape.contains("Base64Bytes"):  # outside an instance, its bytes could be encoded or decoded
         forms += ["dict"] * ("array_like=True" not in shape.options)
-        forms += ["row"] * ("from_attributes=True" in shape.options)
+        forms += ["row"] * ("from_attributes=True" in shape.options or shape.kind == "table")
+        forms += ["other class"]
         forms += ["bare generic"] * (shape.kind == "model" and shape.name != shape.text)
     return forms
 

@@ -5,14 +5,16 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, NamedTuple
 
-RECORDS = ("dataclass", "model", "struct", "typed dict", "named tuple", "root model")
-MODELS = ("model", "root model")
+MODELS = ("model", "root model", "table")
+PYDANTIC = (*MODELS, "pydantic dataclass")
+RECORDS = (*PYDANTIC, "dataclass", "struct", "typed dict", "named tuple")
+UNIONS = ("union", "untagged")
 SETS = ("set", "frozenset")
 
 
 @dataclasses.dataclass(eq=False)
 class Shape:
-    kind: str  # one of RECORDS, a collection, "optional", "union", "hooked", or the annotation of a leaf
+    kind: str  # one of RECORDS or UNIONS, a collection, "optional", "hooked", or the annotation of a leaf
     text: str  # the annotation
     items: list[Shape] = dataclasses.field(default_factory=list)
     fields: list[Member] = dataclasses.field(default_factory=list)
@@ -27,6 +29,15 @@ class Shape:
     def is_leaf(self):
         return not (self.items or self.fields)
 
+    @property
+    def unhooked(self):
+        return self.items[0].unhooked if self.kind == "hooked" else self
+
+    @property
+    def has_input_validator_outside_models(self):
+        hooks = [name for part in self.parts(stop=PYDANTIC) if part.kind == "hooked" for name in part.hooks]
+        return any(name.startswith(("before", "wrap")) for name in hooks)
+
     def parts(self, stop=(), found=None):
         """Return this shape and all shapes in it, without entering the kinds in `stop`."""
         found = [] if found is None else found
@@ -38,6 +49,20 @@ class Shape:
 
     def contains(self, *kinds):
         return any(part.kind in kinds for part in self.parts())
+
+    def member_for(self, value):
+        """Return the member of a union that a value belongs to, or None."""
+        return next((member for member in self.items if member.describes(value)), None)
+
+    def describes(self, value):
+        """Return whether a value has this type, as far as it differs from the other members of a union."""
+        if self.kind == "list":
+            return type(value) is list and all(map(self.items[0].describes, value))
+        if self.kind == "hooked":
+            return self.items[0].describes(value)
+        if self.kind == "typed dict":
+            return type(value) is dict and self.fields[0].name in value  # a required key
+        return type(value).__name__ == self.name
 
 
 @dataclasses.dataclass(eq=False)
@@ -64,20 +89,22 @@ class Place(NamedTuple):
     is_exact: bool = False  # in a strict model or a union, where 2.0 is not an int
     is_optional: bool = False  # a default, which the sender may omit
     is_unset: bool = False  # a model's constant default, which must not be validated
+    is_unnamed: bool = False  # under a model serializer, whose output names no members of unions
     field: Member | None = None
 
     def children(self):
         """Return the direct parts of the value, by their step in the path."""
         shape, value, kind = self.shape, self.value, self.shape.kind
         inner = self._replace(
-            in_model=self.in_model or kind in MODELS,
-            is_exact=self.is_exact or kind == "union" or "strict=True" in shape.options,
+            in_model=self.in_model or kind in PYDANTIC,
+            is_exact=self.is_exact or kind in UNIONS or "strict=True" in shape.options,
+            is_unnamed=self.is_unnamed or (kind == "model" and "serializer" in "".join(shape.hooks)),
             field=None,
         )
         if kind in RECORDS:
             return inner._fields_by_step()
-        if kind == "union":
-            parts = [("", item, value) for item in shape.items if item.name == type(value).__name__]
+        if kind in UNIONS:
+            parts = [("", member, value)] if (member := shape.member_for(value)) else []
         elif kind in ("optional", "hooked"):
             parts = [] if value is None and kind == "optional" else [("", shape.items[0], value)]
         elif kind == "dict":
