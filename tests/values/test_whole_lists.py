@@ -10,6 +10,7 @@ from typing import Annotated
 
 import pydantic
 import pytest
+import sqlmodel
 from pydantic import BaseModel, Field
 
 from rpcfw._core.codec import json_encoder, plan_of
@@ -181,3 +182,27 @@ def test_a_validator_does_not_modify_the_programs_dicts(encoder_of):
     rows = [{"title": "Ada"}]
     assert b"Ada" in encoder_of(list[Renaming])(rows)
     assert rows == [{"title": "Ada"}]
+
+
+@formats
+@pytest.mark.parametrize("base", [BaseModel, sqlmodel.SQLModel])
+@pytest.mark.parametrize(
+    "declared", [list[int], set[int], tuple[int, ...], tuple[int, int], list[int] | None]
+)
+def test_an_iterator_in_a_row_keeps_its_items(declared, base, encoder_of):
+    post = pydantic.create_model("Post", __base__=base, tags=(declared, ...), author=(User, ...))
+    encode = encoder_of(list[post])
+    # The author is not a dict, so the conversion in one step fails after it has reached the tags.
+    rows = [{"tags": map(int, "12"), "author": Plain(name="Ada")}]
+    assert encode(rows) == encode([{"tags": [1, 2], "author": Plain(name="Ada")}])
+
+
+@formats
+def test_the_error_in_a_long_list_has_the_index_of_its_row(encoder_of):
+    class Tagged(BaseModel):
+        tags: list[int]
+
+    rows = [{"tags": map(int, "12")} for _ in range(200)]
+    rows[130]["tags"] = iter(["x"])
+    with pytest.raises(ValueError, match=r"^\[130\]\.tags"):
+        encoder_of(list[Tagged])(rows)

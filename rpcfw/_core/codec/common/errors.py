@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 
 class MessageError(ValueError):
     """Raised when a message does not match its declared type, or a value cannot be serialized.
@@ -39,6 +41,11 @@ class PlacedError(MessageError):
         """Return a copy of this error with `step` prepended to its path."""
         problem, found, path = self._parts
         return PlacedError(problem, found, step + path)
+
+    def after(self, count: int) -> PlacedError:
+        """Return a copy of this error about an item of a list, for a list with `count` more items at its start."""
+        problem, found, path = self._parts
+        return PlacedError(problem, found, re.sub(r"^\[(\d+)", lambda at: f"[{int(at[1]) + count}", path))
 
     def without_value(self) -> PlacedError:
         """Return a copy of this error that does not show the value."""

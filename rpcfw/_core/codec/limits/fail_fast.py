@@ -24,7 +24,7 @@ from rpcfw._core.codec.common.core_schemas import (
 )
 from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.hints.shape import is_pydantic_dataclass
-from rpcfw._core.tree import Node, per_node
+from rpcfw._core.tree import Items, Node, Positions, per_node
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -77,6 +77,15 @@ def _copy_of(node: Node) -> _Copy:
 def python_validator(node: Node) -> Callable[..., Any]:
     """Return a replacement for the `validate_python` method of a type's pydantic validator."""
     return _copy_of(node).build().validate_python
+
+
+def repeatable_validator(node: Node, *, reads_dicts: bool) -> Callable[..., Any] | None:
+    """Return a `python_validator` that rejects iterators instead of consuming them, or None if there is none."""
+    if not node.children[0].holds(lambda part: isinstance(part, Items | Positions)):
+        return python_validator(node)
+    copy = _Copy(adapter_of(node), has_strict_collections=True)
+    # pydantic passes a dict to a model's own `__init__`, which calls the original validator.
+    return copy.build().validate_python if (copy.is_complete if reads_dicts else copy.is_possible) else None
 
 
 def adapter_validator(adapter: TypeAdapter[Any]) -> Convert:
@@ -166,7 +175,12 @@ class _Copy:
     """
 
     def __init__(
-        self, adapter: TypeAdapter[Any], *, is_large_json: bool = False, merges_errors: bool = False
+        self,
+        adapter: TypeAdapter[Any],
+        *,
+        is_large_json: bool = False,
+        merges_errors: bool = False,
+        has_strict_collections: bool = False,
     ) -> None:
         from pydantic_core import SchemaValidator
 
@@ -176,6 +190,7 @@ class _Copy:
         self._is_changed = False
         self._is_large_json = is_large_json
         self._merges_errors = merges_errors
+        self._has_strict_collections = has_strict_collections
         built = getattr(self._validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
             return
@@ -210,13 +225,21 @@ class _Copy:
             return {key: self._copied(part, config) for key, part in schema.items()}
         if schema.get("custom_init") or (kind == "function-wrap" and not _is_pydantics(schema)):
             self.is_complete = False  # the first calls its own validator, and the second may need all errors
-            return schema
+            if not (self._has_strict_collections and kind == "model"):
+                return schema
         config = schema.get("config", config)
         copy = {
             key: part if key in _NOT_SCHEMAS else self._copied(part, config) for key, part in schema.items()
         }
+        return self._adjusted(copy, config)
+
+    def _adjusted(self, copy: Schema, config: Schema) -> Schema:
+        """Change the copy of one schema, whose parts have already been copied."""
+        kind = copy["type"]
         if kind in _COLLECTIONS:
             copy["fail_fast"] = self._is_changed = True
+            if self._has_strict_collections and kind != "dict":
+                copy["strict"] = True
         elif kind in _RECORDS:
             self._fill_required(copy, config)
         elif kind == "dataclass" and is_pydantic_dataclass(copy["cls"]):

@@ -161,11 +161,15 @@ def _in_batches(write: Convert) -> Convert:
     """
 
     def write_batches(rows: object) -> object:
-        if type(rows) is list and len(rows) > _BATCH_ROWS:
-            with contextlib.suppress(PlacedError):  # its index would be that within the batch
-                starts = range(0, len(rows), _BATCH_ROWS)
-                return b"[%b]" % b",".join(write(rows[at : at + _BATCH_ROWS])[1:-1] for at in starts)
-        return write(rows)
+        if type(rows) is not list or len(rows) <= _BATCH_ROWS:
+            return write(rows)
+        batches = []
+        for start in range(0, len(rows), _BATCH_ROWS):
+            try:
+                batches.append(write(rows[start : start + _BATCH_ROWS])[1:-1])
+            except PlacedError as error:
+                raise error.after(start) from None
+        return b"[%b]" % b",".join(batches)
 
     return write_batches
 
@@ -344,9 +348,8 @@ def _encode_finite(value: object) -> bytes:
     data = encode_json(value)
     if data.find(b"null") < 0:  # msgspec writes them as null; `in` is slower
         return data
-    with contextlib.suppress(
-        OverflowError, TypeError, ValueError
-    ):  # a search is much faster than the walk below
+    # A search is much faster than the walk below.
+    with contextlib.suppress(OverflowError, TypeError, ValueError):
         if not _find_non_finite(_pack(value)):
             return data
     pending = [msgspec.to_builtins(value, enc_hook=_unless_written)]

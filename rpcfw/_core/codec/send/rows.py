@@ -1,18 +1,19 @@
 """Converts a whole list of dicts or database rows to models with one call of pydantic, or to dataclasses with msgspec.
 
 This is several times faster than `conform`, which prepares each row in Python. It is only an attempt: if a row is
-invalid, or needs that preparation, `conform` goes through the list again, and reports the error.
+invalid, or needs that preparation, `conform` goes through the list again, and reports the error. So an attempt must
+leave the rows as they were. In particular, it must not consume a generator in a field.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import msgspec
 
 from rpcfw._core.codec.common.functions import Convert, same
-from rpcfw._core.codec.limits.fail_fast import python_validator
+from rpcfw._core.codec.limits.fail_fast import repeatable_validator
 from rpcfw._core.codec.receive.targets import target_of
 from rpcfw._core.codec.send.exact import (
     ATTRIBUTES,
@@ -36,9 +37,6 @@ from rpcfw._core.tree.traits import (
     takes_input,
 )
 
-Attempt = Callable[[list[object]], object]
-"""Converts a list, or raises ValueError."""
-
 
 @per_node
 def rows_converter(node: Items) -> Convert:
@@ -51,11 +49,8 @@ def rows_converter(node: Items) -> Convert:
     attempt_for = functools.lru_cache(maxsize=64)(functools.partial(_attempt, item))
 
     def convert_rows(rows: object) -> object:
-        if (
-            type(rows) is list
-            and len(classes := set(map(type, rows))) == 1
-            and (attempt := attempt_for(*classes))
-        ):
+        classes = set(map(type, rows)) if type(rows) is list else ()
+        if len(classes) == 1 and (attempt := attempt_for(*classes)):
             try:
                 return attempt(rows)
             except (ValueError, TypeError, AttributeError):  # a validator may expect another kind of input
@@ -74,61 +69,52 @@ def is_flat_dataclass(node: Node) -> bool:
     return target_of(node).type is node.declared
 
 
-def _attempt(item: Record, cls: type) -> Attempt | None:
+def _attempt(item: Record, cls: type) -> Convert | None:
     """Return the function for a list of rows of one class, or None if its result could differ from `conform`'s."""
     rows = node_of(list[item.declared])  # type: ignore[name-defined]
     if not isinstance(item, PydanticClass):
         convert = functools.partial(msgspec.convert, type=rows.declared, builtin_types=(bytes, bytearray))
         return convert if cls is dict else None
-    if issubclass(cls, item.cls) or item.shape.is_wrapper or item.holds(_needs_preparation):
+    if not _pydantic_can_read(item, cls):
         return None
-    # A valid row without any fields fails the attempt, and its validators would then run again.
-    if item.holds(_accepts_unrelated) and item.holds(runs_validators):
+    validator = repeatable_validator(rows, reads_dicts=cls is dict)
+    if validator is None:
         return None
-    if cls is dict:
-        # A validator that receives a dict may modify it, and this one belongs to the program.
-        return None if item.holds(reads_its_input) else _validator(rows, from_attributes=False)
-    if issubclass(cls, Mapping) or has_own_model_validate(item.cls):
-        return None
-    if not sort_of(cls):
-        return _validator(rows, from_attributes=True) if item.shape.reads_attributes else None
-    # The fields of another class are not input: they are decoded, and their defaults have not been validated.
-    if (
-        item.holds(runs_validators)
-        or item.holds(has_encoding)
-        or item.holds(has_aliases)
-        or issubclass(cls, tuple)
-    ):
-        return None
-    validate = _validator(rows, from_attributes=True)
-    has_unset = (
-        isinstance(source := node_of(cls), Model) and not source.is_table and item.holds(_has_defaults)
-    )
-    return _copying_unset(validate) if has_unset else validate
-
-
-def _validator(rows: Node, *, from_attributes: bool) -> Attempt:
-    validate = functools.partial(python_validator(rows), from_attributes=from_attributes, by_name=True)
+    validate = functools.partial(validator, from_attributes=cls is not dict, by_name=True)
     expected = expectation(rows, _RELATED)
+    source = node_of(cls)
+    has_unset = isinstance(source, Model) and not source.is_table and item.holds(_has_defaults)
 
     def attempt(values: list[object]) -> object:
         models = validate(values)
         if not is_exact(expected, models):
             raise ValueError("a row may have none of the declared fields")
+        if has_unset:
+            for value, model in zip(values, models, strict=True):
+                copy_unset(value, model)
         return models
 
     return attempt
 
 
-def _copying_unset(validate: Attempt) -> Convert:
-    def attempt(values: list[object]) -> object:
-        models = validate(values)
-        assert isinstance(models, list)
-        for source, model in zip(values, models, strict=True):
-            copy_unset(source, model)
-        return models
-
-    return attempt
+def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
+    """Return whether rows of some class can be passed to the validator of the declared class as they are."""
+    # An instance of the declared class is copied, and must not be validated again.
+    if issubclass(cls, item.cls) or item.shape.is_wrapper or item.holds(_needs_preparation):
+        return False
+    # A valid row without any fields fails the attempt, and its validators would then run again.
+    if item.holds(_accepts_unrelated) and item.holds(runs_validators):
+        return False
+    # A validator that receives a dict may modify it, and this one belongs to the program.
+    if cls is dict:
+        return not item.holds(reads_its_input)
+    if issubclass(cls, Mapping) or sort_of(cls) == "named tuple" or has_own_model_validate(item.cls):
+        return False
+    # An ORM row, or another object without declared fields.
+    if not sort_of(cls):
+        return item.shape.reads_attributes
+    # The fields of another class are not input: they are decoded, and their defaults have not been validated.
+    return not any(map(item.holds, (runs_validators, has_encoding, has_aliases)))
 
 
 def _needs_preparation(node: Node) -> bool:
@@ -177,7 +163,8 @@ class _Related(Policy):
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         if isinstance(node, Model) and _accepts_unrelated(node):
-            attributes: list[tuple[str, Expected]] = [("__pydantic_fields_set__", {set: len})]
+            is_not_empty: Rules = {set: len}
+            attributes: list[tuple[str, Expected]] = [("__pydantic_fields_set__", is_not_empty)]
             rules[node.cls] = (ATTRIBUTES, attributes)
             attributes += [(field.name, builder.of(field.node, self)) for field in node.fields]
         else:
