@@ -170,8 +170,6 @@ def check_hooks(trip, root, calls):
             continue
         least, most = sum(not place.is_optional for place in found), len(found)
         if name.startswith("serializer"):
-            if trip.protocol != "JSON" and any(_is_method_of_dataclass(place.shape) for place in found):
-                least = 0  # it only runs if pydantic writes the enclosing model
             role, bounds = "serializer", {sender: (least, most)}
             if not any(place.is_optional for place in root.walk()):  # a receiver may serialize a default
                 bounds[receiver] = 0, 0
@@ -199,10 +197,6 @@ def check_hooks(trip, root, calls):
     for side, name, given in calls:
         if places[name] and (side == receiver or name.startswith("serializer")):
             _check_input(trip, name, places[name], given)
-
-
-def _is_method_of_dataclass(shape):
-    return shape.kind == "pydantic dataclass" or "method of a pydantic dataclass" in shape.options
 
 
 def _hooks_in_untagged_unions(trip, root):

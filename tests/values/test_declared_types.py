@@ -101,6 +101,41 @@ async def test_the_columns_of_a_table_keep_their_types():
         }
 
 
+class Hero(sqlmodel.SQLModel, table=True):
+    __tablename__ = "declared_types_hero"
+    name: str = sqlmodel.Field(primary_key=True, max_length=3)
+    age: int | None = sqlmodel.Field(None, gt=0)
+
+
+async def test_a_row_that_predates_the_constraints_of_its_table_arrives():
+    assert {(hero.name, hero.age) for hero in await arrivals_of(Hero(name="Grace", age=0))} == {("Grace", 0)}
+
+
+@pydantic.dataclasses.dataclass
+class MaskedField:
+    number: str
+
+    @pydantic.field_serializer("number")
+    def mask(self, number):
+        return "**" + number[-2:]
+
+
+@pydantic.dataclasses.dataclass
+class MaskedWhole:
+    number: str
+
+    @pydantic.model_serializer
+    def mask(self):
+        return {"number": "**" + self.number[-2:]}
+
+
+@pytest.mark.parametrize("cls", [MaskedField, MaskedWhole])
+async def test_the_serializer_methods_of_a_pydantic_dataclass_run_on_all_protocols(cls):
+    assert {each.number for each in await arrivals_of(cls("411234"))} == {"**34"}
+    in_list = await arrivals_of(holding(list[cls], [cls("411234")]))
+    assert {each.value[0].number for each in in_list} == {"**34"}
+
+
 class Colour(enum.Enum):
     RED = "red"
 
@@ -125,6 +160,9 @@ INVALID = {
     "bytes beside text": str | bytes,
     "member of a plain enum": Literal[Colour.RED],
     "bytes in a Literal": Literal[b"a"],
+    "float in a Literal": Literal[0.5, 1.5],
+    "list with two item types": list[int, str],
+    "dict without a value type": dict[str],
     "constraint for another type": Annotated[int, msgspec.Meta(pattern="a")],
     "invalid pattern": Annotated[str, Field(pattern="(")],
     "class as a key": dict[Text, int],

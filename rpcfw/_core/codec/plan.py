@@ -65,6 +65,7 @@ class Plan:
     Attributes:
         decode_small: A faster `decode` for messages of up to `GUARDED_BYTES`.
         read: The type to decode if it differs from `type`, as for a list of items.
+        decode_unlimited: The decoder of `decode_stored`, if it differs from `decode_small`.
         open_stream: Only set for stream items with references. Returns an encoder, and a callback for the items sent.
     """
 
@@ -152,19 +153,26 @@ def lazy_decoders(build: Callable[[], Decoders], *nodes: Node) -> Decoders:
 
 
 def _may_be_rejected(node: Node) -> bool:
-    holds_secrets(node)  # this reports a secret inside `Json[...]`
-    return node.holds(_is_unusual, Reach.OUTSIDE_MODELS)
+    # This call raises TypeError for a secret inside `Json[...]`, which must not wait either.
+    holds_secrets(node)
+    return not all(map(_is_always_accepted, node.walk(Reach.OUTSIDE_MODELS)))
 
 
-def _is_unusual(node: Node) -> bool:
-    """Return whether msgspec or pydantic may reject a type. A model has been checked when it was defined."""
-    if node.wrapped:
-        return True
-    if isinstance(node, Union):
-        return len(node.members) > 1
-    return not isinstance(
-        node, Scalar | Anything | Choice | Items | Entries | Model
-    ) and not dataclasses.is_dataclass(node.cls)
+def _is_always_accepted(node: Node) -> bool:
+    """Return whether msgspec and pydantic accept a type if they accept its parts."""
+    if node.wrapped:  # its constraints may not suit it
+        return False
+    match node:
+        case Union():
+            return len(node.members) == 1
+        case Choice():
+            return all(type(value) in (int, str) for value in node.values)
+        case Items():
+            return node.cls is tuple or len(node.arguments) <= 1
+        case Entries():
+            return len(node.arguments) in (0, 2)
+    # pydantic has checked a model when it was defined.
+    return isinstance(node, Scalar | Anything | Model) or dataclasses.is_dataclass(node.cls)
 
 
 def plan_of(
@@ -273,9 +281,8 @@ def fitting_items(plan: Plan, batch: Buffer) -> list[object]:
     """Decode a batch of stream items up to the first invalid item, and return the valid items."""
     items: list[object] = []
     with contextlib.suppress(Exception):
-        check_msgpack(
-            cost_model(node_of(plan.read)), bytes(batch)
-        )  # the items together must be within the limits
+        # The items together must be within the limits.
+        check_msgpack(cost_model(node_of(plan.read)), bytes(batch))
         for item in msgspec.msgpack.decode(batch, type=_BATCH):
             items += plan.decode(_ONE_ITEM + bytes(item))
     return items

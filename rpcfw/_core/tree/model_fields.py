@@ -67,9 +67,8 @@ def _names_members(model: Model, field: TypedField) -> bool:
     if not field.node.holds(is_untagged) or serializer_mode(model, field) or is_conditional(model, field):
         return False
     parts = field.node.walk(Reach.OUTSIDE_CLASSES)
-    return not any(
-        part.cls in (re.Pattern, fractions.Fraction) for part in parts
-    )  # only pydantic writes these
+    # Only pydantic can write these two.
+    return not any(part.cls in (re.Pattern, fractions.Fraction) for part in parts)
 
 
 def _is_special(node: Node) -> bool:
@@ -102,11 +101,27 @@ def is_conditional(model: Model, field: TypedField) -> bool:
     return model.cls.model_fields[field.name].exclude_if is not None
 
 
+def model_serializer_mode(model: Record) -> Mode:
+    """Return the mode of the `model_serializer` of a pydantic class. Of several, pydantic uses the last."""
+    serializers = list(decorators_of(model.cls).model_serializers.values())
+    return mode_for(serializers[-1].info.when_used) if serializers else ""
+
+
+@per_node
+def serializer_methods(model: Record) -> dict[str, Mode]:
+    """Return the fields of a pydantic class that have a `field_serializer`, each with its mode."""
+    return {
+        field.name: mode_for(serializer.info.when_used)
+        for serializer in decorators_of(model.cls).field_serializers.values()
+        for field in model.fields
+        if applies_to(serializer, field.name)
+    }
+
+
 def serializer_mode(model: PydanticClass, field: TypedField) -> Mode:
     """Return the mode of the serializer that a program has defined for a field, or for a part of its type."""
-    for serializer in decorators_of(model.cls).field_serializers.values():
-        if applies_to(serializer, field.name):
-            return mode_for(serializer.info.when_used)
+    if mode := serializer_methods(model).get(field.name):
+        return mode
     for part in field.node.walk(Reach.OUTSIDE_CLASSES):
         for serializer in serializers_of(part):
             return mode_for(serializer.when_used)

@@ -22,8 +22,13 @@ from rpcfw._core.custom_types import MessageType, custom_of
 from rpcfw._core.speedups.choice import records
 from rpcfw._core.tree import Anything, Foreign, Items, Model, Node, Union, node_of, per_node
 from rpcfw._core.tree.built_ins import built_in_converter
-from rpcfw._core.tree.classes import decorators_of, is_secret_class, is_sent_as_text, mask_of, per_class
-from rpcfw._core.tree.model_fields import is_conditional, mode_for, serializer_mode, written_fields
+from rpcfw._core.tree.classes import is_secret_class, is_sent_as_text, mask_of, per_class
+from rpcfw._core.tree.model_fields import (
+    is_conditional,
+    model_serializer_mode,
+    serializer_mode,
+    written_fields,
+)
 
 _MISSING = object()
 _MAX_CACHED = 4096
@@ -59,9 +64,8 @@ def packer_of(model: Model, skipped: frozenset[str] = frozenset(), *, writes_ext
         writes_extra: Whether extra fields with a declared type are converted. Otherwise, the caller does that.
     """
     serialize = functools.partial(dump, model.cls.__pydantic_serializer__)
-    if (serializers := decorators_of(model.cls).model_serializers) and not skipped:
-        *_, serializer = serializers.values()  # pydantic uses the last
-        return functools.partial(serialize, mode=mode_for(serializer.info.when_used))
+    if (whole_mode := model_serializer_mode(model)) and not skipped:
+        return functools.partial(serialize, mode=whole_mode)
     written = {name: mode for name, mode in written_fields(model).items() if name not in skipped}
     if model.shape.is_wrapper:
         return functools.partial(serialize, mode=written["root"]) if written else lambda value: value.root
@@ -131,7 +135,7 @@ def _is_simple(node: Node, models: set[type]) -> bool:
         return _is_simple(node.wrapped, models)
     if isinstance(node, Model):
         models.add(node.cls)
-        has_serializers = written_fields(node) or decorators_of(node.cls).model_serializers
+        has_serializers = written_fields(node) or model_serializer_mode(node)
         has_own_getter = node.cls.__getattribute__ is not object.__getattribute__
         if has_serializers or has_own_getter or node.shape.is_wrapper or node.shape.allows_extra:
             return False

@@ -155,9 +155,8 @@ class _Guard:
                 if cost.shape:
                     values += len(group)
                 yield len(group) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
-                for split, items in (
-                    _splitter(descriptor).FromString(b"".join(group)).ListFields()
-                ):  # this merges them
+                # Parsing the joined occurrences of a message merges them.
+                for split, items in _splitter(descriptor).FromString(b"".join(group)).ListFields():
                     field = _by_number(descriptor)[split.number]
                     part, _ = cost.fields[split.number]
                     if field in _nested(descriptor):

@@ -109,16 +109,12 @@ class InputValidator:
         # msgspec enforces its own constraints, and selects the member of a union.
         self._plain = node.bare.annotated([note for note in node.notes if isinstance(note, msgspec.Meta)])
         rules = [note for note in node.notes if _is_rule(note) and not is_instance_of(note, "Discriminator")]
-        self._converter = functools.cache(
-            functools.partial(converter_of, self._plain)
-        )  # the type may be recursive
+        # The type may be recursive.
+        self._converter = functools.cache(functools.partial(converter_of, self._plain))
         self._is_simple = not node.bare.holds(_runs_code, _OWN)
         self._is_serialized = bool(serializers_of(node, is_json=False))
-        self._is_unchecked = not rules and self._plain.declared in (
-            int,
-            str,
-            bool,
-        )  # it only has a serializer
+        # Such a type is only annotated for its serializer.
+        self._is_unchecked = not rules and self._plain.declared in (int, str, bool)
         # The sender's date or UUID is text on the wire, but a validator expects what the sender passed.
         self._has_typed_form = node.holds(Custom, _OWN) or (self._is_simple and not is_json)
         is_lax = not is_json or takes_input(node)

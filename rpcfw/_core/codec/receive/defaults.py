@@ -260,9 +260,8 @@ def _moved(models: Iterable[object], data: list[Any]) -> list[tuple[object, obje
     """Pair models with their data by their scalar fields, if a validator has reordered or removed some of them."""
     if len(data) < 2 or not all(type(item) is dict for item in data):
         return []
-    with contextlib.suppress(
-        KeyError, AttributeError, TypeError, NotImplementedError
-    ):  # it changed values too
+    # These errors mean that a serializer has changed values too.
+    with contextlib.suppress(KeyError, AttributeError, TypeError, NotImplementedError):
         names = [
             key.removeprefix(PREFIX) for key, part in data[0].items() if not isinstance(part, dict | list)
         ]

@@ -114,9 +114,8 @@ def _text_parser(node: Node) -> Convert:
     validate = json_validator(node)
 
     def parse_text(data: bytes) -> object:
-        if (
-            data.find(b"NaN") >= 0 or data.find(b"Infinity") >= 0
-        ):  # only pydantic accepts these outside of strings
+        # Only pydantic accepts these outside of strings.
+        if data.find(b"NaN") >= 0 or data.find(b"Infinity") >= 0:
             msgspec.json.decode(data, type=msgspec.Raw)
         return validate(data)
 

@@ -55,6 +55,7 @@ from rpcfw._core.tree import (
 )
 from rpcfw._core.tree.classes import reads_input
 from rpcfw._core.tree.model_fields import serializer_mode
+from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
     has_note,
     is_encoded,
@@ -386,10 +387,18 @@ def _columns_model(table: Model) -> Node:
 
     aliases = {name: info.validation_alias for name, info in table.cls.model_fields.items()}
     columns: dict[str, Any] = {
-        field.name: (field.type, Field(None, validation_alias=aliases[field.name])) for field in table.fields
+        field.name: (_unconstrained(field.node), Field(None, validation_alias=aliases[field.name]))
+        for field in table.fields
     }
     config = ConfigDict(arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=())
     return node_of(create_model(table.cls.__name__, __config__=config, **columns))
+
+
+def _unconstrained(column: Node) -> object:
+    """Return the type of a scalar column without its constraints, which the rows in a database need not meet."""
+    is_scalar = all(isinstance(member, Scalar) for member in column.members)
+    is_converted = is_encoded(column) or column.holds(runs_validators)
+    return rewritten(column.bare, _unconstrained) if is_scalar and not is_converted else column.declared
 
 
 class _MarkedInput(_ModelInput):
@@ -404,7 +413,7 @@ class _MarkedInput(_ModelInput):
 
 def _unnamed_input(union: Union) -> Convert:
     """Return a function that prepares the data of an untagged union for pydantic, which then selects the member."""
-    # Text goes to the first scalar that is sent as text.
+    # pydantic would choose `int` for the text of a Decimal, so such scalars are created beforehand.
     if _has_ambiguous_scalars(union) or union.holds(_is_strict_class):
         return _MarkedInput(BUILT_IN, is_strict=True).inside(union)
     return _ModelInput(BUILT_IN, is_strict=False).inside(union) if union.holds(_needs_preparation) else same

@@ -104,9 +104,8 @@ def converter_of(node: Node, dialect: Dialect, *, is_lax: bool = False) -> Conve
     If `is_lax` is true, the function also accepts numbers as text, and instances in place of their data.
     """
     target = target_of(node)
-    holder = msgspec.defstruct(
-        "Holder", [("value", target.type)], array_like=True
-    )  # msgspec only caches classes
+    # msgspec only caches classes.
+    holder = msgspec.defstruct("Holder", [("value", target.type)], array_like=True)
     options: dict[str, Any] = {"str_keys": True} if dialect.is_json else {"builtin_types": (bytes, bytearray)}
     convert = functools.partial(
         msgspec.convert, dec_hook=dialect.hook, strict=not is_lax, from_attributes=is_lax, **options
@@ -179,9 +178,8 @@ def _only_pydantic_accepts(node: Node) -> bool:
             )
         case Union():
             return len(node.members) > 1 and any(member.inner is object for member in node.members)
-    return isinstance(node, PydanticClass) and not isinstance(
-        node, Model
-    )  # msgspec would read it as a dataclass
+    # msgspec would read a pydantic dataclass as a standard one, without its validators.
+    return isinstance(node, PydanticClass) and not isinstance(node, Model)
 
 
 def _needs_selection(node: Node) -> bool:
@@ -306,9 +304,8 @@ class _Builder(Walker):
     def _copy(self, node: Record) -> type:
         """Return a class of the same kind and layout as a message class, but without its methods and defaults."""
         if node not in self._copies:
-            copy = self._copies[node] = _empty_copy(
-                node.cls.__name__, node.shape
-            )  # first, as it may be recursive
+            # The copy is registered before its fields, because they may refer to it.
+            copy = self._copies[node] = _empty_copy(node.cls.__name__, node.shape)
             for field in node.fields:
                 constraints_validator(field.node, _is_complete)  # reports invalid constraints at startup
             set_annotations(copy, {field.attribute: self.target(field.node) for field in node.fields})

@@ -87,9 +87,8 @@ def writable_maker(node: Node, *, fixes_scalars: bool = False) -> Convert:
 
     They are only kept if pydantic writes every class as declared, because their fields would be sent otherwise.
     """
-    return _Conformer(keeps_subclasses=not node.holds(writes_own_classes), fixes_scalars=fixes_scalars).of(
-        node
-    )
+    keeps_subclasses = not node.holds(writes_own_classes)
+    return _Conformer(keeps_subclasses=keeps_subclasses, fixes_scalars=fixes_scalars).of(node)
 
 
 def narrower(node: Node) -> Convert:
@@ -196,9 +195,8 @@ class _Conformer(Walker):
             return scalar_fixer(node.bare)
         if not isinstance(node, _HAS_PARTS) or any(isinstance(member, Anything) for member in node.members):
             return same
-        return (
-            self.inside(node) if self.fixes_scalars or holds_messages(node) or holds_secrets(node) else same
-        )
+        may_change = self.fixes_scalars or holds_messages(node) or holds_secrets(node)
+        return self.inside(node) if may_change else same
 
     def _validating(self, node: Node) -> Convert:
         if _is_opaque(node):
@@ -213,9 +211,8 @@ class _Conformer(Walker):
         if not isinstance(node, _HAS_PARTS) or not (has_special_parts or holds_messages(node)):
             return _whole_validator(node)
         convert = self.inside(node)
-        if isinstance(node, Entries) and not holds_messages(
-            node
-        ):  # an instance can be passed for such a dict
+        if isinstance(node, Entries) and not holds_messages(node):
+            # An instance can be passed for such a dict.
             convert = then(lambda value: as_plain_data(value) if sort_of(type(value)) else value, convert)
         return self._with_validators(node, convert)
 
@@ -362,9 +359,8 @@ class _ModelMaker:
         if isinstance(value, cls):
             is_kept = self._validating.keeps_subclasses and changes_writers(type(value), cls)
             return self._copy(type(value) if is_kept else cls, value, self._nested)
-        if self._generic is not None and isinstance(
-            value, self._generic
-        ):  # with another type argument, or none
+        if self._generic is not None and isinstance(value, self._generic):
+            # The value has another type argument, or none.
             self._parameterized = self._parameterized or self._converters_of_arguments()
             return self._copy(cls, value, self._parameterized)
         created = _from_row(self._node, value) if _is_row(self._node, value) else self._from_data(value)
@@ -460,9 +456,8 @@ def _from_row(model: Record, row: object) -> object:
         required = [field.name for field in model.fields if field.default is REQUIRED]
         if not sort_of(type(row)) or not all(hasattr(row, name) for name in required):
             raise
-        return instance_maker(model)(
-            given_fields(model, row)
-        )  # its values may need conversion, as a UUID does
+        # Its values may need conversion, as a UUID does.
+        return instance_maker(model)(given_fields(model, row))
     if not created.__pydantic_fields_set__:
         reject_unrelated(model, row)
     return created

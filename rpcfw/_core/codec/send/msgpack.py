@@ -35,7 +35,12 @@ from rpcfw._core.codec.send.exact import (
     is_exact,
     never,
 )
-from rpcfw._core.codec.send.records import fields_reader, record_writer
+from rpcfw._core.codec.send.records import (
+    fields_reader,
+    has_serializer_methods,
+    record_writer,
+    with_serializer_methods,
+)
 from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
@@ -60,7 +65,7 @@ from rpcfw._core.tree import (
 from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.classes import decorators_of
 from rpcfw._core.tree.members import selector_of
-from rpcfw._core.tree.model_fields import is_native, mode_of_encoded, written_fields
+from rpcfw._core.tree.model_fields import is_native, mode_of_encoded, serializer_methods, written_fields
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
     has_encoding,
@@ -190,9 +195,8 @@ class Reducer(Walker, Policy):
                 return lambda: serializer_of(node, self._for_serializers)
             if stored.may_need_serializer(node):
                 return lambda: stored.restorable(node, self.of(node.bare))
-        elif (
-            is_stored and serializers_of(node) and holds_secrets(node)
-        ):  # the JSON serializer needs the real value
+        elif is_stored and serializers_of(node) and holds_secrets(node):
+            # The JSON serializer needs the real value.
             return lambda: then(self.of(node.bare), lambda data: msgspec.Raw(encode_revealing(data)))
         if is_datetime(node) and self.purpose is Purpose.STORE:
             return lambda: stored.with_offset
@@ -258,11 +262,8 @@ class Reducer(Walker, Policy):
 
     def _fill_record(self, rules: Rules, node: Record, builder: Builder, *, is_stored: bool = False) -> None:
         omits_defaults = node.sort == "struct" and node.cls.__struct_config__.omit_defaults
-        if (
-            (omits_defaults and self.purpose is not Purpose.SEND)
-            or self._is_restorable(node)
-            or self._reduces_extra(node)
-        ):
+        is_rewritten = has_serializer_methods(node) if self.purpose is Purpose.SEND else omits_defaults
+        if is_rewritten or self._is_restorable(node) or self._reduces_extra(node):
             rules[node.cls] = never
             return
         deep = self._deep_fields(node)
@@ -390,6 +391,13 @@ class Reducer(Walker, Policy):
         if not isinstance(node, Model):
             read = functools.partial(given_fields, node) if node.sort == "typed dict" else fields_reader(node)
             deep = [field for field in node.fields if self.may_change(field.node)]
+            if self.purpose is Purpose.SEND and has_serializer_methods(node):
+                others = {
+                    each.name: self.of(each.node)
+                    for each in deep
+                    if each.name not in serializer_methods(node)
+                }
+                return with_serializer_methods(node, record_writer(node, read, others))
             return record_writer(node, read, {field.name: self.of(field.node) for field in deep})
         if self._is_restorable(node):
             return stored.RestorableModel(node, functools.partial(self._model, node)).reduce

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 
 import msgspec
 
+from rpcfw._core.codec.common.dumping import dump
 from rpcfw._core.codec.common.errors import PlacedError
-from rpcfw._core.codec.common.functions import Convert
+from rpcfw._core.codec.common.functions import Convert, then
 from rpcfw._core.codec.send.conform import instance_maker
-from rpcfw._core.tree import Record
+from rpcfw._core.tree import PydanticClass, Record
+from rpcfw._core.tree.model_fields import model_serializer_mode, serializer_methods
 
 
 def fields_reader(node: Record, *, omits_defaults: bool = False) -> Convert:
@@ -56,3 +59,25 @@ def record_writer(node: Record, read: Convert, converters: Mapping[str, Convert]
         return list(fields.values()) if shape.layout == "array" else fields
 
     return write
+
+
+def has_serializer_methods(node: Record) -> bool:
+    """Return whether a class is a pydantic dataclass with a `field_serializer` or a `model_serializer`."""
+    if not isinstance(node, PydanticClass) or node.sort != "dataclass":
+        return False
+    return bool(model_serializer_mode(node) or serializer_methods(node))
+
+
+def with_serializer_methods(node: Record, write: Convert) -> Convert:
+    """Wrap the `record_writer` of a pydantic dataclass so that its serializer methods run."""
+    serialize = functools.partial(dump, node.cls.__pydantic_serializer__)
+    if whole_mode := model_serializer_mode(node):
+        return then(instance_maker(node), functools.partial(serialize, mode=whole_mode))
+
+    def write_serialized(instance: object) -> object:
+        fields = write(instance)
+        for name, mode in serializer_methods(node).items():
+            fields |= serialize(instance, mode=mode, include={name})
+        return fields
+
+    return then(instance_maker(node), write_serialized)

@@ -124,9 +124,8 @@ def as_sent(node: Record, source: object, given: dict[str, object]) -> dict[str,
     assert isinstance(origin, Record)
     try:
         own = {field.attribute: field for field in origin.fields}
-    except (
-        UnresolvedAnnotation
-    ):  # the class is not declared, so it may import its types only for type checkers
+    except UnresolvedAnnotation:
+        # The class is not declared, so it may import its types only for type checkers.
         return given
     # The loaded columns of a SQLModel row are unset too.
     explicit = own if is_table(origin) else getattr(source, "__pydantic_fields_set__", own)

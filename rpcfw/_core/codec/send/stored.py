@@ -34,9 +34,8 @@ _reduced = ContextVar[dict[tuple[int, Model], tuple[object, object]] | None]("rp
 def has_no_offset(value: object) -> bool:
     """Return whether a value loses nothing as a msgpack timestamp, which has no UTC offset."""
     offset = value.utcoffset() if isinstance(value, datetime.datetime) else None
-    return not offset or bool(
-        offset % _MINUTE
-    )  # text could not keep it either: RFC 3339 has no seconds in an offset
+    # RFC 3339 has no seconds in an offset, so text could not keep such an offset either.
+    return not offset or bool(offset % _MINUTE)
 
 
 def with_offset(value: Any) -> object:
@@ -113,9 +112,8 @@ class RestorableModel:
         self._safe = _always_skipped(model)
         self._serialized = serialized_fields(model)
         self._restore = _restorer(model)
-        self._is_whole = bool(
-            decorators_of(model.cls).model_serializers
-        )  # it applies to all fields or to none
+        # A model serializer applies to all fields or to none.
+        self._is_whole = bool(decorators_of(model.cls).model_serializers)
         self._untyped = {  # no validator can reverse their serializers
             field.name
             for field in model.fields
