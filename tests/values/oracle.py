@@ -218,6 +218,9 @@ def _hooks_in_untagged_unions(trip, root):
     repeated = [part for part in parts if part.kind in PYDANTIC] + [
         part for twin in twins for part in twin.parts()
     ]
+    # The item validator of `list[str]` also receives the enum members of another list.
+    with_enums = [part for part in parts if "lists" in part.options and part.contains("Role", "Level")]
+    repeated += [part for union in with_enums for part in union.parts()]
     return names, always | {name for part in repeated for name in part.hooks}
 
 
