@@ -462,11 +462,11 @@ class Server:
 
 
 @contextlib.asynccontextmanager
-async def capped_server(*names):
-    """Start a server for some shapes in a process with 800 MiB of address space."""
+async def capped_server(*names, limit="RLIMIT_DATA"):
+    """Start a server for some shapes in a process whose resource `limit` is 800 MiB."""
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", __spec__.name, "--serve", *names, stdin=pipe, stdout=pipe, cwd=ROOT
+        sys.executable, "-m", __spec__.name, "--serve", limit, *names, stdin=pipe, stdout=pipe, cwd=ROOT
     )
     try:
         yield Server(rpcfw.Endpoint.parse((await process.stdout.readline()).decode().strip()))
@@ -476,9 +476,9 @@ async def capped_server(*names):
         await process.communicate()
 
 
-async def serve(names):
+async def serve(limit, *names):
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    resource.setrlimit(resource.RLIMIT_AS, (CAP_BYTES, CAP_BYTES))
+    resource.setrlimit(getattr(resource, limit), (CAP_BYTES, CAP_BYTES))
     logging.disable(logging.WARNING)
     service = service_of(names)()
     async with rpcfw.serve(
@@ -502,7 +502,7 @@ async def measure(names):
 if __name__ == "__main__":
     given = tuple(sys.argv[1:])
     asyncio.run(
-        serve(given[1:])
+        serve(*given[1:])
         if "--serve" in given
         else measure(given or [name for name in SHAPES if not SHAPES[name].is_held and name not in PLACED])
     )

@@ -84,7 +84,7 @@ async def test_requests_within_the_limit_are_rejected_before_they_together_exhau
 )
 async def test_an_amplifier_is_rejected_inside_a_union_a_pydantic_dataclass_or_a_table(place, protocol):
     names = [name for name, shape in PLACED.items() if shape.place == place and carries(protocol, shape)]
-    async with capped_server(*names) as server:
+    async with capped_server(*names, limit="RLIMIT_AS") as server:
         for name in names:
             code, message = await server.send(protocol, name)
             assert code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"), (name, message[:200])
@@ -103,7 +103,7 @@ def crowded_cases():
 
 @pytest.mark.parametrize(("name", "protocol"), [*crowded_cases()])
 async def test_the_server_survives_the_largest_request_that_the_limits_allow(name, protocol):
-    async with capped_server(name) as server:
+    async with capped_server(name, limit="RLIMIT_AS") as server:
         await server.fill(protocol, name)
         _, peak_mib = await server.usage()
     assert peak_mib < 640
