@@ -93,15 +93,11 @@ async def test_an_amplifier_is_rejected_inside_a_union_a_pydantic_dataclass_or_a
                 assert "rpcfw.set_message_limits(" in message, (name, message[:200])
 
 
-def crowded_cases():
-    for name, shape in CROWDED.items():
-        for protocol in MAIN_PROTOCOLS:
-            if carries(protocol, shape):
-                is_worst = (name, protocol) == ("maps_in_model", "json")
-                yield pytest.param(name, protocol, marks=() if is_worst else pytest.mark.long)
-
-
-@pytest.mark.parametrize(("name", "protocol"), [*crowded_cases()])
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "protocol"),
+    [(name, each) for name, shape in CROWDED.items() for each in MAIN_PROTOCOLS if carries(each, shape)],
+)
 async def test_the_server_survives_the_largest_request_that_the_limits_allow(name, protocol):
     async with capped_server(name, limit="RLIMIT_AS") as server:
         await server.fill(protocol, name)

@@ -325,6 +325,7 @@ async def bodies_of(web, prefix):
     }
 
 
+@pytest.mark.slow
 async def test_a_replayed_result_has_the_json_of_the_first():
     runs.clear()
     async with (
@@ -336,7 +337,7 @@ async def test_a_replayed_result_has_the_json_of_the_first():
     assert replayed == first
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_a_result_from_another_process_has_the_json_of_a_local_one():
     async with (
         rpcfw.serve(Results(), protocols=[http := Http()]),
