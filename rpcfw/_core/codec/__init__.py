@@ -11,7 +11,7 @@ from rpcfw._core.codec.common.errors import MessageError, MessageTooLarge
 from rpcfw._core.codec.common.functions import Buffer, Encoded
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value
 from rpcfw._core.codec.limits.bounds import GUARDED_BYTES
-from rpcfw._core.codec.plan import Plan, fitting_items, json_encoder, plan_of, plan_of_items, size_of
+from rpcfw._core.codec.plan import Plan, json_encoder, plan_of, plan_of_items, size_of
 from rpcfw._core.codec.send.json import encode_json
 
 __all__ = [
@@ -25,7 +25,6 @@ __all__ = [
     "encode_json",
     "encode_revealing",
     "encode_value",
-    "fitting_items",
     "json_encoder",
     "plan_of",
     "plan_of_arguments",

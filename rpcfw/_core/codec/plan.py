@@ -6,21 +6,15 @@ first use. Types that a library may turn out to reject are built at once, so tha
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Container
-from typing import Annotated, Any
-
-import msgspec
+from typing import Any
 
 from rpcfw._core.codec.common.arrays import sending_arrays
 from rpcfw._core.codec.common.errors import MessageError
 from rpcfw._core.codec.common.functions import Buffer, Convert, Encoded, on_first_use, same, then
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value
-from rpcfw._core.codec.limits.bounds import GUARDED_BYTES
-from rpcfw._core.codec.limits.costs import cost_model
-from rpcfw._core.codec.limits.msgpack import check_msgpack
 from rpcfw._core.codec.receive.explanations import explain_decoding
 from rpcfw._core.codec.receive.json import json_reader
 from rpcfw._core.codec.receive.msgpack import Decoders, decoders_of
@@ -50,9 +44,6 @@ from rpcfw._core.tree.traits import holds_secrets, is_array
 LARGE_BYTES = 64 * 1024
 """A bytes value of at least this size is sent without being copied into the message."""
 BINARY_HEAD_BYTES = 5
-_ONE_ITEM = b"\x91"
-"""The first byte of an array with one item."""
-_BATCH = Annotated[list[msgspec.Raw], msgspec.Meta(max_length=GUARDED_BYTES)]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -275,23 +266,3 @@ def in_one_buffer(encode: Convert) -> Callable[[object], bytes]:
         return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
     return encode_joined
-
-
-def fitting_items(plan: Plan, batch: Buffer) -> list[object]:
-    """Decode a batch of stream items up to the first invalid item, and return the valid items."""
-    items: list[object] = []
-    with contextlib.suppress(Exception):
-        # The items together must be within the limits.
-        check_msgpack(cost_model(node_of(plan.read)), bytes(batch))
-        for item in msgspec.msgpack.decode(batch, type=_BATCH):
-            items += plan.decode(_ONE_ITEM + bytes(item))
-    return items
-
-
-def halves_of(batch: Buffer) -> list[bytes]:
-    """Split a batch of stream items in two. The result is empty if it has a single item or is invalid."""
-    with contextlib.suppress(msgspec.DecodeError, RecursionError):
-        items = msgspec.msgpack.decode(batch, type=_BATCH)
-        if middle := len(items) // 2:
-            return [encode_value(items[:middle]), encode_value(items[middle:])]
-    return []

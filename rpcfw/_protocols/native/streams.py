@@ -11,13 +11,13 @@ from typing import Any, NoReturn, Self
 
 from rpcfw._core.budget import Budget
 from rpcfw._core.call import Traffic
-from rpcfw._core.codec import MessageError, Plan, fitting_items
+from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.codec.limits.bounds import LimitError
-from rpcfw._core.codec.plan import halves_of
 from rpcfw._core.items import Batch, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
 from rpcfw._core.references import UNSENDABLE_REFERENCE, TooManyReferences
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._protocols.native.batches import fitting_items, halves_of
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.wire.frames import ITEMS
 from rpcfw._protocols.native.wire.window import ReceiveWindow, SendWindow, cost_of

@@ -15,12 +15,13 @@ import pytest
 from typing_extensions import TypedDict
 
 import rpcfw
-from rpcfw._core.codec import GUARDED_BYTES, encode_value, fitting_items, plan_of, plan_of_items
+from rpcfw._core.codec import GUARDED_BYTES, encode_value, plan_of, plan_of_items
 from rpcfw._core.codec.limits.bounds import LIMITS, unchecked_bytes
 from rpcfw._core.codec.limits.costs import cost_model
 from rpcfw._core.codec.limits.fail_fast import fails_fast, json_validator, python_validator
 from rpcfw._core.codec.limits.free_memory import free_bytes
 from rpcfw._core.tree import node_of
+from rpcfw._protocols.native.batches import fitting_items
 from tests.protocols.amplifiers import (
     TEN,
     Product,

@@ -8,7 +8,8 @@ from typing import Protocol
 import pytest
 
 import rpcfw
-from rpcfw._core.codec import encode_value, fitting_items, plan_of_items
+from rpcfw._core.codec import encode_value, plan_of_items
+from rpcfw._protocols.native.batches import fitting_items
 
 
 class Known(enum.Enum):
