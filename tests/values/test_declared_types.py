@@ -105,10 +105,15 @@ class Hero(sqlmodel.SQLModel, table=True):
     __tablename__ = "declared_types_hero"
     name: str = sqlmodel.Field(primary_key=True, max_length=3)
     age: int | None = sqlmodel.Field(None, gt=0)
+    tags: list[pydantic.PositiveInt] = sqlmodel.Field(min_length=2, sa_type=sqlmodel.JSON)
+    due: pydantic.FutureDate = sqlmodel.Field(sa_type=sqlmodel.Date)
+    key: pydantic.UUID4
 
 
 async def test_a_row_that_predates_the_constraints_of_its_table_arrives():
-    assert {(hero.name, hero.age) for hero in await arrivals_of(Hero(name="Grace", age=0))} == {("Grace", 0)}
+    columns = {"name": "Grace", "age": 0, "tags": [0], "due": datetime.date(2000, 1, 2), "key": ID}
+    for hero in await arrivals_of(Hero(**columns)):
+        assert {name: getattr(hero, name) for name in columns} == columns
 
 
 @pydantic.dataclasses.dataclass
@@ -154,7 +159,13 @@ class Right:
     value: int
 
 
+@pydantic.dataclasses.dataclass
+class Conditional:
+    password: str = Field("", exclude_if=bool)
+
+
 INVALID = {
+    "exclude_if in a pydantic dataclass": Conditional,
     "unknown class": Unknown,
     "untagged dataclasses": Left | Right,
     "bytes beside text": str | bytes,

@@ -6,7 +6,7 @@ import json
 import types
 import uuid
 from decimal import Decimal
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import pydantic
 import pytest
@@ -206,3 +206,37 @@ def test_the_error_in_a_long_list_has_the_index_of_its_row(encoder_of):
     rows[130]["tags"] = iter(["x"])
     with pytest.raises(ValueError, match=r"^\[130\]\.tags"):
         encoder_of(list[Tagged])(rows)
+
+
+class Venue(BaseModel):
+    name: str
+    at: tuple[float, float]
+
+
+class Online(BaseModel):
+    name: str
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@formats
+@pytest.mark.parametrize("make", [dict, Row])
+@pytest.mark.parametrize(
+    ("declared", "make_value"),
+    [
+        (Venue | Online, lambda: {"name": "Hall", "at": [1.5, 2.5]}),
+        (Venue | Online, lambda: {"name": "Hall", "at": iter([1.5, 2.5])}),
+        (list[pydantic.OnErrorOmit[tuple[int, int]]], lambda: [[1, 2], [3, 4]]),
+        (Annotated[list[int], pydantic.BeforeValidator(list)], lambda: iter([1, 2])),
+        (Point, lambda: [1, 2]),
+    ],
+)
+def test_a_collection_of_another_class_is_converted_as_in_a_single_row(
+    declared, make_value, make, encoder_of
+):
+    event = pydantic.create_model("Event", __config__={"from_attributes": True}, value=(declared, ...))
+    encode = encoder_of(list[event])
+    assert encode([make(value=make_value())]) == encode((make(value=make_value()),))

@@ -201,6 +201,8 @@ def _pydantic_dataclass(cls: Any, arguments: tuple[Any, ...], namespace: Namespa
     extra = cls.__pydantic_config__.get("extra")
     if extra == "allow":
         problem = problem or "the extra fields of a dataclass would be lost; use a pydantic.BaseModel"
+    if any(info.exclude_if for info in infos.values()):
+        problem = problem or "exclude_if is not supported in a dataclass; use a pydantic.BaseModel"
     return Shape(
         tuple(
             _pydantic_field(name, info, substitute(info.annotation, bindings)) for name, info in infos.items()

@@ -173,6 +173,17 @@ def has_serializers(node: Node) -> bool:
     return bool(serializers_of(node) or (found and (found.field_serializers or found.model_serializers)))
 
 
+def constrained_class(node: Node) -> type | None:
+    """Return the class to which one of pydantic's types only adds a constraint, such as `date` for `FutureDate`."""
+    if not isinstance(node, Foreign) or not node.cls.__module__.startswith("pydantic."):
+        return None
+    if node.cls.__name__ == "EmailStr":
+        return str
+    return {"date": datetime.date, "datetime": datetime.datetime}.get(
+        _FOREIGN_KINDS.get(node.cls.__name__, "")
+    )
+
+
 def is_open(node: Node) -> bool:
     """Return whether a type contains `Any` or a collection without an item type, outside of any class."""
     return node.holds(Anything, Reach.OUTSIDE_CLASSES)

@@ -315,8 +315,10 @@ def _has_discriminator(node: Record, name: str) -> bool:
 
 def _creates_members(cls: Any) -> bool:
     """Return whether a class is an enum that creates a member for an unknown number."""
-    has_own_missing = cls._missing_.__qualname__ != "Enum._missing_"
-    return has_own_missing and issubclass(cls, int | enum.Flag)
+    missing = getattr(cls, "_missing_", None)  # a Literal has none
+    return (
+        missing is not None and missing.__qualname__ != "Enum._missing_" and issubclass(cls, int | enum.Flag)
+    )
 
 
 def _unknown_field_bytes(node: Record) -> int:

@@ -24,13 +24,14 @@ from rpcfw._core.codec.common.core_schemas import (
 )
 from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.hints.shape import is_pydantic_dataclass
-from rpcfw._core.tree import Items, Node, Positions, per_node
+from rpcfw._core.tree import Node, per_node
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
     from pydantic_core import SchemaValidator
 
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
+_ITERATED = ("list", "tuple", "set", "frozenset", "named-tuple")
 _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
 _WRAPPERS = ("definitions", "default", "function-after")
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
@@ -79,11 +80,9 @@ def python_validator(node: Node) -> Callable[..., Any]:
     return _copy_of(node).build().validate_python
 
 
-def repeatable_validator(node: Node, *, reads_dicts: bool) -> Callable[..., Any] | None:
-    """Return a `python_validator` that rejects iterators instead of consuming them, or None if there is none."""
-    if not node.children[0].holds(lambda part: isinstance(part, Items | Positions)):
-        return python_validator(node)
-    copy = _Copy(adapter_of(node), has_strict_collections=True)
+def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Callable[..., Any] | None:
+    """Return a `python_validator` that first passes the input of each list, tuple and set to `guard`, if possible."""
+    copy = _Copy(adapter_of(node), guard=guard)
     # pydantic passes a dict to a model's own `__init__`, which calls the original validator.
     return copy.build().validate_python if (copy.is_complete if reads_dicts else copy.is_possible) else None
 
@@ -180,7 +179,7 @@ class _Copy:
         *,
         is_large_json: bool = False,
         merges_errors: bool = False,
-        has_strict_collections: bool = False,
+        guard: Convert | None = None,
     ) -> None:
         from pydantic_core import SchemaValidator
 
@@ -190,7 +189,7 @@ class _Copy:
         self._is_changed = False
         self._is_large_json = is_large_json
         self._merges_errors = merges_errors
-        self._has_strict_collections = has_strict_collections
+        self._guard = guard
         built = getattr(self._validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
             return
@@ -223,9 +222,12 @@ class _Copy:
             return schema
         if not isinstance(kind := schema.get("type"), str):  # it maps names or tags to schemas
             return {key: self._copied(part, config) for key, part in schema.items()}
-        if schema.get("custom_init") or (kind == "function-wrap" and not _is_pydantics(schema)):
-            self.is_complete = False  # the first calls its own validator, and the second may need all errors
-            if not (self._has_strict_collections and kind == "model"):
+        if kind == "function-wrap" and not _is_pydantics(schema):  # the function may need all errors
+            self.is_complete = False
+            return schema
+        if schema.get("custom_init"):  # for a dict, the model's own validator runs instead of the copy
+            self.is_complete = False
+            if not self._guard:
                 return schema
         config = schema.get("config", config)
         copy = {
@@ -238,8 +240,6 @@ class _Copy:
         kind = copy["type"]
         if kind in _COLLECTIONS:
             copy["fail_fast"] = self._is_changed = True
-            if self._has_strict_collections and kind != "dict":
-                copy["strict"] = True
         elif kind in _RECORDS:
             self._fill_required(copy, config)
         elif kind == "dataclass" and is_pydantic_dataclass(copy["cls"]):
@@ -247,6 +247,11 @@ class _Copy:
             self._is_changed = True
         elif kind == "union":
             return self._tagged(self._with_one_error(copy))
+        if self._guard and kind in _ITERATED:
+            self._is_changed = True
+            function = {"type": "no-info", "function": self._guard}
+            outer = {"ref": copy.pop("ref")} if "ref" in copy else {}
+            return {"type": "function-before", "function": function, "schema": copy, **outer}
         return copy
 
     def _fill_required(self, record: Schema, config: Schema) -> None:

@@ -57,6 +57,7 @@ from rpcfw._core.tree.classes import reads_input
 from rpcfw._core.tree.model_fields import serializer_mode
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
+    constrained_class,
     has_note,
     is_encoded,
     is_foreign,
@@ -390,15 +391,22 @@ def _columns_model(table: Model) -> Node:
         field.name: (_unconstrained(field.node), Field(None, validation_alias=aliases[field.name]))
         for field in table.fields
     }
-    config = ConfigDict(arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=())
+    config = ConfigDict(
+        allow_inf_nan=True, arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=()
+    )
     return node_of(create_model(table.cls.__name__, __config__=config, **columns))
 
 
-def _unconstrained(column: Node) -> object:
-    """Return the type of a scalar column without its constraints, which the rows in a database need not meet."""
-    is_scalar = all(isinstance(member, Scalar) for member in column.members)
-    is_converted = is_encoded(column) or column.holds(runs_validators)
-    return rewritten(column.bare, _unconstrained) if is_scalar and not is_converted else column.declared
+def _unconstrained(node: Node) -> object:
+    """Return the type of a column without its constraints, which the rows in a database need not meet."""
+    if plain := constrained_class(node):
+        return plain
+    # A program's validator may reverse a serializer, and an alias may be recursive.
+    has_validator = takes_input(node) or has_note(node, "AfterValidator")
+    is_built_in = isinstance(node, Scalar | Union | Items | Positions | Entries) and not node.holds(Record)
+    if has_validator or is_encoded(node) or node.is_alias or not is_built_in:
+        return node.declared
+    return rewritten(node.bare, _unconstrained)
 
 
 class _MarkedInput(_ModelInput):

@@ -8,12 +8,12 @@ leave the rows as they were. In particular, it must not consume a generator in a
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sized
 
 import msgspec
 
 from rpcfw._core.codec.common.functions import Convert, same
-from rpcfw._core.codec.limits.fail_fast import repeatable_validator
+from rpcfw._core.codec.limits.fail_fast import guarded_validator, python_validator
 from rpcfw._core.codec.receive.targets import target_of
 from rpcfw._core.codec.send.exact import (
     ATTRIBUTES,
@@ -26,7 +26,7 @@ from rpcfw._core.codec.send.exact import (
 )
 from rpcfw._core.codec.send.stand_ins import copy_unset, has_required_fields
 from rpcfw._core.hints.shape import REQUIRED, sort_of
-from rpcfw._core.tree import Items, Model, Node, PydanticClass, Record, node_of, per_node
+from rpcfw._core.tree import Items, Model, Node, Positions, PydanticClass, Record, node_of, per_node
 from rpcfw._core.tree.classes import has_own_model_validate, reads_input
 from rpcfw._core.tree.traits import (
     has_encoding,
@@ -53,7 +53,7 @@ def rows_converter(node: Items) -> Convert:
         if len(classes) == 1 and (attempt := attempt_for(*classes)):
             try:
                 return attempt(rows)
-            except (ValueError, TypeError, AttributeError):  # a validator may expect another kind of input
+            except (ValueError, TypeError, AttributeError):
                 pass
         return rows
 
@@ -77,7 +77,11 @@ def _attempt(item: Record, cls: type) -> Convert | None:
         return convert if cls is dict else None
     if not _pydantic_can_read(item, cls):
         return None
-    validator = repeatable_validator(rows, reads_dicts=cls is dict)
+    validator = (
+        guarded_validator(rows, _unless_iterator, reads_dicts=cls is dict)
+        if item.holds(_may_iterate)
+        else python_validator(rows)
+    )
     if validator is None:
         return None
     validate = functools.partial(validator, from_attributes=cls is not dict, by_name=True)
@@ -105,9 +109,11 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
     # A valid row without any fields fails the attempt, and its validators would then run again.
     if item.holds(_accepts_unrelated) and item.holds(runs_validators):
         return False
-    # A validator that receives a dict may modify it, and this one belongs to the program.
+    # A validator that receives the raw input may modify or consume it.
+    if item.holds(reads_its_input):
+        return False
     if cls is dict:
-        return not item.holds(reads_its_input)
+        return True
     if issubclass(cls, Mapping) or sort_of(cls) == "named tuple" or has_own_model_validate(item.cls):
         return False
     # An ORM row, or another object without declared fields.
@@ -115,6 +121,19 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
         return item.shape.reads_attributes
     # The fields of another class are not input: they are decoded, and their defaults have not been validated.
     return not any(map(item.holds, (runs_validators, has_encoding, has_aliases)))
+
+
+def _may_iterate(node: Node) -> bool:
+    if isinstance(node, Record):
+        return node.sort == "named tuple" or node.shape.allows_extra
+    return isinstance(node, Items | Positions)
+
+
+def _unless_iterator(value: object) -> object:
+    """End the attempt if a value may only be iterable once. Unlike ValueError, TypeError is not caught by a union."""
+    if type(value) is not list and isinstance(value, Iterable) and not isinstance(value, Sized):
+        raise TypeError("the row has an iterator")
+    return value
 
 
 def _needs_preparation(node: Node) -> bool:
