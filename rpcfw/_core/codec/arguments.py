@@ -60,12 +60,8 @@ class ArgumentsPlan(Plan):
 
     def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
         """Return a function that removes undeclared fields from the arguments, and returns them by name."""
-        names = self.names
-
-        def by_name(values: Arguments) -> object:
-            return dict(zip(names, values))  # noqa: B905  # `strict` is slow
-
-        return _reducing(names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
+        by_name = functools.partial(_by_name, self.names)
+        return _reducing(self.names, self.nodes, Reducer(), by_name, then(by_name, finish), reveal)
 
     def conformer(self, *, reveal: bool) -> Convert:
         """Return a function that turns the dicts, rows and subclasses in the arguments into their declared classes."""
@@ -155,17 +151,12 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
 
     def build_encoder() -> Convert:
         write = encode_revealing if reveal else encode_value
-        encode = (
-            _writer(record, write)
-            if is_positional
-            else lambda values: write(dict(zip(names, values, strict=True)))
-        )
+        encode = _writer(record, write) if is_positional else then(functools.partial(_by_name, names), write)
         if binaries:
             encode = _without_copying(names, encode, write)
         encode = _reducing(names, nodes, reducer, encode, encode, reveal)
-        return (
-            sending_arrays(encode, borrow=reveal) if any(node.holds(is_array) for node in nodes) else encode
-        )
+        has_arrays = any(node.holds(is_array) for node in nodes)
+        return sending_arrays(encode, borrow=reveal) if has_arrays else encode
 
     decoders = lazy_decoders(lambda: decoders_of(node_of(record), is_arguments=True), *nodes)
     return ArgumentsPlan(
@@ -193,6 +184,10 @@ def _field(default: object) -> object:
     return msgspec.field(default_factory=lambda: copy.deepcopy(default))
 
 
+def _by_name(names: Sequence[str], values: Arguments) -> dict[str, object]:
+    return dict(zip(names, values))  # noqa: B905  # `strict` is slow
+
+
 def _writer(record: type, write: Convert) -> Convert:
     if records is None:
         return lambda values: write(record(*values))
@@ -211,17 +206,10 @@ def _reducing(
 
     Arguments without classes in their types are not checked, because the receiver validates them.
     """
-    checked = [reducer.may_change(node) for node in nodes]
-    if not any(checked):
+    if not any(map(reducer.may_change, nodes)):
         return exact
-    expected = [
-        reducer.expected(node) if is_checked else None
-        for node, is_checked in zip(nodes, checked, strict=True)
-    ]
-    steps = [
-        reducer.of(node) if is_checked else same for node, is_checked in zip(nodes, checked, strict=True)
-    ]
-
+    expected = [reducer.expected(node) if reducer.may_change(node) else None for node in nodes]
+    steps = [reducer.of(node) if reducer.may_change(node) else same for node in nodes]
     return if_exact({tuple: (POSITIONS, expected)}, exact, then(_each_argument(names, steps, reveal), finish))
 
 

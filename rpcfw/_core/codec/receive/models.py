@@ -438,9 +438,7 @@ def _needs_pydantics_json(node: Node) -> bool:
 
 
 def _declares_strict(node: Node) -> bool:
-    config = (
-        node.cls.model_config if isinstance(node, Model) else getattr(node.cls, "__pydantic_config__", {})
-    )
+    config = getattr(node.cls, "model_config" if isinstance(node, Model) else "__pydantic_config__", {})
     return bool(config.get("strict")) or has_note(node, "Strict")
 
 
@@ -473,10 +471,9 @@ def _is_skipped(node: Node) -> bool:
     """Return whether pydantic ignores data of a type: it has `SkipValidation`, or a field with ``init=False``."""
     if has_note(node, "SkipValidation"):
         return True
-    is_dataclass = (
-        isinstance(node, Record) and node.sort == "dataclass" and not isinstance(node, PydanticClass)
-    )
-    return is_dataclass and not all(field.init for field in dataclasses.fields(node.cls))
+    if not isinstance(node, Record) or isinstance(node, PydanticClass):
+        return False
+    return node.sort == "dataclass" and not all(field.init for field in dataclasses.fields(node.cls))
 
 
 def _as_bytes(value: object) -> object:

@@ -296,9 +296,7 @@ def _whole_validator(node: Node) -> Convert:
     validate = explained(node, converter_of(node, BUILT_IN))
     keeps_secrets = holds_secrets(node)
     is_list = isinstance(node, Items) and node.cls is list and not node.wrapped
-    item_classes = (
-        {node.children[0].declared} if is_list and isinstance(node.children[0].declared, type) else set()
-    )
+    item_classes = {item.declared for item in node.children if is_list and isinstance(item.declared, type)}
 
     def convert(value: object) -> object:
         if type(value) is node.declared:
@@ -441,12 +439,9 @@ def _reads_more_than_fields(model: Node) -> bool:
 
 @per_node
 def _row_validator(model: Record) -> Convert:
-    own = (
-        model.cls.model_validate
-        if has_own_model_validate(model.cls)
-        else adapter_of(model).validator.validate_python
-    )
-    return explained(model, functools.partial(own, from_attributes=True, by_name=True))
+    has_own = has_own_model_validate(model.cls)
+    validate = model.cls.model_validate if has_own else adapter_of(model).validator.validate_python
+    return explained(model, functools.partial(validate, from_attributes=True, by_name=True))
 
 
 def _from_row(model: Record, row: object) -> object:

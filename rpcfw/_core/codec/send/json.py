@@ -89,9 +89,9 @@ _IS_FINITE: Rules = {float: math.isfinite, decimal.Decimal: decimal.Decimal.is_f
 def _write_foreign(value: object) -> object:
     """Convert an object that msgspec cannot encode, such as a pydantic model, to one that it can."""
     serializer = getattr(type(value), "__pydantic_serializer__", None)
-    return (
-        pack_foreign(value) if serializer is None else msgspec.Raw(serializer.to_json(value, by_alias=True))
-    )
+    if serializer is None:
+        return pack_foreign(value)
+    return msgspec.Raw(serializer.to_json(value, by_alias=True))
 
 
 encode_json: Callable[[object], bytes] = msgspec.json.Encoder(enc_hook=_write_foreign).encode
@@ -264,11 +264,8 @@ class _Writer(Walker, Policy):
         return then(rows_converter(node), if_exact(expectation(node, self), same, super().items(node)))
 
     def record(self, node: Record) -> Convert:
-        read = (
-            _typed_dict_reader(node)
-            if node.sort == "typed dict"
-            else fields_reader(node, omits_defaults=True)
-        )
+        is_dict = node.sort == "typed dict"
+        read = _typed_dict_reader(node) if is_dict else fields_reader(node, omits_defaults=True)
         return record_writer(node, read, {field.name: self.of(field.node) for field in node.fields})
 
 

@@ -131,12 +131,12 @@ class Reducer(Walker, Policy):
 
         def build() -> Convert:
             reduce = self.always(node)
-            if self.converts_scalars(node):
-                return if_exact(self.expected(node), same, reduce)
+
+            def unless_scalar(value: object) -> object:
+                return value if isinstance(value, _SCALAR_CLASSES) else reduce(value)
+
             return if_exact(
-                self.expected(node),
-                same,
-                lambda value: value if isinstance(value, _SCALAR_CLASSES) else reduce(value),
+                self.expected(node), same, reduce if self.converts_scalars(node) else unless_scalar
             )
 
         return on_first_use(build)
@@ -262,8 +262,13 @@ class Reducer(Walker, Policy):
 
     def _fill_record(self, rules: Rules, node: Record, builder: Builder, *, is_stored: bool = False) -> None:
         omits_defaults = node.sort == "struct" and node.cls.__struct_config__.omit_defaults
-        is_rewritten = has_serializer_methods(node) if self.purpose is Purpose.SEND else omits_defaults
-        if is_rewritten or self._is_restorable(node) or self._reduces_extra(node):
+        needs_defaults = omits_defaults and self.purpose is not Purpose.SEND
+        if (
+            needs_defaults
+            or self._runs_methods(node)
+            or self._is_restorable(node)
+            or self._reduces_extra(node)
+        ):
             rules[node.cls] = never
             return
         deep = self._deep_fields(node)
@@ -272,6 +277,9 @@ class Reducer(Walker, Policy):
             return builder.of(field.node, deep[field.name]) if field.name in deep else None
 
         fill_record(rules, node, of, is_stored=is_stored)
+
+    def _runs_methods(self, node: Record) -> bool:
+        return self.purpose is Purpose.SEND and has_serializer_methods(node)
 
     def _is_restorable(self, node: Record) -> bool:
         return (
@@ -316,11 +324,9 @@ class Reducer(Walker, Policy):
         """Return the function for a list. Rows are converted together, and then usually need nothing else."""
         by_item = super().items(node)
         convert_rows = rows_converter(node)
-        return (
-            by_item
-            if convert_rows is same
-            else then(convert_rows, if_exact(self.expected(node), same, by_item))
-        )
+        if convert_rows is same:
+            return by_item
+        return then(convert_rows, if_exact(self.expected(node), same, by_item))
 
     def positions(
         self, converters: Sequence[Convert], container: Callable[[Iterable[object]], object]
@@ -331,11 +337,9 @@ class Reducer(Walker, Policy):
         def convert_all(value: object) -> object:
             if (items := items_of(value)) is None:
                 raise mismatch("a list", value)
-            return (
-                convert(value)
-                if len(items) == len(converters)
-                else self.unfit(f"{len(converters)} values", value)
-            )
+            if len(items) != len(converters):
+                raise mismatch(f"{len(converters)} values", value)
+            return convert(value)
 
         return convert_all
 
@@ -391,7 +395,7 @@ class Reducer(Walker, Policy):
         if not isinstance(node, Model):
             read = functools.partial(given_fields, node) if node.sort == "typed dict" else fields_reader(node)
             deep = [field for field in node.fields if self.may_change(field.node)]
-            if self.purpose is Purpose.SEND and has_serializer_methods(node):
+            if self._runs_methods(node):
                 others = {
                     each.name: self.of(each.node)
                     for each in deep

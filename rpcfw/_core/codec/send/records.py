@@ -28,9 +28,8 @@ def fields_reader(node: Record, *, omits_defaults: bool = False) -> Convert:
         fields = {}
         for field in node.fields:
             part = getattr(instance, field.attribute, msgspec.UNSET)
-            if not (
-                is_map and (part is msgspec.UNSET or (omits_defaults and _is_default(part, field.default)))
-            ):
+            is_omitted = part is msgspec.UNSET or (omits_defaults and _is_default(part, field.default))
+            if not (is_map and is_omitted):
                 fields[field.name] = part
         return fields
 
