@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import rpcfw._core.tree  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.tree.reader import SCALAR_KINDS
 
 KINDS = frozenset({*SCALAR_KINDS.values(), "any", "array", "enum", "map", "ref", "set", "tuple", "union"})
