@@ -98,7 +98,8 @@ class Place(NamedTuple):
         inner = self._replace(
             in_model=self.in_model or kind in PYDANTIC,
             is_exact=self.is_exact or kind in UNIONS or "strict=True" in shape.options,
-            is_unnamed=self.is_unnamed or (kind == "model" and "serializer" in "".join(shape.hooks)),
+            is_unnamed=self.is_unnamed
+            or (kind in ("model", "pydantic dataclass") and "serializer" in "".join(shape.hooks)),
             field=None,
         )
         if kind in RECORDS:
