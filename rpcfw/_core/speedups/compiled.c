@@ -8,7 +8,7 @@ while the handler runs. If the handler suspends, its carrier stays with it and b
 
 #include "objects.h"
 
-#define ABI_VERSION 26 /* Must match choice.py. Increment both when the interface between Python and C changes. */
+#define ABI_VERSION 27 /* Must match choice.py. Increment both when the interface between Python and C changes. */
 #define HEADER_BYTES 16
 #define DIRECT_BYTES 4096 /* must match plain.py */
 #define COPIED_BYTES (16 * 1024)

@@ -398,7 +398,7 @@ static PyTypeObject Decoder_Type = {
 /* Encoders */
 
 #include "exact.h"
-#include "json_counts.h"
+#include "counts.h"
 #include "models.h"
 #include "protobuf.h"
 #include "snapshots.h"
@@ -476,6 +476,7 @@ static PyMethodDef functions[] = {
     {"fields_of_model", (PyCFunction)fields_of_model, METH_FASTCALL, "Return the fields of a pydantic model as a dict."},
     {"if_exact", (PyCFunction)if_exact, METH_FASTCALL, "Pass a value to one of two functions, depending on its classes."},
     {"is_exact", (PyCFunction)is_exact, METH_FASTCALL, "Return whether a value has exactly the expected classes."},
+    {"container_heads", container_heads, METH_O, "Count the bytes that may start a list or a map in msgpack."},
     {"json_counts", json_counts, METH_O, "Count the containers, commas and levels of a JSON document."},
     {"snapshot", (PyCFunction)snapshot, METH_FASTCALL, "Copy the mutable parts of a value."},
     {"without_defaults", (PyCFunction)without_defaults, METH_FASTCALL, "Remove unset fields that have their default."},

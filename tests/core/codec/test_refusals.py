@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from rpcfw._core.codec import MessageError, Plan, encode_value, plan_of, plan_of_arguments, plan_of_items
 from rpcfw._core.codec.limits.bounds import LIMITS
-from rpcfw._core.codec.limits.msgpack import count_msgpack
+from rpcfw._core.codec.limits.msgpack import container_heads, count_msgpack
 from rpcfw._core.codec.receive.msgpack import decoders_of
 from rpcfw._core.hints.shape import REQUIRED
 from rpcfw._core.interface import schema_of
@@ -383,3 +383,9 @@ def test_a_union_with_object_is_refused_at_declaration_since_no_plan_can_be_buil
             InterfaceError, match="a union that includes `object` accepts any value; use Any instead"
         ):
             schema_of(declared)
+
+
+def test_each_byte_that_can_start_a_container_is_counted() -> None:
+    heads = [byte for byte in range(256) if container_heads(bytes([byte]) * 100) == 100]
+    assert heads == [*range(0x80, 0xA0), *range(0xDC, 0xE0)]
+    assert container_heads(bytes(range(256))) == len(heads)

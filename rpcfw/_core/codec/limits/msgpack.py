@@ -21,6 +21,7 @@ from rpcfw._core.codec.limits.bounds import (
     unchecked_bytes,
 )
 from rpcfw._core.codec.limits.costs import CostModel
+from rpcfw._core.speedups.choice import records
 
 _INT_BYTES = 48
 _NEW_INTS = bytes(range(0xE0, 0xFB))
@@ -66,7 +67,7 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
             check_free_memory(min(new_ints, count_msgpack(data).values) * _INT_BYTES)
     unknown = size - _occurrences(data, _known_numbers(model)) if model.enums else 0
     # Counting the bytes that could start a container is much faster than parsing the message.
-    suspects = _occurrences(data, _CONTAINER_HEADS) if model.per_container else 0
+    suspects = container_heads(data) if model.per_container else 0
     if not may_exceed(model, Counts(suspects, size), unknown):
         return
     counts = count_msgpack(data)
@@ -77,6 +78,12 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
 
 def _occurrences(data: bytes, some: bytes) -> int:
     return len(data) - len(data.translate(None, some))
+
+
+container_heads = (
+    records.container_heads if records else functools.partial(_occurrences, some=_CONTAINER_HEADS)
+)
+"""Returns the number of bytes in a message that could start a list or a map."""
 
 
 def _recount(value: object) -> Counts:
