@@ -205,6 +205,7 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
         results.with_name("README.md").read_text("utf-8"),
     ), "python -m benchmarks.page benchmarks/results/latest.json docs/internals/benchmarks.md"
     plots_of_page = re.findall(r"\]\(\.\./(images/benchmark-[\w-]+\.svg)\)", text)
+    plots_of_page.remove("images/benchmark-everyday.svg")  # `make bench-everyday` draws it
     assert len(plots_of_page) == 6
     for name in plots_of_page:
         assert f"rpcfw benchmark of {found.date}:" in (ROOT / "docs" / name).read_text(encoding="utf-8"), name
