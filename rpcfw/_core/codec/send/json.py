@@ -70,6 +70,7 @@ from rpcfw._core.tree import (
 from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.classes import is_sent_as_text
 from rpcfw._core.tree.traits import (
+    holds_messages,
     is_encoded,
     is_pydantics,
     is_secret,
@@ -253,6 +254,9 @@ class _Writer(Walker, Policy):
             return then(scalar_fixer(node), _checked_scalar)
         if is_sent_as_text(node.cls):
             return _checked_scalar
+        if isinstance(node, Entries) and not holds_messages(node):
+            # An instance can be passed for such a dict.
+            return then(lambda value: _parsed(value) if sort_of(type(value)) else value, self.inside(node))
         return same if self.is_open(node) and not node.holds(Record) else self.inside(node)
 
     def key(self, node: Node) -> Convert:
