@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import weakref
 from collections.abc import Callable, Container
 from typing import Any
 
@@ -44,6 +45,8 @@ from rpcfw._core.tree.traits import holds_secrets, is_array
 LARGE_BYTES = 64 * 1024
 """A bytes value of at least this size is sent without being copied into the message."""
 BINARY_HEAD_BYTES = 5
+_decodable = weakref.WeakSet[Node]()
+"""The types for which a decoder has been built."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -135,11 +138,17 @@ def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
 
 def lazy_decoders(build: Callable[[], Decoders], *nodes: Node) -> Decoders:
     """Return decoders that are built together, in the same way as by `built`."""
-    build = functools.cache(build)
+    # Many methods may share a large type. One decoder is enough to show that it is accepted.
+    is_checked = all(node in _decodable for node in nodes) or not any(map(_may_be_rejected, nodes))
+    if not is_checked or not any(node.holds(Record) for node in nodes):
+        decoders = build()
+        _decodable.update(nodes)
+        return decoders
+    once = functools.cache(build)
     return Decoders(
-        built(lambda: build().any_size, *nodes),
-        built(lambda: build().small, *nodes),
-        built(lambda: build().unlimited, *nodes),
+        on_first_use(lambda: once().any_size),
+        on_first_use(lambda: once().small),
+        on_first_use(lambda: once().unlimited),
     )
 
 

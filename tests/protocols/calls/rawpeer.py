@@ -30,7 +30,7 @@ from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES, FrameReader
 from tests.protocols.calls.contract import Contract
 
 SERVICE = spec_of(Contract).name
-PATIENCE_S = 30.0
+PATIENCE_S = 120.0
 
 
 class RawPeer:

@@ -61,6 +61,7 @@ from rpcfw._core.tree import (
     TypedField,
     Union,
     node_of,
+    per_node,
 )
 from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.classes import decorators_of
@@ -218,7 +219,7 @@ class Reducer(Walker, Policy):
         if self._for(node)._special(node):
             return False
         if isinstance(node, Union):
-            return any(reducer.is_open(member) for member, reducer in self._members(node))
+            return _has_open_member(node, self)
         return isinstance(node, Anything)
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
@@ -445,6 +446,11 @@ class Reducer(Walker, Policy):
             return given["root"] if is_root else with_marks(value, given)
 
         return reduce
+
+
+@per_node
+def _has_open_member(node: Union, reducer: Reducer) -> bool:
+    return any(each.is_open(member) for member, each in reducer._members(node))
 
 
 def is_sent_as_it_is(node: Node, value: object) -> bool:
