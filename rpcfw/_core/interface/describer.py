@@ -304,7 +304,7 @@ class Describer:
         return union
 
     def _expand(self, node: Node, value: Node, place: _Place) -> Schema:
-        """Return the schema of an alias or a root model, which stands for the type `value`."""
+        """Return the schema of an alias or a root model whose underlying type is `value`."""
         # A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
         # values are still validated when they are decoded.
         if node.declared in place.around:

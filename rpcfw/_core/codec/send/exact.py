@@ -35,7 +35,7 @@ FEW_ITEMS: Final = 6
 FEW: Final = 16
 
 Rule: TypeAlias = tuple[int, Any] | Callable[[Any], object] | None
-"""What an object of an expected class must satisfy: a kind of rule with its details, a function, or nothing."""
+"""The condition for an object of an expected class: a kind of rule with its details, a function, or None."""
 Rules: TypeAlias = dict[type, Rule]
 Expected: TypeAlias = Rules | None
 """The classes that a value may have, each with its rule. None allows any value."""

@@ -212,7 +212,7 @@ class Reducer(Walker, Policy):
     def _for_serializers(self, node: Node) -> Convert:
         return self.always(node) if isinstance(node, Record) and not node.wrapped else self.of(node)
 
-    # What can be encoded as it is
+    # Rules for the values that need no reduction
 
     def is_open(self, node: Node) -> bool:
         """Return whether a type allows any value, as `Any | None` does."""
