@@ -19,6 +19,15 @@ Batch = Sequence[Any]
 """A non-empty sequence of stream items, in order."""
 
 
+class EncodedItem:
+    """A stream item that the thread of a sync generator has already encoded for the caller's protocol."""
+
+    __slots__ = ("data",)
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
 class Batches(Protocol):
     """A closable async iterator of item batches. Use `is_cancel_safe` to check whether a read can be cancelled."""
 

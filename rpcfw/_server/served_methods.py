@@ -27,7 +27,6 @@ from rpcfw._server.worker_state import check_start_hooks
 from rpcfw.errors import InterfaceError
 from rpcfw.middleware import ErrorCodes, IdempotencyCache, RateLimit
 from rpcfw.middleware.scope import _Scoped
-from rpcfw.middleware.whole_call import around
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -217,16 +216,6 @@ def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
                     "IdempotencyCache cannot be wrapped in only_for(), because clients assume that it covers the "
                     "whole server; add IdempotencyCache() directly to the middleware list. It only affects calls "
                     "that have an idempotency key"
-                )
-            if (
-                not remembers
-                and getattr(each, "__module__", "") == around.__module__
-                and memory_of(middleware)
-            ):
-                warn_once(
-                    f"the around middleware {getattr(each, '__qualname__', each)} comes before IdempotencyCache, so "
-                    "a retry receives a stored result even if its code after `yield` failed; if it commits, place "
-                    "it after the cache"
                 )
             if remembers and callable(getattr(each, "admit", None)):
                 name = type(each).__name__

@@ -458,16 +458,6 @@ async def test_background_work_does_not_start_if_an_outer_commit_fails(has_cache
     assert done == []
 
 
-async def test_around_before_the_cache_is_reported_at_startup(caplog):
-    async def transaction(call):
-        yield
-
-    for middleware in ([IdempotencyCache(), around(transaction)], [around(transaction), IdempotencyCache()]):
-        assert "place it after the cache" not in caplog.text
-        await call(service_of(Order, lambda _: Order(1), lambda: None), middleware=middleware)
-    assert "place it after the cache" in caplog.text
-
-
 async def on_exit():
     try:
         yield (values := [1])

@@ -4,7 +4,7 @@ rules, and has the same test in Python.
 Each function returns 1 or 0, or -1 with an exception set. A rule or an attribute can run Python code that changes the
 value, so the functions hold a reference to each part while they test it. */
 
-enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED, RULE_FEW_ITEMS };
+enum { RULE_ITEMS, RULE_VALUES, RULE_POSITIONS, RULE_KEYS, RULE_ATTRIBUTES, RULE_STORED, RULE_FEW_ITEMS, RULE_ENTRIES };
 #define FEW 16
 
 static int satisfies(PyObject *rule, PyObject *value, int depth);
@@ -14,7 +14,9 @@ static inline PyObject *rule_for(PyObject *expected, PyTypeObject *cls) {
     PyObject *first, *rule;
     Py_ssize_t at = 0;
     if (PyDict_Next(expected, &at, &first, &rule) && first == (PyObject *)cls) return rule;
-    return PyDict_GetItemWithError(expected, (PyObject *)cls);
+    rule = PyDict_GetItemWithError(expected, (PyObject *)cls);
+    if (rule != NULL || PyErr_Occurred()) return rule;
+    return PyDict_GetItemWithError(expected, (PyObject *)&PyEllipsis_Type); /* OTHER_CLASSES */
 }
 
 static inline int follows(PyObject *rule, PyObject *value, int depth) {
@@ -63,6 +65,18 @@ static int values_match(PyObject *expected, PyObject *value, int depth) {
     PyObject *part;
     int result = 1;
     for (Py_ssize_t at = 0; result > 0 && PyDict_Next(value, &at, NULL, &part);) result = matches(expected, part, depth);
+    return result;
+}
+
+static int entries_match(PyObject *pair, PyObject *value, int depth) {
+    PyObject *key, *part;
+    int result = 1;
+    for (Py_ssize_t at = 0; result > 0 && PyDict_Next(value, &at, &key, &part);) {
+        Py_INCREF(part);
+        result = matches(PyTuple_GET_ITEM(pair, 0), key, depth);
+        if (result > 0) result = matches(PyTuple_GET_ITEM(pair, 1), part, depth);
+        Py_DECREF(part);
+    }
     return result;
 }
 
@@ -124,6 +138,7 @@ static int satisfies(PyObject *rule, PyObject *value, int depth) {
     case RULE_ITEMS: return items_match(details, value, depth);
     case RULE_FEW_ITEMS: return PyObject_Length(value) <= FEW ? items_match(details, value, depth) : 0;
     case RULE_VALUES: return values_match(details, value, depth);
+    case RULE_ENTRIES: return entries_match(details, value, depth);
     case RULE_POSITIONS: return positions_match(details, value, depth);
     case RULE_KEYS: return keys_match(details, value, depth);
     case RULE_ATTRIBUTES: return attributes_match(details, value, depth);

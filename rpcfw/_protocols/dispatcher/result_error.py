@@ -15,7 +15,9 @@ from rpcfw.errors import Code, RpcError
 logger = get_logger("rpcfw")
 
 
-def result_error(codec: MethodCodec, handler: Handler, error: Exception, result: Any = ...) -> RpcError:
+def result_error(
+    codec: MethodCodec, handler: Handler | None, error: Exception, result: Any = ...
+) -> RpcError:
     """Return the error for a result or stream item that cannot be encoded as its declared type.
 
     The value is only logged, because the caller may not be allowed to see it.

@@ -13,7 +13,7 @@ from rpcfw._core.budget import Budget
 from rpcfw._core.call import Traffic
 from rpcfw._core.codec import MessageError, Plan
 from rpcfw._core.codec.limits.bounds import LimitError
-from rpcfw._core.items import Batch, Items, StreamStart
+from rpcfw._core.items import Batch, EncodedItem, Items, StreamStart
 from rpcfw._core.observers.observation import exact_clock
 from rpcfw._core.references import UNSENDABLE_REFERENCE, TooManyReferences
 from rpcfw._core.runtime.notifier import Notifier
@@ -90,7 +90,8 @@ class ItemSender:
         try:
             async for item in iterator if hasattr(iterator, "__aiter__") else items:  # a mock's has none
                 try:
-                    data: Any = encode(item)  # always bytes, since items are never sent in parts
+                    # This is always bytes, since items are never sent in parts.
+                    data: Any = item.data if type(item) is EncodedItem else encode(item)
                 except UNSENDABLE_REFERENCE as error:
                     error.executed = True
                     raise

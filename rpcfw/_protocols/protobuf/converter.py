@@ -292,7 +292,8 @@ class Converter:
             cls, write_fields = GetMessageClass(field.message_type), write_value
             write_value = lambda value: _created(cls, write_fields(value))  # noqa: E731
         return (
-            lambda values: {write_key(key): write_value(value) for key, value in values.items()},
+            # The entries are copied first, because another thread may resize the dict.
+            lambda values: {write_key(key): write_value(value) for key, value in [*values.items()]},
             lambda entries: {read_key(key): read_value(entries[key]) for key in entries} if entries else {},
         )
 

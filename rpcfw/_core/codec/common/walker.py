@@ -145,7 +145,7 @@ class Walker:
             if not isinstance(value, Mapping):
                 return self.unfit("a dict", value)
             converted = {}
-            for key, part in value.items():
+            for key, part in [*value.items()]:  # another thread may resize it
                 try:
                     converted[convert_key(key)] = convert(part)
                 except PlacedError as error:

@@ -32,7 +32,11 @@ STORED: Final = 5
 """A list of names, each with the `Expected` for a value that must be in the object's `__dict__`."""
 FEW_ITEMS: Final = 6
 """Like `ITEMS`, but the collection must not have more than `FEW` items."""
+ENTRIES: Final = 7
+"""A pair with the `Expected` for every key and for every value of a dict."""
 FEW: Final = 16
+OTHER_CLASSES: Final = type(...)
+"""The key of the rule for all classes that have no rule of their own."""
 
 Rule: TypeAlias = tuple[int, Any] | Callable[[Any], object] | None
 """The condition for an object of an expected class: a kind of rule with its details, a function, or None."""
@@ -49,7 +53,8 @@ def never(value: object) -> bool:
 def _is_exact(expected: Expected, value: Any) -> bool:
     if expected is None:
         return True
-    rule = expected.get(type(value), never)
+    cls = type(value)
+    rule = expected[cls] if cls in expected else expected.get(OTHER_CLASSES, never)
     if rule is None:
         return True
     if not isinstance(rule, tuple):
@@ -57,6 +62,11 @@ def _is_exact(expected: Expected, value: Any) -> bool:
     kind, details = rule
     if kind == FEW_ITEMS and len(value) > FEW:
         return False
+    if type(value) in (dict, set):  # another thread may resize it
+        value = value.copy()
+    if kind == ENTRIES:
+        keys, values = details
+        return all(_is_exact(keys, key) and _is_exact(values, part) for key, part in value.items())
     if kind in (ITEMS, FEW_ITEMS, VALUES):
         for part in value.values() if kind == VALUES else value:  # noqa: SIM110  # a generator is slower
             if not _is_exact(details, part):

@@ -6,7 +6,7 @@ Their calls run the methods of `rpcfw.Health` and `rpcfw.Reflection`, so middlew
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
@@ -113,11 +113,16 @@ class _ReflectionAdapter(_Adapter):
 class _ReflectionCall(GrpcCall, eq=False):
     """A reflection stream. Its requests are answered once `rpcfw.Reflection/list` has returned."""
 
+    sends_prepared: ClassVar[bool] = False
+
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
         return ()
 
     def prepare_reply(self, spec: object, result: Any, source: Any, /) -> None:
         pass
+
+    def check_items(self) -> None:
+        """Do nothing, because the items are not those of the method."""
 
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None]:
         codec = cast("_ReflectionAdapter", self.codec)

@@ -1,0 +1,45 @@
+"""Questions about the SQLAlchemy rows in a result, which a commit changes. SQLAlchemy is never imported here."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from rpcfw._core.snapshot import ROW, Found, is_mapped
+
+
+def mapped_rows(found: Found) -> list[Any]:
+    """Return the SQLAlchemy rows that a copy has found, and those that are attributes of the other objects."""
+    if "sqlalchemy.orm" not in sys.modules:
+        return []
+    objects = [each for each, kind in found if kind is ROW]
+    classes = {*map(type, objects)}
+    if all(map(is_mapped, classes)):
+        return objects
+    wrappers = {cls for cls in classes if not is_mapped(cls)}
+    for wrapper in [each for each in objects if type(each) in wrappers]:
+        objects += getattr(wrapper, "__dict__", {}).values()
+    mapped = set(filter(is_mapped, {*map(type, objects)}))
+    return [each for each in objects if type(each) in mapped]
+
+
+def _states_of(rows: list[Any]) -> list[Any]:
+    state_of = sys.modules["sqlalchemy.orm.attributes"].instance_state
+    try:
+        return [*map(state_of, rows)]
+    except AttributeError:  # a row that `model_construct` has created belongs to no session
+        states = (sys.modules["sqlalchemy"].inspect(row, raiseerr=False) for row in rows)
+        return [state for state in states if state is not None]
+
+
+def are_unflushed(rows: list[Any]) -> bool:
+    """Return whether a commit may still assign IDs and defaults to some rows."""
+    if not rows:
+        return False
+    sessions = {state.session for state in _states_of(rows)} - {None}
+    return any(session.new or session.dirty for session in sessions)
+
+
+def are_unreadable(rows: list[Any]) -> bool:
+    """Return whether a commit has expired some rows, and their session can no longer load them."""
+    return any(state.expired and state.detached for state in _states_of(rows))

@@ -1,0 +1,239 @@
+"""Tests whether a result has the classes that its type declares, without encoding it.
+
+The encoders trust an instance of a declared class, so they send None in a `str` field, and only the caller rejects it.
+That is too late if exit code commits the call. Decoding the reply would find such a value, but takes longer than
+encoding it. The tests in this module run in C, so a result is only decoded if it fails them.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable
+
+import msgspec
+
+from rpcfw._core.codec import MessageError, plan_of
+from rpcfw._core.codec.common.core_schemas import adapter_of, is_known_to_pydantic
+from rpcfw._core.codec.plan import in_one_buffer
+from rpcfw._core.codec.receive.constraints import has_constraints
+from rpcfw._core.codec.send.exact import (
+    ENTRIES,
+    ITEMS,
+    OTHER_CLASSES,
+    VALUES,
+    Builder,
+    Expected,
+    Policy,
+    Rules,
+    expectation,
+    fill_record,
+    is_exact,
+    never,
+)
+from rpcfw._core.codec.send.json import with_declared_scalars
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN
+from rpcfw._core.snapshot import is_mapped
+from rpcfw._core.tree import (
+    Anything,
+    Choice,
+    Custom,
+    Entries,
+    Foreign,
+    Items,
+    Model,
+    Node,
+    Positions,
+    Record,
+    Scalar,
+    TypedField,
+    Union,
+    node_of,
+    per_node,
+)
+from rpcfw._core.tree.built_ins import SCALARS
+from rpcfw._core.tree.traits import (
+    constrained_class,
+    has_encoding,
+    has_serializers,
+    holds_secrets,
+    runs_validators,
+    wire_types,
+)
+
+_Test = Callable[[object], bool]
+_SCALAR_CLASSES = tuple(SCALARS)
+
+
+class ResultChecks:
+    """The tests for the results or stream items of one type.
+
+    Attributes:
+        is_plain: Returns whether a value only has messages of exactly the declared classes, and no database rows.
+        is_valid: Like `is_plain`, but the scalars must match their types and constraints too.
+        is_acceptable: Like `is_valid`, but a dict or a row can replace a message, because the encoder validates it.
+        is_rewritten: Whether a serializer or a mask changes the value, so that only its encoding shows what is sent.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.is_plain = _test(node, _Declared(checks_scalars=False))
+        self.is_valid = _test(node, _Declared(checks_scalars=True))
+        self.is_acceptable = _test(node, _Declared(checks_scalars=True, accepts_stand_ins=True))
+        self.is_rewritten = is_serialized(node) or holds_secrets(node)
+
+    def problem_of(self, value: object) -> MessageError | None:
+        """Return the error for a value that has been encoded, if a caller would reject it."""
+        if self.is_acceptable(value) or not needs_decoding(self._node):
+            return None
+        plan = plan_of(self._node.declared, reveal=True, stored=True)
+        try:
+            data = in_one_buffer(plan.encode)(with_declared_scalars(self._node)(value))
+        except (OverflowError, ValueError, TypeError, NotImplementedError):
+            return None  # the caller's format has accepted it, as JSON accepts an integer of any size
+        try:
+            plan.decode_stored(data)
+        except (ValueError, TypeError) as error:
+            return plan.decoding_error(error, data)
+        return None
+
+
+def checks_of(declared: object) -> ResultChecks:
+    """Return the cached tests for a type."""
+    node = node_of(declared)
+    if (checks := node.cache.get(ResultChecks)) is None:
+        checks = node.cache[ResultChecks] = ResultChecks(node)
+    return checks
+
+
+def is_serialized(node: Node) -> bool:
+    """Return whether a serializer or an encoding writes any part of a type."""
+    return node.holds(has_serializers) or node.holds(has_encoding)
+
+
+@per_node
+def needs_decoding(node: Node) -> bool:
+    """Return whether decoding a type can find more errors than encoding it, without running the user's code."""
+    if node.declared is bytes or isinstance(node, Custom):
+        return False
+    return not (node.holds(runs_validators) or wire_types(node))
+
+
+def _test(node: Node, policy: _Declared) -> _Test:
+    return functools.partial(is_exact, expectation(node, policy))
+
+
+@dataclasses.dataclass(frozen=True)
+class _Declared(Policy):
+    """Expects the declared classes. A value that it does not expect may still be valid.
+
+    Attributes:
+        checks_scalars: Whether that includes scalars and their constraints, and not only messages.
+        accepts_stand_ins: Whether any object that the encoder converts, such as a row, can replace a message.
+    """
+
+    checks_scalars: bool
+    accepts_stand_ins: bool = False
+
+    def is_open(self, node: Node) -> bool:
+        if any(isinstance(member, Anything) for member in node.members):
+            return self.accepts_stand_ins
+        if not self.checks_scalars:
+            return not (node.holds(Record) or node.holds(Anything))
+        # The encoder checks the other types, such as arrays.
+        return not isinstance(node, Scalar | Choice | Foreign | Union | Items | Positions | Entries | Record)
+
+    def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        match node:
+            case Anything():  # built-in data cannot hide a row
+                rules |= dict.fromkeys(SCALARS)
+                rules |= {list: (ITEMS, rules), tuple: (ITEMS, rules), dict: (VALUES, rules)}
+            case Union():
+                self._fill_union(rules, node, builder)
+            case Record():
+                self._fill_record(rules, node, builder)
+            case _ if self.checks_scalars and _is_constrained(node):
+                self._fill_constrained(rules, node, builder)
+            case Choice():
+                choices = (*(node.arguments if node.is_literal else node.cls), *node.values)
+                rules |= dict.fromkeys(map(type, choices), choices.__contains__)
+            case Foreign():  # a `Path` is an instance of a subclass
+                cls = constrained_class(node) or node.cls
+                rules[OTHER_CLASSES] = lambda value: isinstance(value, cls)
+            case Entries() if self.checks_scalars:
+                rules[dict] = (ENTRIES, (builder.of(node.key, self), builder.of(node.value, self)))
+            case _:
+                super().fill(rules, node, builder)
+
+    def _fill_union(self, rules: Rules, node: Union, builder: Builder) -> None:
+        if node.is_nullable:
+            rules[type(None)] = None
+        for member in node.members:
+            expected = builder.of(member, self)
+            rules |= {OTHER_CLASSES: None} if expected is None else expected
+
+    def _fill_constrained(self, rules: Rules, node: Node, builder: Builder) -> None:
+        satisfies = _constraints_test(node)
+        if isinstance(node, Scalar):
+            rules |= dict.fromkeys(SCALARS[node.cls], satisfies)
+            return
+        unconstrained = builder.of(node.bare, self)
+        rules[OTHER_CLASSES] = lambda value: is_exact(unconstrained, value) and satisfies(value)
+
+    def _fill_record(self, rules: Rules, node: Record, builder: Builder) -> None:
+        is_table = is_mapped(node.cls)
+        if is_table and not self.accepts_stand_ins:
+            return
+        is_stored = self.checks_scalars and isinstance(node, Model) and not is_table
+        fill_record(rules, node, lambda field: self._of_field(node, field, builder), is_stored=is_stored)
+        if node.sort == "typed dict" and self.checks_scalars:
+            rules[dict] = _with_required_keys(node, {dict: rules[dict]})
+        elif self.accepts_stand_ins:
+            nested = [field for field in node.fields if field.node.holds(Record)]
+            expected = {field.name: builder.of(field.node, self) for field in nested}
+            rules[OTHER_CLASSES] = functools.partial(_is_stand_in, node, rules, expected)
+
+    def _of_field(self, owner: Record, field: TypedField, builder: Builder) -> Expected:
+        expected = builder.of(field.node, self)
+        default = field.default
+        has_default = isinstance(owner, Model) and default is not REQUIRED and default is not UNKNOWN
+        if expected is None or not has_default or type(default) in expected:
+            return expected
+        # pydantic does not validate defaults, so a model can declare `total: Decimal = 0`.
+        return {**expected, type(default): lambda value: value is default}
+
+
+def _is_constrained(node: Node) -> bool:
+    """Return whether a type has constraints that can be checked without running the user's validators."""
+    has_meta = any(isinstance(note, msgspec.Meta) for note in node.notes)
+    return (has_meta or has_constraints(node)) and not node.holds(runs_validators)
+
+
+def _constraints_test(node: Node) -> _Test:
+    if not any(isinstance(note, msgspec.Meta) for note in node.notes):
+        return adapter_of(node).validator.isinstance_python if is_known_to_pydantic(node) else never
+    if has_constraints(node):  # neither library knows the constraints of the other
+        return never
+
+    def satisfies(value: object) -> bool:
+        try:
+            msgspec.convert(value, node.declared)
+        except (msgspec.ValidationError, TypeError):
+            return False
+        return True
+
+    return satisfies
+
+
+def _with_required_keys(node: Record, expected: Rules) -> Callable[[dict[str, object]], bool]:
+    required = {field.name for field in node.fields if not field.may_be_absent}
+    return lambda value: value.keys() >= required and is_exact(expected, value)
+
+
+def _is_stand_in(node: Record, rules: Rules, nested: dict[str, Expected], value: object) -> bool:
+    """Return whether the encoder validates all parts of an object that is passed in place of a message."""
+    if type(value) is dict:  # the instances in it are not validated
+        return all(is_exact(nested[name], value[name]) for name in nested.keys() & value.keys())
+    if isinstance(value, node.cls):
+        return is_exact({type(value): rules.get(node.cls, never)}, value)
+    return not isinstance(value, _SCALAR_CLASSES)

@@ -1,0 +1,285 @@
+"""A result is encoded once, in the method's thread, and is only copied for code that can read it."""
+
+import asyncio
+import dataclasses
+import decimal
+import threading
+from collections.abc import AsyncIterator, Iterator
+from typing import Annotated
+
+import httpx
+import pydantic
+import pytest
+import sqlalchemy
+from sqlalchemy import orm
+
+import rpcfw
+from rpcfw._core import results
+from rpcfw.grpc import Grpc
+from rpcfw.http import Http
+from rpcfw.middleware import IdempotencyCache, around, only_for
+from tests.server.test_results import Base, Order, Row, View, call, service_of
+
+SCHEMES = ["tcp", "http", "grpc"]
+
+
+def holding(handler):
+    async def handle(call):
+        result = await handler(call)
+        await asyncio.sleep(0)
+        return result
+
+    return handle
+
+
+def delaying(handler):
+    async def handle(call):
+        try:
+            return await handler(call)
+        finally:
+            await asyncio.sleep(0)
+
+    return handle
+
+
+async def nothing(call: rpcfw.Call):
+    yield
+
+
+async def items_of(service, scheme, middleware=()):
+    """Return the items of `Shop.run` as dicts, followed by the code of the error if there is one."""
+    async with rpcfw.serve(service, protocols=[Http(), Grpc()], middleware=middleware) as server:
+        url = f"{scheme}://127.0.0.1:{server.endpoint.port}"
+        if scheme == "http":
+            async with httpx.AsyncClient(trust_env=False) as web:
+                lines = (await web.post(f"{url}/Shop/run", json={})).text.splitlines()
+            records = [pydantic.TypeAdapter(dict).validate_json(line) for line in lines]
+            return [each["result"] if "result" in each else each["error"]["code"] for each in records]
+        items = []
+        async with rpcfw.connect(url) as client:
+            try:
+                async for item in client.stub(type(service)).run():
+                    items.append(vars(item))  # noqa: PERF401  # an error may follow
+            except rpcfw.RpcError as error:
+                items.append(error.code.name)
+        return items
+
+
+@pytest.fixture
+def copies(monkeypatch):
+    """The values of type `Order` that the server has copied."""
+    copied, snapshot = [], results.snapshot
+
+    def record(value, *arguments):
+        if isinstance(value, Order):
+            copied.append(value)
+        return snapshot(value, *arguments)
+
+    monkeypatch.setattr(results, "snapshot", record)
+    return copied
+
+
+@rpcfw.service
+class Other:
+    async def ping(self) -> None: ...
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize(
+    ("middleware", "count"),
+    [([], 0), ([around(nothing)], 0), ([delaying], 0), ([only_for(Other, holding)], 0), ([holding], 1)],
+    ids=["dependency", "around", "delaying", "other service", "holding"],
+)
+async def test_a_result_is_only_copied_for_code_that_can_read_it(scheme, middleware, count, copies):
+    assert (await call(service_of(Order, lambda _: Order(1), nothing), scheme, middleware))["id"] == 1
+    assert len(copies) == count
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_a_stream_that_middleware_returns_as_it_is_needs_no_copies(is_sync, copies):
+    async def run(self) -> AsyncIterator[Order]:
+        yield Order(1)
+
+    @rpcfw.in_thread
+    def run_sync(self) -> Iterator[Order]:
+        yield Order(1)
+
+    service = rpcfw.service("Shop")(type("Shop", (), {"run": run_sync if is_sync else run}))()
+    assert await items_of(service, "tcp", [holding]) == [{"id": 1, "note": ""}]
+    assert len(copies) == is_sync  # a thread copies an item, because other threads may resize it
+
+
+def recording(threads):
+    class Price(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.field_serializer("cents")
+        def write(self, value) -> int:
+            threads.append(threading.current_thread())
+            return value
+
+    return Price
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("provider", [lambda: None, nothing], ids=["plain", "exit code"])
+@pytest.mark.parametrize("middleware", [[], [around(nothing), delaying]], ids=["alone", "middleware"])
+async def test_a_sync_method_encodes_its_result_once_in_its_own_thread(scheme, provider, middleware):
+    threads, own = [], []
+    price = recording(threads)
+
+    @rpcfw.service("Shop")
+    class Shop:
+        def run(self, _=rpcfw.Depends(provider)) -> price:
+            own.append(threading.current_thread())
+            return price(cents=5)
+
+    assert await call(Shop(), scheme, middleware) == {"cents": 5}
+    assert threads == own
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_a_sync_generator_encodes_its_items_once_in_its_own_thread(scheme):
+    threads, own = [], []
+    price = recording(threads)
+
+    @rpcfw.service("Shop")
+    class Shop:
+        @rpcfw.in_thread
+        def run(self) -> Iterator[price]:
+            for cents in (1, 2):
+                own.append(threading.current_thread())
+                yield price(cents=cents)
+
+    assert await items_of(Shop(), scheme) == [{"cents": 1}, {"cents": 2}]
+    assert threads == own
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+async def test_a_repeated_call_of_the_handler_sends_the_latest_values(scheme):
+    order = Order(0)
+
+    def count(_):
+        order.id += 1
+        return order
+
+    def twice(handler):
+        async def handle(call):
+            await handler(call)
+            return await handler(call)
+
+        return handle
+
+    assert (await call(service_of(Order, count, nothing), scheme, [twice]))["id"] == 2
+
+
+@dataclasses.dataclass
+class Stock:
+    count: Annotated[int, pydantic.Field(ge=0)]
+
+
+@dataclasses.dataclass
+class Page:
+    orders: list[Order]
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize(
+    ("declared", "result"),
+    [(Order, Order(1, None)), (Stock, Stock(-1)), (Page, {"orders": [Order(1, None)]})],
+    ids=["none", "constraint", "inside a dict"],
+)
+async def test_an_invalid_result_fails_before_the_commit_on_every_protocol(scheme, declared, result):
+    commits = []
+
+    async def commit():
+        yield
+        commits.append(1)
+
+    try:
+        code = (await call(service_of(declared, lambda _: result, commit), scheme)).get("code")
+    except rpcfw.RpcError as error:
+        code = error.code.name
+    assert (code, commits) == ("INTERNAL", [])
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_an_invalid_item_fails_before_the_commit_on_every_protocol(scheme, is_sync):
+    commits = []
+
+    async def commit():
+        yield
+        commits.append(1)
+
+    async def run(self, _=rpcfw.Depends(commit)) -> AsyncIterator[Stock]:
+        yield Stock(1)
+        yield Stock(-1)
+
+    @rpcfw.in_thread
+    def run_sync(self, _=rpcfw.Depends(commit)) -> Iterator[Stock]:
+        yield from (Stock(1), Stock(-1))
+
+    service = rpcfw.service("Shop")(type("Shop", (), {"run": run_sync if is_sync else run}))()
+    assert (await items_of(service, scheme), commits) == ([{"count": 1}, "INTERNAL"], [])
+
+
+@dataclasses.dataclass
+class Measurement:
+    weight: float
+    count: int = 0
+
+
+@pytest.mark.parametrize("count", [1, 2**70])
+async def test_a_value_that_json_converts_is_still_committed(count):
+    service = service_of(Measurement, lambda _: Measurement(decimal.Decimal("1.5"), count), nothing)
+    assert await call(service, "http") == {"weight": 1.5, "count": count}
+
+
+@pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.parametrize(
+    "middleware",
+    [lambda: [holding], lambda: [holding, IdempotencyCache()]],
+    ids=["alone", "with a cache"],
+)
+async def test_middleware_receives_the_values_of_a_row_that_the_commit_has_expired(scheme, middleware):
+    engine = sqlalchemy.create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+
+    async def session():
+        with orm.sessionmaker(engine).begin() as opened:
+            yield opened
+        engine.dispose()
+
+    def add(opened):
+        opened.add(row := Row())
+        opened.flush()
+        return row
+
+    assert (await call(service_of(View, add, session), scheme, middleware()))["id"] == 1
+
+
+@pytest.mark.parametrize("accept", ["text/event-stream", "application/x-ndjson"])
+@pytest.mark.parametrize("declares", ["guard", "dependency"])
+async def test_head_has_the_status_of_get(accept, declares):
+    async def check(name: str) -> None:
+        if name != "ada":
+            raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "no")
+
+    guard = rpcfw.guard(check) if declares == "guard" else lambda method: method
+    provider = check if declares == "dependency" else lambda: None
+
+    @rpcfw.service
+    class Feed:
+        @rpcfw.http.get("/feeds/{name}")
+        @guard
+        async def read(self, name: str, _=rpcfw.Depends(provider)) -> AsyncIterator[int]:
+            if accept == "text/event-stream":
+                await asyncio.Event().wait()
+            yield 1
+
+    async with (
+        rpcfw.serve(Feed(), protocols=[http := Http()]),
+        httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False, headers={"accept": accept}) as web,
+    ):
+        assert [(await web.head(f"/feeds/{name}")).status_code for name in ("ada", "eve")] == [200, 403]
