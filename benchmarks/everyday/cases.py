@@ -7,11 +7,14 @@ import enum
 from collections.abc import Collection
 
 SIZES = (1, 50, 1000)
+NEW_ROWS = 100
 STARTUP_METHODS = 500
+CONCURRENT_CALLS = 64
+"""The calls in flight for batches, and for small calls, whose system calls would otherwise hide a feature's cost."""
 
 
 class Work(enum.StrEnum):
-    """The kind of rows that a call returns, or one of the two other measurements."""
+    """The kind of rows that a call returns, or one of the other measurements."""
 
     MODELS = "models"
     DATACLASSES = "dataclasses"
@@ -19,6 +22,29 @@ class Work(enum.StrEnum):
     DICTS = "dicts"
     REQUEST = "request"
     STARTUP = "startup"
+    STREAM = "stream"
+    NEW = "new"
+
+
+class Feature(enum.StrEnum):
+    """The feature that a server uses in addition to an async method."""
+
+    NONE = "none"
+    DEPENDENCY = "dependency"
+    YIELD = "yield"
+    AROUND = "around"
+    SYNC = "sync"
+    MIDDLEWARE = "middleware"
+    BATCH = "batch"
+    TOGETHER = "together"
+
+
+class Section(enum.StrEnum):
+    """A table of the report: rows without features, with one feature each, or with three together."""
+
+    PLAIN = "plain"
+    FEATURES = "features"
+    TOGETHER = "together"
 
 
 ROW_KINDS = {
@@ -26,6 +52,13 @@ ROW_KINDS = {
     Work.DATACLASSES: "Dataclasses",
     Work.ORM: "SQLAlchemy rows",
     Work.DICTS: "Dicts",
+}
+_FEATURE_TITLES = {
+    Feature.YIELD: "Dependency with yield",
+    Feature.AROUND: "around",
+    Feature.SYNC: "Sync handler",
+    Feature.MIDDLEWARE: "Middleware that holds the result",
+    Feature.BATCH: "Batch with copy=True",
 }
 
 
@@ -35,17 +68,19 @@ class Case:
 
     work: Work
     size: int = 0
+    feature: Feature = Feature.NONE
+    in_flight: int = 1
 
     @classmethod
     def parse(cls, key: str) -> Case:
         """Return the case with this `key`."""
-        work, size = key.split("/")
-        return cls(Work(work), int(size))
+        work, size, feature, in_flight = key.split("/")
+        return cls(Work(work), int(size), Feature(feature), int(in_flight))
 
     @property
     def key(self) -> str:
         """The form in which the case is sent to a subject."""
-        return f"{self.work}/{self.size}"
+        return f"{self.work}/{self.size}/{self.feature}/{self.in_flight}"
 
     @property
     def title(self) -> str:
@@ -55,6 +90,10 @@ class Case:
                 return "1 MB request"
             case Work.STARTUP:
                 return f"{STARTUP_METHODS} methods"
+            case Work.STREAM:
+                return f"Streamed models: {self.size:,}"
+            case Work.NEW:
+                return f"New models: {self.size:,}"
             case _:
                 return f"{ROW_KINDS[self.work]}: {self.size:,}"
 
@@ -67,9 +106,10 @@ class Pairing:
         title: the name of this part of the table.
         protocol: rpcfw's protocol, as `--protocol` names it.
         ours: rpcfw's subject, as a name for `benchmarks.subject.load`.
-        peer: the name of the other framework.
-        theirs: the subject of the other framework.
-        at_most: the goal for rpcfw's CPU time divided by the peer's.
+        peer: the name of the other framework, or of the call without the feature.
+        theirs: the peer's subject.
+        at_most: the goal for rpcfw's CPU time divided by the peer's, if there is one.
+        baseline: the feature of the peer's call, if it differs from that of rpcfw's call.
     """
 
     title: str
@@ -77,7 +117,8 @@ class Pairing:
     ours: str
     peer: str
     theirs: str
-    at_most: float
+    at_most: float | None
+    baseline: Feature | None = None
 
 
 JSON = Pairing("JSON", "json", "everyday.on_rpcfw:json", "FastAPI", "everyday.on_fastapi", 1.0)
@@ -86,28 +127,117 @@ GRPC = Pairing("gRPC", "grpc", "everyday.on_rpcfw:grpc", "grpcio", "everyday.on_
 STARTUP = Pairing("Startup", "grpc", "everyday.startup:rpcfw", "FastAPI", "everyday.startup:fastapi", 3.0)
 PROTOCOLS = (JSON, NATIVE, GRPC)
 
+_JSON_FEATURES = "everyday.features_on_rpcfw:json"
+_NATIVE_FEATURES = "everyday.features_on_rpcfw:native"
+_FASTAPI_FEATURES = "everyday.features_on_fastapi"
+_TOGETHER = (
+    Pairing("JSON", "json", _JSON_FEATURES, "FastAPI", _FASTAPI_FEATURES, 1.0),
+    Pairing("Native", "native", _NATIVE_FEATURES, "FastAPI", _FASTAPI_FEATURES, 1.0),
+)
+
 RESULTS = [Case(kind, size) for kind in ROW_KINDS for size in SIZES]
 CALLS = [*RESULTS, Case(Work.REQUEST)]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Row:
-    """A row of the table."""
+    """A row of a table."""
 
     pairing: Pairing
     case: Case
 
+    @property
+    def peer_case(self) -> Case:
+        """The work that the peer does."""
+        if self.pairing.baseline is None:
+            return self.case
+        return dataclasses.replace(self.case, feature=self.pairing.baseline)
 
-def select(
-    protocols: Collection[str] = (), kinds: Collection[str] = (), sizes: Collection[int] = ()
-) -> list[Row]:
-    """Return the rows that pass all filters. An empty filter passes every row."""
+    @property
+    def section(self) -> Section:
+        """The table that contains this row."""
+        match self.case.feature:
+            case Feature.NONE:
+                return Section.PLAIN
+            case Feature.TOGETHER:
+                return Section.TOGETHER
+            case _:
+                return Section.FEATURES
+
+    @property
+    def title(self) -> str:
+        """The label in the table."""
+        parts = [self.case.title]
+        if self.section is Section.FEATURES:
+            parts.insert(0, _FEATURE_TITLES[self.case.feature])
+        if self.case.in_flight > 1:
+            parts.append(f"{self.case.in_flight} in flight")
+        return "; ".join(parts)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Overhead:
+    """The goal for a feature's cost on the native protocol.
+
+    Attributes:
+        feature: the feature to measure.
+        call: the call to add it to.
+        peer: the name of the call without the feature.
+        at_most: the goal for the CPU time with the feature divided by the time without it.
+        baseline: the feature that replaces it in the other call.
+    """
+
+    feature: Feature
+    call: Case
+    peer: str
+    at_most: float
+    baseline: Feature = Feature.NONE
+
+    def row(self, title: str, subject: str, at_most: float | None) -> Row:
+        """Return the row for one protocol."""
+        pairing = Pairing(title, title.lower(), subject, self.peer, subject, at_most, self.baseline)
+        return Row(pairing, dataclasses.replace(self.call, feature=self.feature))
+
+
+_SMALL = Case(Work.MODELS, 1, in_flight=CONCURRENT_CALLS)
+_LARGE = Case(Work.MODELS, max(SIZES))
+_OVERHEADS = (
+    Overhead(Feature.YIELD, _SMALL, "plain dependency", 2.8, baseline=Feature.DEPENDENCY),
+    Overhead(Feature.YIELD, _LARGE, "no dependency", 1.3),
+    Overhead(Feature.AROUND, _SMALL, "no middleware", 2.8),
+    Overhead(Feature.AROUND, _LARGE, "no middleware", 1.3),
+    Overhead(Feature.SYNC, _LARGE, "async handler", 1.45),
+    Overhead(Feature.MIDDLEWARE, _SMALL, "no middleware", 2.1),
+    Overhead(Feature.MIDDLEWARE, _LARGE, "no middleware", 2.1),
+    Overhead(Feature.MIDDLEWARE, Case(Work.STREAM, max(SIZES)), "no middleware", 1.2),
+    Overhead(Feature.BATCH, Case(Work.NEW, NEW_ROWS, in_flight=CONCURRENT_CALLS), "no batch", 1.6),
+)
+
+
+def _all_rows() -> list[Row]:
     rows = [Row(pairing, case) for pairing in PROTOCOLS for case in CALLS]
     rows.append(Row(STARTUP, Case(Work.STARTUP)))
+    rows += [overhead.row("Native", _NATIVE_FEATURES, overhead.at_most) for overhead in _OVERHEADS]
+    rows += [overhead.row("JSON", _JSON_FEATURES, at_most=None) for overhead in _OVERHEADS]
+    together = [dataclasses.replace(case, feature=Feature.TOGETHER) for case in RESULTS]
+    rows += [Row(pairing, case) for pairing in _TOGETHER for case in together]
+    return rows
+
+
+def select(
+    protocols: Collection[str] = (),
+    kinds: Collection[str] = (),
+    sizes: Collection[int] = (),
+    features: Collection[str] = (),
+) -> list[Row]:
+    """Return the rows that pass all filters. An empty filter passes every row."""
+    rows = _all_rows()
     if protocols:
         rows = [row for row in rows if row.pairing.protocol in protocols]
     if kinds:
         rows = [row for row in rows if row.case.work in kinds]
     if sizes:
         rows = [row for row in rows if row.case.size in sizes]
+    if features:
+        rows = [row for row in rows if row.case.feature in features]
     return rows

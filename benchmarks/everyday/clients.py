@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 from collections.abc import AsyncIterator
 
 import aiohttp
 import grpc
 
-from benchmarks.everyday import messages, orders
+from benchmarks.everyday import messages, orders, tokens
 from benchmarks.everyday.cases import Case, Work
 from benchmarks.everyday.messages import orders_pb2, orders_pb2_grpc
 from benchmarks.everyday.subject import Caller
@@ -19,12 +20,14 @@ from benchmarks.everyday.subject import Caller
 async def over_http(address: str, case: Case) -> AsyncIterator[Caller]:
     """Yield the call of a case, as JSON over HTTP/1.1."""
     # rpcfw compresses a response if the client accepts that, and FastAPI does not. Both must do the same work.
-    no_gzip = {"accept-encoding": "identity"}
-    async with aiohttp.ClientSession(f"http://{address}", headers=no_gzip, raise_for_status=True) as session:
+    headers = {"accept-encoding": "identity"}
+    if token := tokens.token_for(case):
+        headers["authorization"] = f"Bearer {token}"
+    async with aiohttp.ClientSession(f"http://{address}", headers=headers, raise_for_status=True) as session:
 
         async def submit(body: bytes) -> bytes:
-            headers = {"content-type": "application/json"}
-            async with session.post("/orders", data=body, headers=headers) as reply:
+            content_type = {"content-type": "application/json"}
+            async with session.post("/orders", data=body, headers=content_type) as reply:
                 return await reply.read()
 
         async def list_orders() -> bytes:
@@ -34,6 +37,8 @@ async def over_http(address: str, case: Case) -> AsyncIterator[Caller]:
         if case.work is Work.REQUEST:
             body = orders.ORDER_LIST.dump_json(orders.large_request())
             yield Caller(functools.partial(submit, body), int)
+        elif case.work is Work.STREAM:
+            yield Caller(list_orders, _lines_to_models)
         else:
             yield Caller(list_orders, functools.partial(orders.ORDER_LIST.validate_json, extra="forbid"))
 
@@ -50,6 +55,11 @@ async def over_grpc(address: str, case: Case) -> AsyncIterator[Caller]:
             method = getattr(stub, f"List{case.work.capitalize()}")
             request = orders_pb2.ListRequest(limit=case.size)
             yield Caller(functools.partial(method, request), _to_models)
+
+
+def _lines_to_models(body: bytes) -> list[orders.Order]:
+    results = [json.loads(line)["result"] for line in body.splitlines()]
+    return orders.ORDER_LIST.validate_python(results, extra="forbid")
 
 
 def _to_models(reply: orders_pb2.OrderList) -> list[orders.Order]:

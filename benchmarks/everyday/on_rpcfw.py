@@ -7,7 +7,7 @@ import functools
 from collections.abc import AsyncIterator
 
 import rpcfw
-from benchmarks.everyday import clients
+from benchmarks.everyday import clients, tokens
 from benchmarks.everyday.cases import Case, Work
 from benchmarks.everyday.orders import (
     DATACLASSES,
@@ -20,15 +20,18 @@ from benchmarks.everyday.orders import (
     OrderView,
     checksum,
     large_request,
+    new_models,
 )
 from benchmarks.everyday.subject import Caller, EverydaySubject
+from rpcfw.auth import BearerToken
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 
-_PACKAGES = ("pydantic", "msgspec", "sqlalchemy", "uvloop")
+SERVICE_NAME = "everyday.Orders"
+PACKAGES = ("pydantic", "msgspec", "sqlalchemy", "uvloop")
 
 
-@rpcfw.service("everyday.Orders")
+@rpcfw.service(SERVICE_NAME)
 class Orders:
     """The service under measurement."""
 
@@ -48,6 +51,15 @@ class Orders:
     async def list_dicts(self, limit: int) -> list[Order]:
         return DICTS[:limit]
 
+    @rpcfw.http.get("/new")
+    async def list_new(self, limit: int) -> list[Order]:
+        return new_models(limit)
+
+    @rpcfw.http.get("/stream")
+    async def stream_models(self, limit: int) -> AsyncIterator[Order]:
+        for order in MODELS[:limit]:
+            yield order
+
     @rpcfw.http.post("/orders")
     async def submit(self, orders: list[Order]) -> int:
         return checksum(orders)
@@ -64,10 +76,18 @@ async def serving(*protocol_types: type[Http | Grpc]) -> AsyncIterator[str]:
 @contextlib.asynccontextmanager
 async def over_native(address: str, case: Case) -> AsyncIterator[Caller]:
     """Yield the call of a case, with rpcfw's stub."""
-    async with rpcfw.connect(f"tcp://{address}") as client:
+    token = tokens.token_for(case)
+    middleware = [BearerToken(token)] if token else []
+    async with rpcfw.connect(f"tcp://{address}", middleware=middleware) as client:
         stub = client.stub(Orders)
+
+        async def read_stream() -> list[Order]:
+            return [order async for order in stub.stream_models(case.size)]
+
         if case.work is Work.REQUEST:
             yield Caller(functools.partial(stub.submit, large_request()), int)
+        elif case.work is Work.STREAM:
+            yield Caller(read_stream, list)
         else:
             method = getattr(stub, f"list_{case.work}")
             to_models = functools.partial(ORDER_LIST.validate_python, from_attributes=True)
@@ -75,7 +95,7 @@ async def over_native(address: str, case: Case) -> AsyncIterator[Caller]:
 
 
 SUBJECTS = {
-    "json": EverydaySubject(functools.partial(serving, Http), clients.over_http, _PACKAGES),
-    "grpc": EverydaySubject(functools.partial(serving, Grpc), clients.over_grpc, _PACKAGES),
-    "native": EverydaySubject(serving, over_native, _PACKAGES),
+    "json": EverydaySubject(functools.partial(serving, Http), clients.over_http, PACKAGES),
+    "grpc": EverydaySubject(functools.partial(serving, Grpc), clients.over_grpc, PACKAGES),
+    "native": EverydaySubject(serving, over_native, PACKAGES),
 }

@@ -149,6 +149,11 @@ DICTS = _build(dict, dict, max(SIZES))
 ORDER_LIST = pydantic.TypeAdapter(list[Order])
 
 
+def new_models(count: int) -> list[Order]:
+    """Return models that nothing else refers to."""
+    return ORDER_LIST.validate_python(DICTS[:count])
+
+
 @functools.cache
 def large_request() -> list[Order]:
     """Return the orders of the large request."""

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
-from benchmarks.everyday.cases import CALLS, PROTOCOLS, STARTUP, Case, Pairing, Row, Work
+from benchmarks.everyday.cases import CALLS, PROTOCOLS, STARTUP, Case, Pairing, Row, Section, Work
 from benchmarks.figures import GREY, OURS, PEERS, STYLE
 from benchmarks.results import Series
 from benchmarks.tables import times
@@ -24,12 +24,12 @@ _LABEL_ROOM = 1.35
 
 
 def draw(series: Mapping[Row, Series], path: Path) -> None:
-    """Write the chart of a complete run to an SVG file."""
+    """Write the chart of a complete run to an SVG file. It omits the rows with features."""
     # Only --publish requires matplotlib.
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    ratios = {row: median(each.ratios) for row, each in series.items()}
+    ratios = {row: median(each.ratios) for row, each in series.items() if row.section is Section.PLAIN}
     startup = ratios.pop(Row(STARTUP, Case(Work.STARTUP)))
     caption = (
         "The number in a label is the number of rows in the result. "

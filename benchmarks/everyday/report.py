@@ -1,30 +1,47 @@
-"""A measurement as a table and as a JSON document."""
+"""A measurement as tables and as a JSON document."""
 
 from __future__ import annotations
 
 from statistics import median
 
 from benchmarks import machine
-from benchmarks.everyday.cases import Row
+from benchmarks.everyday.cases import Row, Section
 from benchmarks.everyday.rounds import Measurement
 from benchmarks.results import RPCFW, Series
 from benchmarks.tables import Table, number, times
 
-_HEADER = ("Row", "rpcfw", "Peer", "Peer's time", "Ratio", "Range", "Goal", "Result")
+_HEADER = ("Row", "rpcfw", "Compared with", "Its time", "Ratio", "Range", "Goal", "Result")
+_TITLES = {
+    Section.PLAIN: "Server CPU time in microseconds, per call or startup, with one call in flight",
+    Section.FEATURES: "Server CPU time in microseconds per call, with and without a feature",
+    Section.TOGETHER: "Server CPU time in microseconds per call, with a session, a middleware and a JWT",
+}
+_VERDICTS = {True: "met", False: "missed", None: ""}
 
 
-def table(measurement: Measurement) -> Table:
-    """Return a table with the times, the ratio and the goal of each row."""
-    rows = [_cells(row, series) for row, series in measurement.series.items()]
-    met = sum(bool(series.met) for series in measurement.series.values())
-    versions = ", ".join(f"{name} {version}" for name, version in measurement.versions.items())
+def text(measurement: Measurement) -> str:
+    """Return a table for each measured section, followed by the number of goals met and the environment."""
+    tables = [_table(measurement, section) for section in Section]
+    verdicts = [series.met for series in measurement.series.values() if series.met is not None]
     notes = [
-        f"{met} of {len(rows)} goals met. Values are medians, and ratios are computed within a round.",
-        "{cpu}, {cores} cores, {python}".format_map(machine.described()),
-        versions,
+        f"{sum(verdicts)} of {len(verdicts)} goals met. Values are medians, and ratios are computed within a round.",
+        hardware(),
+        ", ".join(f"{name} {version}" for name, version in measurement.versions.items()),
     ]
-    title = "Server CPU time in microseconds, per call or startup, with one call in flight"
-    return Table(title, _HEADER, rows, "\n  ".join(notes))
+    parts = [table.text() for table in tables if table.rows]
+    return "\n\n".join([*parts, "\n".join(notes)])
+
+
+def hardware() -> str:
+    """Return the processor, the number of cores and the Python version."""
+    return "{cpu}, {cores} cores, {python}".format_map(machine.described())
+
+
+def goal(row: Row) -> str:
+    """Return the highest acceptable ratio of a row, or an empty string if it has no goal."""
+    if row.pairing.at_most is None:
+        return ""
+    return f"<= {row.pairing.at_most}x"
 
 
 def document(measurement: Measurement) -> dict[str, object]:
@@ -33,17 +50,22 @@ def document(measurement: Measurement) -> dict[str, object]:
     return {"machine": machine.described(), "versions": measurement.versions, "rows": rows}
 
 
+def _table(measurement: Measurement, section: Section) -> Table:
+    rows = [_cells(row, series) for row, series in measurement.series.items() if row.section is section]
+    return Table(_TITLES[section], _HEADER, rows)
+
+
 def _cells(row: Row, series: Series) -> list[str]:
     peer = row.pairing.peer
     return [
-        f"{row.pairing.title:<7}  {row.case.title}",
+        f"{row.pairing.title:<7}  {row.title}",
         number(median(series.cpu_us(RPCFW))),
         peer,
         number(median(series.cpu_us(peer))),
         times(median(series.ratios)),
         f"{min(series.ratios):.2f}-{max(series.ratios):.2f}",
-        f"<= {row.pairing.at_most:.1f}x",
-        "met" if series.met else "missed",
+        goal(row),
+        _VERDICTS[series.met],
     ]
 
 
@@ -52,6 +74,8 @@ def _entry(row: Row, series: Series) -> dict[str, object]:
         "protocol": row.pairing.protocol,
         "kind": row.case.work,
         "size": row.case.size or None,
+        "feature": row.case.feature,
+        "in_flight": row.case.in_flight,
         "peer": row.pairing.peer,
         "ratio": round(median(series.ratios), 4),
         "at_most": row.pairing.at_most,

@@ -31,7 +31,7 @@ class Measurement:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Turn:
-    """One subject doing one case. The native and gRPC rows share grpcio's turn."""
+    """One subject doing one case. Rows with the same peer share its turn."""
 
     module: str
     case: Case
@@ -66,12 +66,15 @@ class Sampler:
 
 
 def schedule(rows: Sequence[Row], rounds: int) -> list[Turn]:
-    """Return the turns of all rounds. The turns of a case are adjacent, and every other round is reversed."""
+    """Return the turns of all rounds. A peer's turn is in the middle of its rows, and every other round is reversed."""
+    by_peer: dict[Turn, list[Turn]] = {}
+    for row in rows:
+        ours, theirs = _turns(row)
+        by_peer.setdefault(theirs, []).append(ours)
     turns = []
-    for case in dict.fromkeys(row.case for row in rows):
-        pairings = [row.pairing for row in rows if row.case == case]
-        modules = [module for pairing in pairings for module in (pairing.ours, pairing.theirs)]
-        turns += [Turn(module, case) for module in dict.fromkeys(modules)]
+    for theirs, compared in by_peer.items():
+        middle = (len(compared) + 1) // 2
+        turns += [*compared[:middle], theirs, *compared[middle:]]
     scheduled = []
     for _ in range(rounds):
         scheduled += turns
@@ -97,7 +100,7 @@ def measure(rows: Sequence[Row], rounds: int, seconds: float, library: Path) -> 
                 sample = sampler.sample(turn, seconds)
                 cpu_us(sample, "server")  # raises if the time could not be measured
             except SubjectFailed as error:
-                raise SubjectFailed(f"{turn.module}, {turn.case.title}: {error}") from error
+                raise SubjectFailed(f"{turn.module}, {turn.case.key}: {error}") from error
             samples[turn].append(Round.of(sample))
             bar.advance(estimate_s)
     series = {row: _series(row, samples) for row in rows}
@@ -115,10 +118,13 @@ def _estimates_s(turns: Sequence[Turn], seconds: float) -> Iterator[float]:
         started.add(turn.module)
 
 
+def _turns(row: Row) -> tuple[Turn, Turn]:
+    """Return rpcfw's turn and the peer's."""
+    return Turn(row.pairing.ours, row.case), Turn(row.pairing.theirs, row.peer_case)
+
+
 def _series(row: Row, samples: Mapping[Turn, list[Round]]) -> Series:
     pairing = row.pairing
-    rounds = {
-        RPCFW: samples[Turn(pairing.ours, row.case)],
-        pairing.peer: samples[Turn(pairing.theirs, row.case)],
-    }
-    return Series(pairing.title, row.case.title, rounds, at_most=pairing.at_most)
+    ours, theirs = _turns(row)
+    rounds = {RPCFW: samples[ours], pairing.peer: samples[theirs]}
+    return Series(pairing.title, row.title, rounds, at_most=pairing.at_most)

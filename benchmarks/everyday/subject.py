@@ -47,7 +47,7 @@ def check(case: Case, answer: Answer) -> None:
 
 
 class EverydaySubject(Subject):
-    """A server, and a client that makes one call at a time. `Task.case` is the key of a `Case`.
+    """A server, and a client that keeps the calls of a case in flight. `Task.case` is the key of a `Case`.
 
     Args:
         serving: runs the server, and yields its host and port.
@@ -77,13 +77,19 @@ class EverydaySubject(Subject):
 
     async def _measure(self, address: str, case: Case, seconds: float) -> Sample:
         async with self.calling(address, case) as caller:
-            reply = await caller.send()  # also opens the connection and warms up the server
+            # The first calls also open the connections and warm up the server.
+            replies = await asyncio.gather(*(caller.send() for _ in range(case.in_flight)))
             if case not in self._checked:
-                check(case, caller.read(reply))
+                check(case, caller.read(replies[0]))
                 self._checked.add(case)
             count = 0
             meter = Meter()
-            while count < _MIN_CALLS or meter.elapsed_s < seconds:
-                await caller.send()
-                count += 1
+
+            async def keep_calling() -> None:
+                nonlocal count
+                while count < _MIN_CALLS or meter.elapsed_s < seconds:
+                    await caller.send()
+                    count += 1
+
+            await asyncio.gather(*(keep_calling() for _ in range(case.in_flight)))
             return meter.sample(count)

@@ -1,0 +1,44 @@
+"""Writes the ratios of the rows with features into the manual's page of benchmarks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from statistics import median
+
+from benchmarks.everyday import report
+from benchmarks.everyday.cases import Row, Section
+from benchmarks.results import Series
+from benchmarks.tables import Table, times
+
+_HEADER = ("Call", "Compared with", "Native", "JSON", "Goal")
+
+
+def write(series: Mapping[Row, Series], page: Path) -> None:
+    """Replace the text between the markers of each section with the table of a complete run."""
+    text = page.read_text(encoding="utf-8")
+    for section in (Section.FEATURES, Section.TOGETHER):
+        # The colon hides these markers from `benchmarks.page`, which replaces the page's other tables.
+        start = f"<!-- everyday: {section} -->"
+        end = f"<!-- end of everyday: {section} -->"
+        before, rest = text.split(start)
+        _, after = rest.split(end)
+        _, _, table = _table(series, section).markdown().partition("\n\n")  # without the heading
+        text = f"{before}{start}\n\n{table}\n\n{end}{after}"
+    page.write_text(text, encoding="utf-8")
+
+
+def _table(series: Mapping[Row, Series], section: Section) -> Table:
+    """Return a table with both protocols side by side."""
+    rows = [row for row in series if row.section is section]
+    over_json = {row.case: series[row] for row in rows if row.pairing.protocol == "json"}
+    cells = [
+        [row.title, row.pairing.peer, _ratio(series[row]), _ratio(over_json[row.case]), report.goal(row)]
+        for row in rows
+        if row.pairing.protocol == "native"
+    ]
+    return Table(section, _HEADER, cells, f"Measured on {report.hardware()}.")
+
+
+def _ratio(series: Series) -> str:
+    return times(median(series.ratios))
