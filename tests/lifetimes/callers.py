@@ -6,7 +6,7 @@ import random
 
 import rpcfw
 from tests.lifetimes.ledger import OVERWRITTEN, cells_of, fill
-from tests.lifetimes.services import EDIT, ITEMS, Handle, new_cells, wrap
+from tests.lifetimes.services import EDIT, ITEMS, TIMES, Handle, new_cells, wrap
 from tests.protocols.http.raw import Connection
 
 SHORT_S = 0.05
@@ -95,6 +95,9 @@ class Caller:
         fill(cells_of(result), OVERWRITTEN)
         if self.plan.method.value == "reference":
             handles.append(result[1])
+        if self.plan.method.value == "table":
+            times = result["times"] if isinstance(result, dict) else result.times
+            self.ledger.require(len(times) == TIMES, "a resized dict in a result", times)
 
     async def _send(self, cells, metadata):
         callback = None
@@ -117,7 +120,7 @@ class Caller:
         place, cells = self.scenario.place, [int(cell) for cell in cells]
         body = {
             "number": self.number,
-            "value": {"cells": cells} if self.plan.method.value == "record" else cells,
+            "value": {"cells": cells} if self.plan.method.value in ("record", "table") else cells,
         }
         with contextlib.closing(await Connection.open(self.scenario.urls[0], place.transports)) as connection:
             try:

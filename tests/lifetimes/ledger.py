@@ -2,6 +2,7 @@
 
 import contextlib
 import dataclasses
+import datetime
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,10 +15,18 @@ class Record:
     cells: NDArray[np.int64]
 
 
+@dataclasses.dataclass
+class Table:
+    """Other code resizes `times` while the method's thread encodes it."""
+
+    cells: list[int]
+    times: dict[str, datetime.datetime] = dataclasses.field(default_factory=dict)
+
+
 def cells_of(value):
     """Return the mutable numbers in an argument or a result."""
     match value:
-        case Record(cells) | {"cells": cells} | tuple([cells, _]):
+        case Record(cells) | Table(cells) | {"cells": cells} | tuple([cells, _]):
             return cells
     return value
 

@@ -64,8 +64,11 @@ def plan_of(seed):
     interruptions = ["none", "none", *rng.sample(INTERRUPTIONS, pick(0, 1, 1, 2, 2))]
     # A process that waits for its stream to be read looks busy, so nothing may block that stream.
     must_flow = in_process and kind == "stream"
+    runner = "process" if in_process else pick(*RUNNERS)
+    if runner == "thread" and value == "list" and seed % 3:
+        value = "table"
     return Plan(
-        Method("process" if in_process else pick(*RUNNERS), kind, value, dependency, repeats),
+        Method(runner, kind, value, dependency, repeats),
         protocol,
         policy,
         middleware=pick("none", "none", "awaits", "edits", unless=must_flow),

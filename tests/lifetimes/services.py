@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import dataclasses
+import datetime
 import functools
 import socket
 import threading
@@ -12,10 +13,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 import rpcfw
-from tests.lifetimes.ledger import OVERWRITTEN, Record, cells_of, fill
+from tests.lifetimes.ledger import OVERWRITTEN, Record, Table, cells_of, fill
 from tests.lifetimes.plan import Method
 
 ITEMS = 2
+TIMES = 3
+"""The number of times in a returned `Table`."""
 BAD = "not a number"
 EDIT = 1_000
 """Editing middleware adds this to the first cell of a result."""
@@ -43,18 +46,41 @@ TYPES = {
     "array": NDArray[np.int64],
     "list": list[int],
     "record": Record,
+    "table": Table,
     "reference": tuple[list[int], rpcfw.Ref[Handle] | None],
 }
 
 
 def new_cells(plan):
-    return (
-        [0] * plan.length if plan.method.value in ("list", "reference") else np.zeros(plan.length, np.int64)
-    )
+    is_list = plan.method.value in ("list", "table", "reference")
+    return [0] * plan.length if is_list else np.zeros(plan.length, np.int64)
 
 
 def wrap(plan, cells, handle=None):
-    return {"record": Record(cells), "reference": (cells, handle)}.get(plan.method.value, cells)
+    wrapped = {"record": Record(cells), "table": Table(cells), "reference": (cells, handle)}
+    return wrapped.get(plan.method.value, cells)
+
+
+class ResizingZone(datetime.tzinfo):
+    """UTC. When a thread first encodes a time in this zone, it pauses while the event loop resizes the dict."""
+
+    def __init__(self, loop, times, number):
+        self.loop, self.times, self.number, self.thread = loop, times, number, threading.current_thread()
+
+    def utcoffset(self, time):
+        if self.times is not None and threading.current_thread() is self.thread:
+            times, self.times = self.times, None
+            self.loop.call_soon_threadsafe(
+                times.clear if self.number % 2 else lambda: times.update(more=time)
+            )
+            self.loop.pause_thread(f"encoder {self.number}")
+        return datetime.timedelta()
+
+    def dst(self, time):
+        return None
+
+    def tzname(self, time):
+        return "UTC"
 
 
 def result_of(plan, number, cells, new_handle=lambda: None):
@@ -66,7 +92,9 @@ def result_of(plan, number, cells, new_handle=lambda: None):
         return None
     fill(cells, number)
     handle = new_handle() if plan.method.value == "reference" else None
-    return wrap(plan, BAD if outcome == "bad result" else cells, handle)
+    # Without exit code, JSON writes text in a list field as it is, but it rejects a dict.
+    bad = {BAD: 1} if plan.method.value == "table" else BAD
+    return wrap(plan, bad if outcome == "bad result" else cells, handle)
 
 
 @contextlib.contextmanager
@@ -144,7 +172,11 @@ class Worker:
     def _compute_in_thread(self, number, value):
         self._buffer()
         self.loop.pause_thread(f"method {number}")
-        return self._result(number)
+        result = self._result(number)
+        if isinstance(result, Table):
+            time = datetime.datetime(2025, 1, 1, tzinfo=ResizingZone(self.loop, result.times, number))
+            result.times.update({f"time {place}": time for place in range(TIMES)})
+        return result
 
     @rpcfw.batched(max_size=2, max_wait_s=0.005)
     async def _batch(self, numbers):

@@ -34,7 +34,8 @@ def test_the_default_sample_combines_each_feature_with_each_ending():
     for ending in (*OUTCOMES, *INTERRUPTIONS):
         matching = [plan for plan in plans if any(ending in each for each in plan.endings)]
         assert features <= {feature for plan in matching for feature in plan.features()}, ending
-    assert {"runner=process", "kind=oneway"} <= {feature for plan in plans for feature in plan.features()}
+    rare = {"runner=process", "kind=oneway", "value=table"}
+    assert rare <= {feature for plan in plans for feature in plan.features()}
 
 
 @pytest.mark.slow
