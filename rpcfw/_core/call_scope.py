@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextvars import ContextVar
-from types import TracebackType
-from typing import Any
+from types import AsyncGeneratorType, TracebackType
+from typing import Any, Final
 
 from rpcfw._core.call import Call
 from rpcfw._core.items import aclosing
@@ -17,6 +17,8 @@ passed_guards: ContextVar[bool | None] = ContextVar("rpcfw_passed_guards", defau
 """Whether the current call has passed its guards, or None if none has started."""
 call_thread: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_call_thread", default=(None, None))
 """The `ServerContext` of a call, and the executor of the thread that its dependencies have reserved."""
+_manager_of: Final = contextlib.asynccontextmanager(lambda generator: generator)
+"""Returns an async generator as a context manager."""
 
 
 class CallScope:
@@ -26,14 +28,14 @@ class CallScope:
     result. The server does not cancel exit code, so that a deadline cannot interrupt a commit or leak a connection.
 
     Attributes:
-        exits: The `__aexit__` functions, which run in reverse order.
+        exits: The `__aexit__` functions, and the generators that wait at their `yield`. They run in reverse order.
     """
 
     __slots__ = ("call", "exits")
 
     def __init__(self, call: Call) -> None:
         self.call = call
-        self.exits: list[Exit] = []
+        self.exits: list[Exit | AsyncGeneratorType[Any, None]] = []
 
     async def enter(self, manager: contextlib.AbstractAsyncContextManager[Any]) -> Any:
         """Enter a context manager until the call ends, and return its value."""
@@ -41,9 +43,17 @@ class CallScope:
         self.exits.append(manager.__aexit__)
         return value
 
+    async def start(self, generator: AsyncGeneratorType[Any, None]) -> Any:
+        """Run a generator up to its `yield`, and return that value. This is faster than a context manager."""
+        async for value in generator:
+            self.exits.append(generator)
+            return value
+        raise RuntimeError("generator didn't yield")
+
     def check_items(self) -> None:
         """Make an invalid stream item fail the call, if there is exit code that would commit it."""
         if self.exits and (context := context_of(self.call)) is not None:
+            context.commits_items = True
             context.check_items()
 
     async def __aenter__(self) -> None:
@@ -52,37 +62,64 @@ class CallScope:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if not self.exits:
+        await (self.commit() if error is None else self.abort(error))
+
+    async def commit(self) -> None:
+        """Run the exit code of a call that has succeeded. If a part of it fails, the rest receives that error."""
+        exits = self.exits
+        if not exits:
             return
         context: Any = self.call.server_context
-        if error is not None:
-            detach_error(error)
-        elif hasattr(context, "before_commit"):  # the rest of the request may still be invalid
+        if hasattr(context, "before_commit"):  # the rest of the request may still be invalid
             try:
                 await context.before_commit()
             except BaseException as problem:
-                await self.__aexit__(type(problem), problem, None)
+                await self.abort(problem)
                 raise
         can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
         if can_shield:
             context.shielded += 1  # scopes overlap if the handler outlives its call
         try:
-            await self._exit(error)
+            while exits:
+                last = exits.pop()
+                if not isinstance(last, AsyncGeneratorType):
+                    await last(None, None, None)
+                    continue
+                async for _ in last:
+                    await last.aclose()
+                    raise RuntimeError("generator didn't stop")
+        except BaseException as problem:
+            await self._unwind(problem)
+            raise
         finally:
             if can_shield:
                 context.shielded -= 1
 
-    async def _exit(self, error: BaseException | None) -> None:
+    async def abort(self, error: BaseException) -> None:
+        """Raise the error of a failed call in its exit code, which may raise another one."""
+        if not self.exits:
+            return
+        detach_error(error)
+        context: Any = self.call.server_context
+        can_shield = hasattr(context, "shielded")
+        if can_shield:
+            context.shielded += 1
+        try:
+            await self._unwind(error)
+        finally:
+            if can_shield:
+                context.shielded -= 1
+
+    async def _unwind(self, error: BaseException) -> None:
         while self.exits:
+            last = self.exits.pop()
+            leave = _manager_of(last).__aexit__ if isinstance(last, AsyncGeneratorType) else last
             try:
-                if error is None:
-                    await self.exits.pop()(None, None, None)
-                else:
-                    await self.exits.pop()(type(error), error, error.__traceback__)
+                await leave(type(error), error, error.__traceback__)
             except BaseException as problem:
                 if getattr(problem, "exceptions", None) == (error,):
                     continue  # a task group has wrapped the error, which would hide its code from the caller
-                await self._exit(problem)
+                await self._unwind(problem)
                 raise
 
 

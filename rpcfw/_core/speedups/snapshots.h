@@ -10,7 +10,7 @@ static inline int is_scalar(PyObject *value) {
 static int copy_entry(PyObject *rules, PyObject *found, PyObject *dict, PyObject *key, PyObject *value) {
     if (is_scalar(value)) return 0;
     PyObject *copy = copied(rules, found, value);
-    int status = copy == NULL ? -1 : PyDict_SetItem(dict, key, copy);
+    int status = copy == NULL ? -1 : copy == value ? 0 : PyDict_SetItem(dict, key, copy);
     Py_XDECREF(copy);
     return status;
 }
@@ -92,5 +92,9 @@ static PyObject *copied(PyObject *rules, PyObject *found, PyObject *value) {
 
 static PyObject *snapshot(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 3 || !PyDict_Check(given[0])) return PyErr_Format(PyExc_TypeError, "expected rules, a list and a value");
-    return copied(given[0], given[1], given[2]);
+    /* A thousand new rows would start several collections, which take longer than the copy and find no garbage. */
+    int was_enabled = PyGC_Disable();
+    PyObject *copy = copied(given[0], given[1], given[2]);
+    if (was_enabled) PyGC_Enable();
+    return copy;
 }

@@ -70,7 +70,7 @@ class Run:
         self._owner = context_of(call)
         if self._owner is not None and self._owner.after_exit is not None:
             self.state.commit = OuterCommit()
-            self._owner.after_exit.append(self._on_exit)
+            self._owner.after_exit += (self._on_exit,)
         self.task: asyncio.Task[Any] = loop.create_task(run(self.state), name=call.method.path)
         self.task.add_done_callback(_retrieve_exception)
 

@@ -121,8 +121,8 @@ class _ReflectionCall(GrpcCall, eq=False):
     def prepare_reply(self, spec: object, result: Any, source: Any, /) -> None:
         pass
 
-    def check_items(self) -> None:
-        """Do nothing, because the items are not those of the method."""
+    def check_reply(self, spec: object, result: Any, source: Any, body: Any, /) -> None:
+        """Do nothing, because the result is not sent, and the items are not those of the method."""
 
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None]:
         codec = cast("_ReflectionAdapter", self.codec)
