@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import GenericAlias
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -61,6 +60,7 @@ from rpcfw._protocols.http.operations import (
     repeated_items,
     validates_input,
 )
+from rpcfw._protocols.http.urlencoded import parse_pairs
 from rpcfw.errors import Code, RpcError
 
 Parts = dict[str, list[File]]
@@ -489,8 +489,8 @@ def parse_query(query: str) -> dict[str, list[str]]:
     """Return the values of each parameter in a query string. Raises MessageError."""
     texts: dict[str, list[str]] = {}
     try:
-        for name, text in parse_qsl(query, keep_blank_values=True, errors="strict"):
-            texts.setdefault(name, []).append(text)
+        for name, text in parse_pairs(query.encode()):
+            texts.setdefault(name.decode(), []).append(text.decode())
     except ValueError:
         raise MessageError("the query string is not valid percent-encoded UTF-8") from None
     return texts

@@ -1,0 +1,35 @@
+"""Parses URL-encoded text in time and memory that are proportional to its size.
+
+`urllib.parse` runs Python code and creates several objects for each percent sign.
+"""
+
+from __future__ import annotations
+
+import binascii
+import string
+from collections.abc import Iterator
+from typing import Final
+
+_HEX_AS_ZERO: Final = bytes.maketrans(
+    string.hexdigits.encode() + b"\x01", b"0" * len(string.hexdigits) + b"."
+)
+_PERCENT_TO_EQUALS: Final = bytes(ord("%") ^ ord("=") if byte == 1 else 0 for byte in range(256))
+
+
+def parse_pairs(data: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the decoded name and value of each field. A field without an equals sign has an empty value."""
+    for field in data.replace(b"+", b" ").split(b"&"):
+        if field:
+            name, _, value = field.partition(b"=")
+            yield _unescaped(name), _unescaped(value)
+
+
+def _unescaped(data: bytes) -> bytes:
+    """Replace each ``%XX`` with its byte, and keep any other percent sign."""
+    if data.find(b"%") < 0:
+        return data
+    # Quoted-printable has the same escapes with "=" in place of "%", and its decoder is written in C.
+    data = data.replace(b"=", b"%3D")
+    marked = data.translate(_HEX_AS_ZERO).replace(b"%00", b"\x0100")  # byte 1 marks each valid escape
+    changes = int.from_bytes(marked.translate(_PERCENT_TO_EQUALS))
+    return binascii.a2b_qp((int.from_bytes(data) ^ changes).to_bytes(len(data)))
