@@ -13,6 +13,7 @@ import datetime
 import functools
 import math
 import re
+import sys
 import warnings
 from collections.abc import Callable
 from typing import Any, Final
@@ -39,7 +40,9 @@ _SMALL_DOCUMENT: Final = 10_000
 """`json_format` parses an invalid document of up to this many values again, because its error has the full path."""
 _SMALL_PART: Final = 100
 _CHARACTERS_PER_VALUE: Final = 16
-_LARGE_FLOAT: Final = 3e38
+_MAX_FLOAT: Final = 2.0**128 - 2.0**104
+_ROUNDS_TO_INFINITY: Final = 2.0**128 - 2.0**103
+"""The smallest number that is too large for a 32-bit float."""
 _TIMESTAMP: Final = re.compile(
     r"(\d{4})-(\d\d?)-(\d\d?)T(\d\d?):(\d\d?):(\d\d?)(?:\.(\d{0,9}))?(?:Z|([-+])([01]?\d|2[0-3]):([0-5]\d))",
     re.ASCII,
@@ -224,7 +227,7 @@ def _is_vector(field: Any, items: list[Any]) -> bool:
     """Return whether a list has only numbers that need no conversion."""
     if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
         with contextlib.suppress(OverflowError):
-            return {*map(type, items)} <= {int, float} and sum(map(abs, items)) < _LARGE_FLOAT
+            return {*map(type, items)} <= {int, float} and sum(map(abs, items)) <= _MAX_FLOAT
     return field.cpp_type <= field.CPPTYPE_UINT64 and {*map(type, items)} == {int}
 
 
@@ -275,7 +278,7 @@ def _enum_reader(field: Any, is_strict: bool) -> Read:
 
 
 def _float_reader(field: Any) -> Read:
-    limit = math.inf if field.type == field.TYPE_DOUBLE else _LARGE_FLOAT
+    largest = sys.float_info.max if field.type == field.TYPE_DOUBLE else _MAX_FLOAT
 
     def read(value: Any) -> Any:
         if type(value) not in (float, int, str):
@@ -284,10 +287,14 @@ def _float_reader(field: Any) -> Read:
             number = float(value)
         except (ValueError, OverflowError):
             raise UncommonError from None
-        if abs(number) < limit or value in ("NaN", "Infinity", "-Infinity"):
+        if abs(number) <= largest:
             return number
+        if abs(number) < _ROUNDS_TO_INFINITY:
+            return math.copysign(largest, number)
         if value == "nan" or (type(value) is float and not math.isfinite(value)):
             raise UncommonError
+        if type(value) is str and value.rstrip()[-1].isalpha():  # a spelling of NaN or Infinity
+            return number
         return float(_checked(field, value))
 
     return read
@@ -395,9 +402,18 @@ def _timestamp(cls: Any, value: Any) -> Any:
 def _field_mask(cls: Any, value: Any) -> Any:
     if type(value) is not str or "_" in value:
         return _rejected(value, 'a FieldMask must be a string without "_"')
-    if not value.islower():
-        value = value.translate({ord(each): f"_{each.lower()}" for each in set(value) if each.isupper()})
-    return {"paths": value.split(",") if value else []}
+    return {"paths": _snake_case(value).split(",") if value else []}
+
+
+def _snake_case(text: str) -> str:
+    if text.islower():
+        return text
+    capitals = {each: f"_{each.lower()}" for each in set(text) if each.isupper()}
+    if not text.isascii():
+        return text.translate(str.maketrans(capitals))
+    for capital, replacement in capitals.items():  # with so few letters, this is faster than `translate`
+        text = text.replace(capital, replacement)
+    return text
 
 
 def _mistyped(value: Any, expected: str) -> Any:

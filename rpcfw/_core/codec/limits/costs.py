@@ -78,6 +78,7 @@ class Cost:
         named: The members of an untagged union, by their names on the wire.
         plain: The classes of values that a union accepts as they are.
         branches: How many members of a recursive union pydantic may try on the same value.
+        per_comma: The price of each comma in a string that may be split into a list.
     """
 
     size: int = 0
@@ -93,6 +94,7 @@ class Cost:
     named: dict[str, Cost] = dataclasses.field(default_factory=dict)
     plain: tuple[type, ...] = ()
     branches: int = 1
+    per_comma: int = 0
     is_recursive: bool = True  # until its parts are known
 
     def parts(self) -> tuple[Cost, ...]:
@@ -128,6 +130,7 @@ class CostModel:
         has_ints: Whether a message can repeat integers.
         enums: The enums that a message can repeat, and that create a member for an unknown number.
         branches: The highest `Cost.branches`.
+        splits_strings: Whether any cost has a `Cost.per_comma`. It must not exceed `per_value`.
     """
 
     def __init__(self, node: Node) -> None:
@@ -139,6 +142,7 @@ class CostModel:
         self.has_ints = False
         self.enums: set[type[enum.Enum]] = set()
         self.branches = 1
+        self.splits_strings = False
         self._known: dict[object, Cost] = {}
         self._open: list[object] = []
         self.root = self._cost(node, repeats=False)

@@ -54,11 +54,13 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
         if suspects <= MAX_DEPTH and not may_exceed(model, Counts(suspects, len(data))):
             return
     containers, commas, depth = _measure(data)
-    counts = Counts(containers, containers + commas)
+    counts = at_most = Counts(containers, containers + commas)
+    if model.splits_strings:  # a comma in a string can also start a value, even if it is escaped
+        at_most = Counts(containers, containers + data.count(b",") + data.count(b"\\u002"))
     with _reporting_limits():
         check_counts(model, Counts(containers, commas), "arrays and objects")
         check_prices([price_of_counts(model, counts, is_json=True)])
-        if depth <= MAX_DEPTH and may_exceed(model, counts, is_json=True):
+        if depth <= MAX_DEPTH and may_exceed(model, at_most, is_json=True):
             check_price(model, counts, lambda: json.loads(data), _recount, is_json=True)  # it accepts NaN too
     if depth > MAX_DEPTH:
         raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")

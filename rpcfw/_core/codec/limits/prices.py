@@ -33,6 +33,8 @@ def prices_of(
             if cost.plain:
                 values = [each for each in values if type(each) not in cost.plain]
             yield len(values) * cost.size
+            if cost.per_comma:
+                yield cost.per_comma * sum(each.count(",") for each in values if type(each) is str)
             if cost.named and not is_json:
                 unnamed = _pass_named(cost, values, below)
                 yield (len(values) - len(unnamed)) * HOOK_BYTES

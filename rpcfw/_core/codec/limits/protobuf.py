@@ -50,10 +50,25 @@ _JSON_FIELD_BYTES = 2 * FIELD_BYTES
 _JSON_SCALAR_BYTES = 128
 """The price of a list item or map value in JSON, which that parser also visits."""
 _JSON_VALUE_BYTES = 1024
-_UNTYPED = tuple(f"google.protobuf.{name}" for name in ("Value", "Struct", "ListValue", "Any", "FieldMask"))
-"""The messages whose JSON is priced without a type. A `FieldMask` is among them because it is slow to convert."""
-_ANY_JSON = Cost(_JSON_VALUE_BYTES)
-_ANY_JSON.members = (Cost(items=_ANY_JSON), Cost(entries=(Cost(), _ANY_JSON)))
+_MASK_PATH_BYTES = 256
+"""The price of a path in the JSON of a `FieldMask`, which is one string with commas."""
+
+
+def _untyped_json(per_comma: int) -> Cost:
+    """Return the cost of any JSON value."""
+    cost = Cost(_JSON_VALUE_BYTES, per_comma=per_comma)
+    cost.members = (Cost(items=cost), Cost(entries=(Cost(), cost)))
+    return cost
+
+
+_UNTYPED = {
+    "google.protobuf.Value": _untyped_json(0),
+    "google.protobuf.Struct": _untyped_json(0),
+    "google.protobuf.ListValue": _untyped_json(0),
+    "google.protobuf.FieldMask": _untyped_json(_MASK_PATH_BYTES),
+    "google.protobuf.Any": _untyped_json(_MASK_PATH_BYTES),  # any of its strings can be a mask
+}
+"""The costs of the messages whose JSON is priced without a type. A `FieldMask` is slow to convert."""
 
 SizeGuard = tuple[int, Callable[[bytes], None]]
 """The size up to which a message is within the limits, and a check that raises MessageTooLarge for a larger one."""
@@ -246,11 +261,11 @@ def _json_costs(types: Node, descriptor: Descriptor) -> CostModel:
     fields = _all_nested(descriptor)
     model = _widened(cost_model(types), fields, _JSON_FIELD_BYTES)
     held = _contents(cost for cost, _ in model.root.fields.values())
-    is_untyped = descriptor.full_name in _UNTYPED
-    model.root = _ANY_JSON if is_untyped else _Rearranger(_JSON_FIELD_BYTES).cost(descriptor, held)
-    model.per_value = max(model.per_value, _JSON_SCALAR_BYTES)
-    if is_untyped or any(inner.full_name in _UNTYPED for inner in fields.values()):
-        model.per_value = max(model.per_value, _JSON_VALUE_BYTES)
+    model.root = _UNTYPED.get(descriptor.full_name) or _Rearranger(_JSON_FIELD_BYTES).cost(descriptor, held)
+    names = {each.full_name for each in (descriptor, *fields.values())}
+    untyped = [cost for name, cost in _UNTYPED.items() if name in names]
+    model.per_value = max(model.per_value, _JSON_VALUE_BYTES if untyped else _JSON_SCALAR_BYTES)
+    model.splits_strings = any(cost.per_comma for cost in untyped)
     return model
 
 
@@ -372,8 +387,8 @@ def _in_json(field: FieldDescriptor, cost: Cost, *, is_map_value: bool) -> Cost:
     elif _is_map_entry(field.message_type):
         value, _ = cost.fields.get("value", (Cost(), 0))
         return Cost(entries=(Cost(), value))
-    elif field.message_type.full_name in _UNTYPED:
-        cost = _ANY_JSON
+    else:
+        cost = _UNTYPED.get(field.message_type.full_name, cost)
     return Cost(items=cost) if field.is_repeated else cost
 
 
