@@ -9,7 +9,7 @@ import base64
 import codecs
 import contextlib
 from collections.abc import Mapping
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -20,6 +20,7 @@ CURRENT: Final = "2026-07-28"
 EARLIER: Final = ("2025-11-25", "2025-06-18", "2025-03-26")
 VERSIONS: Final = (CURRENT, *EARLIER)
 PREFIX: Final = "io.modelcontextprotocol/"
+_QUOTED_CHARACTERS: Final = 128
 
 PARSE_ERROR, INVALID_REQUEST, METHOD_NOT_FOUND, INVALID_PARAMS = -32700, -32600, -32601, -32602
 HEADER_MISMATCH, UNSUPPORTED_VERSION = -32020, -32022
@@ -66,7 +67,7 @@ class Params(msgspec.Struct):
 class Request(msgspec.Struct):
     """A request, or a notification if it has no ID."""
 
-    jsonrpc: Literal["2.0"]
+    jsonrpc: Annotated[str, msgspec.Meta(pattern=r"\A2\.0\Z")]  # the error for a Literal would copy the value
     method: str
     id: _Token | int | msgspec.UnsetType = msgspec.UNSET
     params: Params = msgspec.field(default_factory=Params)
@@ -116,12 +117,17 @@ def check_headers(request: Request, headers: Mapping[str, str]) -> None:
         given = _unescaped(headers.get("mcp-name")) if key == "Mcp-Name" else headers.get(key.lower())
         if value is not None and (is_current or given is not None) and given != value:
             raise ProtocolError(
-                HEADER_MISMATCH, f"the header {key} must be {value!r:.100}, got {given!r:.100}"
+                HEADER_MISMATCH, f"the header {key} must be {quoted(value)}, got {given!r:.100}"
             )
     version = meta.version or (None if request.method == "initialize" else header)
     if version not in (None, *VERSIONS):
         data = {"supported": VERSIONS, "requested": version}
         raise ProtocolError(UNSUPPORTED_VERSION, f"unsupported protocol version {version!r:.40}", data=data)
+
+
+def quoted(text: str) -> str:
+    """Return the start of a text from a request, for an error message. Quoting all of it could multiply its size."""
+    return repr(text[:_QUOTED_CHARACTERS])
 
 
 def _unescaped(header: str | None) -> str | None:
