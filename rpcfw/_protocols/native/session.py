@@ -23,6 +23,7 @@ from rpcfw._protocols.native.references import LinkedCodecs, ReferenceTable
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.wire.frames import COMPRESSED, GOAWAY, HEADER_BYTES, PING, PONG, REFERENCE
 from rpcfw._protocols.native.wire.liveness import Liveness, PingGuard, Verdict
+from rpcfw._protocols.native.wire.packed import PackedChunks
 from rpcfw._protocols.native.wire.reader import FrameReader, UnexpectedHttp
 from rpcfw.errors import Code, ProtocolError
 from rpcfw.transport import Link, broken, peer_name
@@ -185,8 +186,14 @@ class Session(Receiver, asyncio.BufferedProtocol):
         if self._handlers:
             self._handlers[kind] = handler
 
-    def start_compression(self) -> None:
-        """Send and accept compressed messages. Call this if both sides have enabled compression."""
+    def start_compression(self, *, keeps_compressed: bool = False) -> None:
+        """Send and accept compressed messages. Call this if both sides have enabled compression.
+
+        Args:
+            keeps_compressed: whether the frame handlers accept the PACKED flag.
+        """
+        if keeps_compressed:
+            self._reader.keep_compressed()
         self.writer.compresses = True
         self.replace_handler(COMPRESSED, self._reader.take_compressed)
 
@@ -284,6 +291,11 @@ class Session(Receiver, asyncio.BufferedProtocol):
         This only applies to frames with the PARTED flag, whose binary value is received in a separate buffer.
         """
         return self._reader.head
+
+    @property
+    def packed(self) -> PackedChunks | None:
+        """The chunks of the current frame that are still compressed, if it has the PACKED flag."""
+        return self._reader.packed
 
     # asyncio protocol methods
 

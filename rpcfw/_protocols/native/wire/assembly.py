@@ -8,6 +8,7 @@ from __future__ import annotations
 from rpcfw._core.budget import LARGE_BYTES, Budget, EarlyMemory
 from rpcfw._protocols.native.wire.frames import CHUNK, FRAME_NAMES
 from rpcfw._protocols.native.wire.large import LargeBody, lazy_buffer
+from rpcfw._protocols.native.wire.packed import PackedChunks
 from rpcfw.errors import ProtocolError
 
 
@@ -21,15 +22,17 @@ class Assembly:
         held: the number of bytes reserved from the memory budget. For a lazily allocated buffer, this is the number of
             bytes received.
         unallocated: whether the message was discarded because the operating system could not allocate the buffer.
+        packed: the chunks that are still compressed, if there are any.
     """
 
-    __slots__ = ("body", "filled", "held", "total", "unallocated")
+    __slots__ = ("body", "filled", "held", "packed", "total", "unallocated")
 
     def __init__(self, total: int, body: LargeBody | None) -> None:
         self.total = total
         self.body = body
         self.unallocated = body is None
         self.filled = 0
+        self.packed: PackedChunks | None = None
         self.held = 0 if body is None else body.taken
 
 
@@ -137,7 +140,7 @@ class Assemblies:
         if self._budget.take(size):
             assembly.held += size
             return True
-        assembly.body = None
+        assembly.body = assembly.packed = None
         self._budget.give(assembly.held)
         assembly.held = 0
         return False

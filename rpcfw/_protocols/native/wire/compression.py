@@ -43,3 +43,16 @@ def decompress_chunk(body: bytes | memoryview) -> bytes:
     if len(chunk) != size or not inflater.eof or inflater.unused_data:
         raise ProtocolError(f"invalid COMPRESSED frame: expected one zlib stream of {size:,} bytes")
     return chunk
+
+
+def decompress_start(body: bytes | memoryview, size: int) -> bytes:
+    """Return the first `size` bytes of the chunk in a frame body. Raises ProtocolError if it is corrupt or shorter."""
+    try:
+        start = zlib.decompressobj().decompress(body[_SIZE.size :], size)
+    except zlib.error as error:
+        raise ProtocolError(f"invalid COMPRESSED frame: {error}") from None
+    if len(start) != size:
+        raise ProtocolError(
+            f"invalid COMPRESSED frame: expected one zlib stream of {chunk_size(body):,} bytes"
+        )
+    return start

@@ -69,6 +69,8 @@ UNKEPT: Final = 0x200
 
 The body of such a frame is empty or `UNALLOCATED`.
 """
+PACKED: Final = 0x400
+"""An internal flag for a message whose body is incomplete until its `PackedChunks` are unpacked. Never sent."""
 UNALLOCATED: Final = b"unallocated"
 """The placeholder body of a message that was within the memory budget but was discarded because allocation failed."""
 

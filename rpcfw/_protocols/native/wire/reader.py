@@ -22,6 +22,7 @@ from rpcfw._protocols.native.wire.frames import (
     ITEMS,
     MAGIC,
     METADATA,
+    PACKED,
     PARTED,
     REPLY,
     REQUEST,
@@ -31,6 +32,7 @@ from rpcfw._protocols.native.wire.frames import (
     Frame,
 )
 from rpcfw._protocols.native.wire.large import LargeBody
+from rpcfw._protocols.native.wire.packed import PackedChunks, is_worth_keeping
 from rpcfw.errors import ProtocolError
 
 SCRATCH_BYTES = 64 * 1024
@@ -77,6 +79,7 @@ class FrameReader(Splitter):
         parts: whether to read the binary value at the end of a large message into a separate buffer. If so, the frame
             gets the PARTED flag, and its body contains only that value.
         head: the bytes before the binary value of the current PARTED frame.
+        packed: the compressed chunks of the current PACKED frame.
         error: the peer's protocol violation, if any. Earlier frames remain valid, and nothing after it is read.
     """
 
@@ -116,6 +119,8 @@ class FrameReader(Splitter):
         self._max_hello_bytes = max_frame_bytes if max_hello_bytes is None else max_hello_bytes
         self.parts = False
         self.head = b""
+        self.packed: PackedChunks | None = None
+        self._keeps_compressed = False
         self._closed = False
         self.error: ProtocolError | None = None
 
@@ -169,6 +174,11 @@ class FrameReader(Splitter):
             view = view[size:]
         return frames
 
+    def keep_compressed(self) -> None:
+        """Leave the chunks that expand most to the handler of their message, which then has the PACKED flag."""
+        self._keeps_compressed = True
+        self.parts = False  # the parts could only be joined after decompression
+
     def take_compressed(
         self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview
     ) -> None:
@@ -178,9 +188,15 @@ class FrameReader(Splitter):
             self._too_long(length)
         place, skipped = self._destination((length, CHUNK, flags, method, stream, extra), b"")
         assembly = self._assemblies[stream]
-        if assembly.body is not None:  # otherwise there is no memory for the message
-            place[:] = decompress_chunk(body)[skipped:]
+        offset = assembly.filled
         assembly.filled += length
+        if assembly.body is None:  # there is no memory for the message
+            return
+        if self._keeps_compressed and is_worth_keeping(body):
+            assembly.packed = assembly.packed or PackedChunks()
+            assembly.packed.add(offset, place, body)
+        else:
+            place[:] = decompress_chunk(body)[skipped:]
 
     def drop(self, stream: int) -> None:
         """Discard a partly received message after its stream was reset."""
@@ -355,6 +371,12 @@ class FrameReader(Splitter):
             handlers[kind](
                 flags | UNKEPT, method, stream, extra, UNALLOCATED if assembly.unallocated else b""
             )
+        elif assembly.packed is not None:
+            self.packed = assembly.packed
+            try:
+                handlers[kind](flags | PACKED, method, stream, extra, assembly.body.whole())
+            finally:
+                self.packed = None
         else:
             self._deliver(header, assembly.body, handlers)
         return 1
