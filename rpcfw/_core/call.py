@@ -14,7 +14,7 @@ import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
@@ -37,6 +37,7 @@ from rpcfw._core.speedups import choice
 from rpcfw._core.speedups.carrier import list_current_task, make_carrier
 from rpcfw.errors import RpcError
 
+T = TypeVar("T")
 Route = CallRoute  # for programs that import it from here
 MAX_TIMEOUT_S = 42_949.0
 """The longest timeout that the native wire format can represent, in seconds (11.9 hours)."""
@@ -445,6 +446,15 @@ def outside_call(principals: tuple[Principal, ...] = ()) -> Iterator[None]:
         yield
     finally:
         acting_for.reset(callers)
+        _current.reset(token)
+
+
+def call_without_current(function: Callable[[], T]) -> T:
+    """Return the result of a function that must not see the current call. This is faster than `outside_call`."""
+    token = _current.set(None)
+    try:
+        return function()
+    finally:
         _current.reset(token)
 
 

@@ -50,12 +50,11 @@ def refused(why: str) -> RpcError:
 
 def bearer_token(call: Call) -> str | None:
     """Return the token from the call's ``authorization: Bearer ...`` metadata, or None if there is none."""
-    return credentials_of(call).token
+    return credentials_in(call.metadata_bytes).token
 
 
-def credentials_of(call: Call, scheme: str = "Bearer") -> Credentials:
-    """Return the credentials in a call's metadata, which are cached. `scheme` is accepted in addition to Bearer."""
-    data = call.metadata_bytes
+def credentials_in(data: bytes, scheme: str = "Bearer") -> Credentials:
+    """Return the credentials in encoded metadata, which are cached. `scheme` is accepted in addition to Bearer."""
     if not data:
         return _NONE
     return _read(data, scheme) if len(data) <= _MAX_CACHED else _read.__wrapped__(data, scheme)

@@ -20,7 +20,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.checks.arguments import check_mapping, check_number
 from rpcfw._core.principal import Principal
 from rpcfw._core.runtime.clock import wall_clock
-from rpcfw.auth.credentials import credentials_of, is_date, refused, token_hash, unverified_claims
+from rpcfw.auth.credentials import credentials_in, is_date, refused, token_hash, unverified_claims
 from rpcfw.auth.followed_file import FollowedFile
 from rpcfw.auth.keys import ASYMMETRIC, Key, VerifyingKey, check_algorithms, read_key_file, read_keys
 from rpcfw.auth.refreshed import Refreshed
@@ -182,7 +182,7 @@ class JwtTokens(TokenVerifier):
         Raises:
             RpcError: If the token is invalid or no keys are available.
         """
-        credentials = credentials_of(call, self.scheme)
+        credentials = credentials_in(call.metadata_bytes, self.scheme)
         token, digest = credentials.token, credentials.digest
         if token is None or (digest not in self._known and token.count(".") != 2):
             return None
@@ -214,7 +214,7 @@ class JwtTokens(TokenVerifier):
     def _recall(self, call: Call) -> Principal | None:
         """Return the caller if a cached token is all that identifies it. None means that the full check must run."""
         try:
-            credentials = credentials_of(call, self.scheme)
+            credentials = credentials_in(call.metadata_bytes, self.scheme)
         except RpcError:  # a public method accepts invalid metadata
             return None
         known = self._known.get(credentials.digest)
@@ -226,6 +226,11 @@ class JwtTokens(TokenVerifier):
         if self._source is not None and asyncio.get_running_loop().time() - self._fetched_at >= _OLD_S:
             return None
         return known
+
+    def _token_owner(self, metadata: bytes) -> Principal | None:
+        """Return the owner of the token in encoded metadata, if the token is cached and has not expired."""
+        known = self._known.get(credentials_in(metadata, self.scheme).digest)
+        return known if known is not None and wall_clock() < known.expires_at else None
 
     @property
     def _is_stale(self) -> bool:

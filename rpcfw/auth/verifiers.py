@@ -11,7 +11,7 @@ from typing import Final
 
 from rpcfw._core.call import Call
 from rpcfw._core.principal import Principal
-from rpcfw.auth.credentials import credentials_of
+from rpcfw.auth.credentials import credentials_in
 from rpcfw.errors import Code, RpcError
 
 UNKNOWN_ISSUER: Final = "the token comes from an issuer that this server does not trust"
@@ -52,7 +52,7 @@ def combine_verifiers(authenticators: Sequence[_Authenticator]) -> Sequence[_Aut
 
     async def verify(call: Call) -> Principal | None:
         for scheme in schemes:
-            if (token := credentials_of(call, scheme).token) is not None:
+            if (token := credentials_in(call.metadata_bytes, scheme).token) is not None:
                 break
         else:
             return None

@@ -22,6 +22,7 @@ from rpcfw._core.observers.observer import ObservedCall, Observer, RefusedReques
 from rpcfw._core.references import REFERENCE_KEY
 from rpcfw._core.snapshot import copy_error
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.undecoded import UnreadableArgumentsError
 from rpcfw.errors import Code, RpcError, error_info
 
 logger = get_logger("rpcfw")
@@ -62,6 +63,8 @@ class Observers:
 
     def log(self, observer: Observer | None, error: Exception) -> None:
         """Log an exception raised by an observer, subject to rate limiting."""
+        if isinstance(error, UnreadableArgumentsError):  # the request is at fault, not the observer
+            return
         now = self.clock()
         if now - self._logged.get(observer, -_LOGGED_EVERY_S) >= _LOGGED_EVERY_S:
             self._logged[observer] = now

@@ -9,7 +9,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable
 from typing import Any, Final
-from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -21,11 +20,13 @@ from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.encodings import FORMS
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, fail_request
 from rpcfw._protocols.http.exchange import header_text
+from rpcfw._protocols.http.urlencoded import parse_pairs
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 _MAX_PARTS: Final = 1000
 _MAX_FRAMING_BYTES: Final = 256 * 1024
 """The limit for the boundaries and headers of all parts, some of which are parsed byte by byte."""
+_TRUNCATED: Final = "it ends before its closing boundary"
 _MISSING: Final = {"type": "missing", "msg": "Field required", "input": None}
 _SILENT: Final = logging.Logger("multipart", logging.CRITICAL)  # noqa: LOG001  # must not inherit any handlers
 
@@ -134,21 +135,29 @@ class MultipartReader:
 
 
 class FormCall(HttpCall, eq=False):
-    """A call whose request is a form. The handler starts at the end of the form, or where its streamed file begins."""
+    """A call whose request is a form. The handler starts at the end of the form, or where its streamed file begins.
+
+    Attributes:
+        is_buffered: Whether a multipart body is kept whole, to be parsed once `Login` has accepted the caller.
+    """
 
     reader: MultipartReader | None = None
     file: File | None = None
+    is_buffered: bool = False
     received: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     def begin(self) -> None:
         """Start receiving the form."""
         self.exchange.listener = self
+        self.is_buffered = self.codec.stream is None and self.awaits_login()
         self.exchange.resume_body()
 
     def on_body(self, data: bytes) -> None:
         """Parse the next part of the form."""
         try:
-            if self.content_type[0] == FORMS[1]:
+            if self.content_type[0] == FORMS[1] and self.is_buffered:
+                self._append(data)
+            elif self.content_type[0] == FORMS[1]:
                 self._feed(data)
             elif self.content_type[0] != FORMS[0]:
                 raise HttpError(415, f"this route reads a form; send it as {FORMS[1]}")
@@ -159,7 +168,7 @@ class FormCall(HttpCall, eq=False):
         except RpcError as error:
             self._stop(error.with_traceback(None))
         except ValueError as error:
-            self._stop(HttpError(400, f"invalid multipart body: {error}"))
+            self._stop(_invalid_multipart(error))
 
     def _feed(self, data: bytes) -> None:
         reader = self.reader = self.reader or MultipartReader(
@@ -179,7 +188,7 @@ class FormCall(HttpCall, eq=False):
     def on_body_end(self) -> None:
         """Start the handler, or end its stream."""
         if self.reader is not None and not self.reader.is_complete:
-            self._stop(HttpError(400, "invalid multipart body: it ends before its closing boundary"))
+            self._stop(_invalid_multipart(_TRUNCATED))
         elif self.upload is not None:
             self.received.set()
             self.upload.feed_end()
@@ -197,16 +206,34 @@ class FormCall(HttpCall, eq=False):
         else:
             self.exchange.listener = None
 
-    def _read(self, method: ServedMethod) -> tuple[Any, ...]:
-        parts: Parts = {}
-        if self.reader is not None:
-            parts, self.reader.parts = self.reader.parts, {}
-        elif self.body.count(b"&") >= _MAX_PARTS:
+    def _take_multipart(self) -> Parts:
+        """Return the parts of a multipart body, after parsing it if it was buffered. Raises RpcError."""
+        body, self.body = bytes(self.body), b""
+        if body:
+            try:
+                self._feed(body)
+            except ValueError as error:
+                raise _invalid_multipart(error) from None
+        if self.reader is None:
+            return {}
+        if body and not self.reader.is_complete:
+            raise _invalid_multipart(_TRUNCATED)
+        parts, self.reader.parts = self.reader.parts, {}
+        return parts
+
+    def _take_urlencoded(self) -> Parts:
+        """Return the fields of a URL-encoded body. Raises RpcError."""
+        body, self.body = bytes(self.body), b""
+        if body.count(b"&") >= _MAX_PARTS:
             raise _too_many_fields()
-        text, self.body = self.body.decode("latin-1"), b""
-        for name, value in parse_qsl(text, keep_blank_values=True, encoding="latin-1"):
-            part = File("", self.exchange.headers["content-type"], value.encode("latin-1"))
-            parts.setdefault(header_text(name.encode("latin-1")), []).append(part)
+        parts: Parts = {}
+        for name, value in parse_pairs(body):
+            part = File("", self.exchange.headers["content-type"], value)
+            parts.setdefault(header_text(name), []).append(part)
+        return parts
+
+    def _read(self, method: ServedMethod) -> tuple[Any, ...]:
+        parts = self._take_multipart() if self.content_type[0] == FORMS[1] else self._take_urlencoded()
         try:
             values = self.codec.arguments(
                 self.path_values, self.exchange.query, b"", self.content_type, parts
@@ -238,6 +265,10 @@ class FormCall(HttpCall, eq=False):
         HttpCall.finish(self)
         if self.reader is not None:
             self.reader.close()
+
+
+def _invalid_multipart(problem: Exception | str) -> HttpError:
+    return HttpError(400, f"invalid multipart body: {problem}")
 
 
 def _too_many_fields() -> HttpError:

@@ -194,7 +194,9 @@ class DatagramServer(asyncio.DatagramProtocol):
 
         context = _Datagram(addr, request_bytes=len(rest))
         timeout_s = seconds_of(extra) if extra else None
-        self._dispatcher.dispatch(context, path, read, timeout_s=timeout_s, metadata=metadata)
+        self._dispatcher.dispatch(
+            context, path, read, timeout_s=timeout_s, metadata=metadata, defer_read=True
+        )
 
 
 class Datagrams:

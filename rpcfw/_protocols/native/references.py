@@ -167,6 +167,10 @@ class LinkedCodecs:
         keep = functools.partial(self._table.keep, self._last_exported)
         reply.add_done_callback(lambda done: done.cancelled() or keep()(delay_s(done.exception())))
 
+    def skip_arguments(self) -> None:
+        """Call this before `keep_received` in place of decoding arguments that have no references."""
+        self._table.returned.clear()
+
     def keep_received(self, items: Plan | None) -> tuple[Plan | None, Callable[[], None]]:
         """Delay the cleanup of this end's objects in the arguments that were just decoded, and in the call's stream.
 

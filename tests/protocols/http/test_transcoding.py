@@ -21,6 +21,7 @@ from openapi_spec_validator import validate
 
 import rpcfw
 import rpcfw.grpc
+from rpcfw._protocols.http.encodings import GzipReader
 from rpcfw._protocols.protobuf.method import proto_method
 from rpcfw.auth import Login, Principal, StaticTokens
 from rpcfw.http import Http
@@ -368,6 +369,19 @@ async def test_the_asgi_app_authenticates_with_either_header(service):
             assert (await web.get("/v1/books/a%2Fb", headers={name: "Bearer " + "t" * 32})).json()[
                 "name"
             ] == "books/a%2Fb"
+
+
+@pytest.mark.parametrize("mode", ["proto_json"])
+async def test_a_body_is_only_decompressed_and_parsed_for_an_authenticated_caller(serving, monkeypatch):
+    pieces, feed = [], GzipReader.feed
+    monkeypatch.setattr(GzipReader, "feed", lambda self, data: pieces.append(data) or feed(self, data))
+    body, headers = gzip.compress(b'{"name": "a"}'), {"content-encoding": "gzip"}
+    async with serving([Login(lambda call: Principal(call.metadata.get("user", "")))]) as web:
+        assert (await web.post("/v1/echo", content=body, headers=headers)).status_code == 401
+        assert pieces == []
+        assert (await web.post("/v1/echo", content=body, headers=headers | {"user": "ann"})).json()[
+            "name"
+        ] == "a"
 
 
 @pytest.mark.slow

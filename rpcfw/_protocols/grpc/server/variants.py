@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.grpc.messages import decompress
@@ -19,6 +20,7 @@ from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 from rpcfw._protocols.grpc.server.standard import Route
 from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.codec import raw_struct
+from rpcfw._protocols.http.encodings import GzipReader
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw._protocols.http.operations import Route as RestRoute
@@ -26,6 +28,7 @@ from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 
 _JAVA_WRAPPER: Final = re.compile(rb"\n.(hessian[24]|fastjson2?|kryo|fury|protostuff|msgpack)\x12", re.DOTALL)
+_FIRST_KEY: Final = re.compile(rb'\s*{\s*"(\w+)"')
 
 
 def query_of(exchange: Exchange) -> dict[str, str]:
@@ -95,7 +98,8 @@ class GetCall(GrpcCall, eq=False):
 class SharedPath:
     """Listens to a request for a JSON route, and passes it to `connect` if the body is a bare request message.
 
-    The route requires that message under the name of its parameter, so it would reject such a request.
+    The route requires that message under the name of its parameter, so it would reject such a request. If a large
+    compressed body comes from a caller who is not authenticated yet, only its first key is examined.
     """
 
     def __init__(self, call: HttpCall, route: Route, connect: Callable[[], None]) -> None:
@@ -125,6 +129,9 @@ class SharedPath:
         if len(parameters) == 1 and parameters[0].default is REQUIRED and is_whole:
             with contextlib.suppress(RpcError, ValueError, msgspec.DecodeError, RecursionError):
                 if self._call.is_gzip:
+                    is_ambiguous = parameters[0].name in message.fields_by_name
+                    if self._call.awaits_login() and not is_ambiguous and (start := _start_if_large(body)):
+                        return _starts_with_field(start, message)
                     body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
                 members = _members(parameters[0].name, message)
                 wrapped, *fields = msgspec.structs.astuple(members.decode(body))
@@ -136,6 +143,24 @@ class SharedPath:
                     return any(fields) or not is_message
                 return not wrapped and bool(any(fields) or re.match(rb"\s*{\s*}", body))
         return False
+
+
+def _starts_with_field(body: bytes, message: Any) -> bool:
+    """Return whether the first key of a JSON object is a field of a message."""
+    first = _FIRST_KEY.match(body)
+    return first is not None and any(
+        first[1].decode() in (each.name, each.json_name) for each in message.fields
+    )
+
+
+def _start_if_large(packed: bytes) -> bytes:
+    """Return the start of gzip data that expands to `LARGE_BYTES` or more, or else nothing. Raises RpcError."""
+    start = b""
+    for piece in GzipReader().feed(packed):
+        start += piece
+        if len(start) >= LARGE_BYTES:
+            return start
+    return b""
 
 
 @functools.lru_cache(maxsize=1024)

@@ -99,7 +99,8 @@ class ServerConnection(ServerRequests):
         self.session.writer.limits = offer.settings
         if offer.compression and self.session.allows_compression:
             answer = dataclasses.replace(answer, compression=True)
-            self.session.start_compression()
+            has_login = any(method.recognizes for method in self.dispatcher.methods.values())
+            self.session.start_compression(keeps_compressed=has_login)
         self.session.link.write(answer.pack())
         if self.dispatcher.draining and not (self.session.is_tunnel or self.is_local):
             self.send_away("the server is shutting down")

@@ -1,0 +1,97 @@
+"""A call whose request is decoded only after `Login` has accepted its caller, or when earlier code reads it.
+
+Decoding can cost far more than sending, for example if the body is compressed. A caller without credentials must not be
+able to cause that work.
+"""
+
+# pyright: reportGeneralTypeIssues=false
+# Pyright does not know that msgspec lets a required keyword-only field follow the optional fields of a base.
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+
+from rpcfw._core.call import Call, call_without_current
+from rpcfw.errors import Code, RpcError
+
+
+class _Pending:
+    def __repr__(self) -> str:
+        return "<not decoded>"
+
+
+PENDING: Final[Any] = _Pending()
+"""The `arguments` with which an `UndecodedCall` is created."""
+_ARGUMENTS_SLOT: Final[Any] = vars(Call)["arguments"]
+
+
+class UnreadableArgumentsError(RpcError):
+    """Raised by `Call.arguments` if decoding fails. It omits the reason, which only authorized callers may see."""
+
+
+class DeferredArguments(msgspec.Struct, eq=False):
+    """The arguments that an `UndecodedCall` and its copies share.
+
+    Attributes:
+        read: returns the arguments, or raises RpcError. None once it has been called.
+        is_admitted: whether `Login` has accepted the caller.
+        is_invalid: whether decoding has failed.
+    """
+
+    read: Callable[[], tuple[Any, ...]] | None
+    is_admitted: bool = False
+    is_invalid: bool = False
+    _values: tuple[Any, ...] = ()
+    _error: RpcError | None = None
+
+    def __repr__(self) -> str:
+        return "<DeferredArguments>"  # `read` would show the whole request
+
+    def values(self) -> tuple[Any, ...]:
+        """Return the arguments, decoding them on first use. Raises UnreadableArgumentsError."""
+        if (read := self.read) is not None:
+            self.read = None
+            try:
+                self._values = call_without_current(read)  # as for a request that is decoded at once
+            except RpcError as error:
+                error.executed = False
+                self._error = error
+                self.is_invalid = True
+        if self.is_invalid:
+            message = "the arguments cannot be read, because the request is invalid or the call has ended"
+            raise UnreadableArgumentsError(Code.INVALID_ARGUMENT, message, executed=False)
+        return self._values
+
+    def take_error(self) -> RpcError:
+        """Return the reason why decoding has failed, and forget it, because its traceback refers to this object."""
+        error, self._error = self._error, None
+        assert error is not None
+        return error
+
+
+class UndecodedCall(Call, frozen=True, eq=False, kw_only=True):
+    """A server's call that takes its arguments from `deferred` as long as they are `PENDING`."""
+
+    deferred: DeferredArguments
+
+    def __repr__(self) -> str:
+        """Show the call without decoding its request."""
+        *fields, _ = msgspec.structs.astuple(self)
+        return repr(Call(*fields))
+
+    def admit(self) -> None:
+        """Decode the request, because the caller is authenticated. Raises UnreadableArgumentsError."""
+        self.deferred.is_admitted = True
+        if _ARGUMENTS_SLOT.__get__(self) is PENDING:  # otherwise a middleware has replaced the arguments
+            _ARGUMENTS_SLOT.__set__(self, self.deferred.values())
+
+
+def _arguments_of(call: UndecodedCall) -> tuple[Any, ...]:
+    arguments: tuple[Any, ...] = _ARGUMENTS_SLOT.__get__(call)
+    return call.deferred.values() if arguments is PENDING else arguments
+
+
+setattr(UndecodedCall, "arguments", property(_arguments_of))  # noqa: B010  # a Struct cannot declare this override
