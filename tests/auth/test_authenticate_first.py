@@ -18,7 +18,9 @@ from google.rpc.status_pb2 import Status
 import rpcfw
 from rpcfw import http
 from rpcfw._core.metadata import pack_metadata
+from rpcfw._core.speedups import choice
 from rpcfw._protocols.http import forms
+from rpcfw._protocols.native.server.requests import ServerRequests
 from rpcfw._protocols.native.wire.frames import (
     CHUNK,
     COMPRESSED,
@@ -543,3 +545,15 @@ async def test_a_custom_protocol_chooses_whether_its_request_can_be_read_later(d
     async with running() as server:
         await server._dispatcher.dispatch(Answer(), "Notes/add", read, defer_read=defer_read)
     assert validated == ([] if defer_read else ["short"])
+
+
+@pytest.mark.parametrize("token", [ADA, SESSION])
+async def test_small_native_calls_need_no_python_path_if_the_core_is_compiled(token, monkeypatch):
+    requests, handle = [], ServerRequests._request
+    monkeypatch.setattr(ServerRequests, "_request", lambda *frame: requests.append(frame) or handle(*frame))
+    async with running() as server, rpcfw.connect(server.endpoint) as client:
+        stub = as_caller(client, token, Notes)
+        await stub.add(Note("first"))
+        requests.clear()
+        assert [await stub.add(Note("next")) for _ in range(3)] == [4, 4, 4]
+    assert len(requests) == (3 if choice.compiled is None else 0)

@@ -195,8 +195,11 @@ def test_middleware_that_only_returns_the_result_needs_no_copy():
 
         return call
 
-    inner = Jobs().page
-    assert [access_of(each, each(inner), inner) for each in (passes, reads_result)] == ["passes", "inspects"]
+    inner, method = Jobs().page, rpcfw.spec_of(Jobs).methods["page"]
+    assert [access_of(each, each(inner), inner, method) for each in (passes, reads_result)] == [
+        "passes",
+        "inspects",
+    ]
 
 
 @virtual_time

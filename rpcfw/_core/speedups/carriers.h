@@ -3,6 +3,7 @@
 typedef struct {
     PyObject_HEAD
     PyObject *entry, *decode, *function, *handler, *encode, *path;
+    PyObject *recognizes; /* see `ServedMethod`; NULL if the method requires no authentication */
     PyObject *loop;
     struct Relay *idle; /* the carrier for the next handler */
 } Method;
@@ -18,6 +19,7 @@ typedef struct {
     PyObject *context;            /* the connection's context; each call gets a copy */
     PyObject *task_factory;       /* returns the loop's task factory, or None */
     Counts *counts;
+    PyObject *recognized; /* the set of methods that recognize `metadata`; cleared when a call fails */
     PyObject *metadata; /* cached from the last call that had metadata */
     Py_ssize_t max_streams, max_metadata;
     double last;
@@ -29,7 +31,8 @@ typedef struct {
     PyObject_HEAD
     Requests *requests;
     Method *method;
-    PyObject *arguments, *metadata, *task, *call;
+    PyObject *arguments; /* a tuple, or the encoded bytes if `Login` must accept the caller first */
+    PyObject *metadata, *task, *call;
     CallCounts *counter; /* NULL if calls are not counted */
     double began, heard_at;
     Py_ssize_t size; /* the size of the encoded arguments */
@@ -60,9 +63,9 @@ static PyObject *served_call(Served *self) {
                                  self->metadata,
                                  ticks,
                                  heard_at};
-        PyObject *call = NULL;
+        PyObject *call = NULL, *create = PyBytes_CheckExact(self->arguments) ? str_undecoded_call_of : str_call_of;
         if (stream != NULL && ticks != NULL && heard_at != NULL)
-            call = PyObject_VectorcallMethod(str_call_of, arguments, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+            call = PyObject_VectorcallMethod(create, arguments, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
         Py_XDECREF(stream);
         Py_XDECREF(ticks);
         Py_XDECREF(heard_at);
