@@ -19,7 +19,7 @@ class ModelServer(Embeddings):
     async def embed(self, text: str) -> NDArray[np.float32]:
         return await self._embed_batch(text)
 
-    @rpcfw.batched(max_size=64, max_wait_s=0.005)
+    @rpcfw.batched(max_size=64, max_wait_s=0.005, copy=False)
     def _embed_batch(self, texts: list[str]) -> list[NDArray[np.float32]]:
         return list(self._model.encode(texts))
 

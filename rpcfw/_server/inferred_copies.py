@@ -1,0 +1,204 @@
+"""Infers which parts of a batch's results to copy, if `batched` has no `copy` argument.
+
+Programs for release 0.4.0 rely on this inference. Do not extend it; `batch_results` has the explicit rules.
+
+Buffers are copied, because the next batch may overwrite them. An object that the service keeps is not copied, because
+its caller may have loaded it to modify it. Only its reference count distinguishes it from an object that was created
+for this batch.
+"""
+
+from __future__ import annotations
+
+import array
+import contextlib
+import functools
+import itertools
+import sys
+import weakref
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from numbers import Number
+from types import MappingProxyType
+from typing import Any
+
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
+from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, is_mapped, slots_of, snapshot
+from rpcfw._server.batch_results import BatchResults, Caller, has_cleanup_hook
+
+_MAX_DEPTH = 16
+_by_class: Callable[[Any], Callable[[type], Any]] = functools.lru_cache(maxsize=256)
+_Parts = list[tuple[Any, Any, Any]]
+"""The mutable parts of an object, each after a function like `setitem` that replaces it, and its key."""
+
+
+def divide_by_inference(results: Iterable[Any], callers: Sequence[Caller]) -> BatchResults:
+    """Return the result of each caller, with copies of the parts that the batch may reuse."""
+    inference = _Inference(results, callers)
+    return BatchResults(inference.items, inference.disposable)
+
+
+def report_unreleased(path: str, unreleased: Iterable[object]) -> None:
+    """Warn if the inference has prevented a cleanup hook from running for a cancelled call."""
+    if any(has_cleanup_hook(type(each)) for each in unreleased):
+        warn_once(
+            f"{path} was cancelled during its batch, and its result's cleanup hook did not run because other code may "
+            "hold the object; to run it unless another caller receives the object, pass copy=True or copy=False to "
+            "@rpcfw.batched"
+        )
+
+
+class _Inference:
+    """The analysis of one batch's results.
+
+    Attributes:
+        items: The results, with copies of their buffers and of the new objects that several of them contain.
+        disposable: The IDs of the new objects that a caller who leaves can release without affecting another.
+    """
+
+    def __init__(self, results: Iterable[Any], callers: Sequence[Caller]) -> None:
+        copiers = (copier_of(caller.declared) for caller in callers)
+        self._copiers = {id(each): each for each in copiers if each.references}.values()
+        numpy = sys.modules.get("numpy")
+        arrays = getattr(numpy, "ndarray", ()), getattr(numpy, "void", ())
+        self._buffers: Any = (memoryview, bytearray, array.array, *arrays)
+        self._new: dict[int, _Parts] = {}
+        self._links = Counter[int]()
+        self._users: dict[int, set[int]] = {}
+        self._classes: set[type] = set()
+        self._find_new(items := [*results])
+        for item in items:
+            if id(item) not in self._new or type(item) is MappingProxyType:
+                self._report_views(item)
+        has_buffers = any(issubclass(cls, self._buffers) for cls in self._classes)
+        if not has_buffers and all(self._links[key] == 1 for key in self._new):
+            self.items, self.disposable = items, set(self._new)
+            return
+        for index, item in enumerate(items):
+            self._mark(item, index)
+        active = {index for index, caller in enumerate(callers) if caller.is_waiting}
+        self.disposable = {key for key, users in self._users.items() if len(users) == 1 or not users & active}
+        self.items = [self._own(item, {}, 1) for item in items]
+
+    def _find_new(self, items: list[Any]) -> None:
+        """Find the objects that only the results and other new objects refer to."""
+        (once,) = map(sys.getrefcount, [object()])
+        self._links.update(map(id, items))
+        level = {id(item): item for item in items if not _is_leaf(type(item))}
+        for _ in range(_MAX_DEPTH):
+            self._classes.update(map(type, level.values()))
+            counts = zip(level, [*map(sys.getrefcount, level.values())], strict=True)
+            # Each link counts twice, because `items` or a list of parts repeats it.
+            keys = [key for key, count in counts if count <= once + 2 * self._links[key]]
+            for key in keys:
+                self._new[key] = self._parts(level[key])
+            self._links.update(id(part) for key in keys for _, _, part in self._new[key])
+            level = {
+                id(part): part for key in keys for _, _, part in self._new[key] if id(part) not in self._new
+            }
+            if not level:
+                break
+
+    def _report_views(self, value: Any) -> None:
+        """Warn if a result that is returned unchanged has an attribute that views another buffer."""
+        state = value if type(value) is MappingProxyType else getattr(value, "__dict__", {})
+        parts = [*itertools.islice(state.values(), 100)]
+        if any(issubclass(type(each), self._buffers) and _base_of(each) is not None for each in parts):
+            warn_once(
+                f"a batched method returned a {type(value).__qualname__} with a view of a buffer, which is not copied "
+                "because the object is kept elsewhere or is in a reference cycle; pass copy=True to "
+                "@rpcfw.batched if the method reuses that buffer, or copy=False if it does not"
+            )
+
+    def _parts(self, value: Any) -> _Parts:
+        cls: Any = type(value)
+        if issubclass(cls, self._buffers):
+            return [] if (base := _base_of(value)) is None else [(None, None, base)]
+        groups: list[tuple[Any, Any]] = []
+        for base in (dict, list, deque, tuple):
+            if issubclass(cls, base):
+                pairs = dict.items(value) if base is dict else enumerate(base.__iter__(value))
+                groups.append((getattr(base, "__setitem__", None), pairs))
+        if cls.__dictoffset__:
+            groups.append((_set_attribute, getattr(value, "__dict__", {}).items()))
+        for slot in _slots(cls):
+            with contextlib.suppress(AttributeError):  # the slot is empty
+                groups.append((_set_slot, [(slot, slot.__get__(value))]))
+        return [
+            (put, key, part)
+            for put, pairs in groups
+            for key, part in pairs
+            if type(part) not in SCALARS and not _is_leaf(type(part))
+        ]
+
+    def _mark(self, value: Any, index: int) -> None:
+        if id(value) in self._new and index not in (users := self._users.setdefault(id(value), set())):
+            users.add(index)
+            for _, _, part in self._new[id(value)]:
+                self._mark(part, index)
+
+    def _own(self, value: Any, copies: dict[int, Any], users: int) -> Any:
+        """Return one caller's version of a value. `users` is the number of callers that must share its holder."""
+        if id(value) not in copies:
+            if issubclass(type(value), self._buffers):
+                copies[id(value)] = value if self._is_internal(value, users) else snapshot(value, UNSENT)
+            else:
+                copies[id(value)] = self._rebuilt(value, copies, users) if id(value) in self._new else value
+        return copies[id(value)]
+
+    def _is_internal(self, buffer: Any, users: int) -> bool:
+        """Return whether a buffer is one of several views of a result's own memory, which copies would separate."""
+        while id(buffer) in self._new and isinstance(base := _base_of(buffer), self._buffers):
+            buffer = base
+        is_own = _base_of(buffer) is None and len(self._users.get(id(buffer), ())) == users
+        return is_own and self._links[id(buffer)] > 1
+
+    def _rebuilt(self, value: Any, copies: dict[int, Any], users: int) -> Any:
+        parts, count = self._new[id(value)], len(self._users[id(value)])
+        is_unique = _has_identity(type(value)) or weakref.getweakrefcount(value)
+        is_unique = is_unique or any(each.interface_of(value) for each in self._copiers)
+        users = count if is_unique else users
+        changes = [
+            (put, key, own) for put, key, part in parts if (own := self._own(part, copies, users)) is not part
+        ]
+        if isinstance(value, tuple):
+            items = dict(enumerate(value)) | {key: own for put, key, own in changes if put is None}
+            is_simple = not getattr(value, "__dict__", None) and not _slots(type(value))
+            return tuple.__new__(type(value), items.values()) if changes and is_simple else value
+        if not is_unique and (changes or count > users):
+            value = snapshot(value, UNSENT, kept=[part for _, _, part in parts])
+        for put, key, own in changes:
+            with contextlib.suppress(AttributeError):  # the slot is read-only
+                put(value, key, own)
+        return value
+
+
+def _base_of(buffer: Any) -> Any:
+    """Return the object whose memory a buffer views. A slice of a memoryview has no reference of its own to it."""
+    if isinstance(buffer, memoryview):
+        return buffer.obj if isinstance(buffer.obj, bytearray) and buffer.nbytes == len(buffer.obj) else ...
+    return getattr(buffer, "base", None)
+
+
+def _set_attribute(value: Any, name: str, part: Any) -> None:
+    vars(value)[name] = part
+
+
+def _set_slot(value: Any, slot: Any, part: Any) -> None:
+    slot.__set__(value, part)
+
+
+@_by_class
+def _slots(cls: Any) -> list[Any]:
+    return [slot for slot in slots_of(cls) if slot.__name__ != "__dict__"]
+
+
+@_by_class
+def _is_leaf(cls: Any) -> bool:
+    return cls in (*SCALARS, bytes) or issubclass(cls, BaseException | Number) or is_mapped(cls)
+
+
+@_by_class
+def _has_identity(cls: Any) -> bool:
+    """Return whether the objects of a class cannot be copied, or may be passed by reference."""
+    return has_cleanup_hook(cls) or hasattr(cls, SERVICE_ATTRIBUTE) or copier_of(UNSENT)[cls] is None

@@ -1,0 +1,165 @@
+"""`batched(copy=...)` decides whether callers receive copies, regardless of who else holds the results."""
+
+import asyncio
+import collections
+import dataclasses
+import enum
+import threading
+
+import numpy as np
+import pydantic
+import pytest
+
+import rpcfw
+from rpcfw.testing import simulate
+from rpcfw.testing.memory import in_memory
+from tests.server.test_results import Handle, Prediction
+
+
+async def batch_of_two(results, copy):
+    class Model:
+        @rpcfw.batched(max_size=2, max_wait_s=60, copy=copy)
+        def run(self, keys):
+            return results()
+
+    return await asyncio.gather(*map(Model().run, range(2)), return_exceptions=True)
+
+
+@dataclasses.dataclass(frozen=True)
+class Frozen:
+    scores: object
+
+
+class Scores(pydantic.BaseModel):
+    scores: object
+
+
+class Slotted:
+    __slots__ = ("empty", "scores")
+
+    def __init__(self, scores):
+        self.scores = scores
+
+
+class Tensor(float):
+    def __new__(cls, scores):
+        (self := super().__new__(cls)).scores = scores
+        return self
+
+    def __deepcopy__(self, memo):
+        return Tensor(self.scores.copy())
+
+
+@pytest.mark.parametrize(
+    ("wrap", "read"),
+    [
+        (lambda row: row, lambda result: result),
+        (memoryview, lambda result: result),
+        (lambda row: {"top": (1, collections.deque([row]))}, lambda result: result["top"][1][0]),
+        (lambda row: Scores(scores=row), lambda result: result.scores),
+        (lambda row: [Prediction({"top": Frozen(row)})], lambda result: result[0].scores["top"].scores),
+        (Slotted, lambda result: result.scores),
+        (Tensor, lambda result: result.scores),
+    ],
+)
+async def test_a_copy_is_independent_of_a_result_that_the_service_keeps(wrap, read, caplog):
+    buffer = np.array([[1.5], [2.5]])
+    kept = [*map(wrap, buffer)]
+    results = await batch_of_two(lambda: kept, copy=True)
+    buffer[:] = 0
+    assert [read(result)[0] for result in results] == [1.5, 2.5]
+    assert [*map(type, results)] == [*map(type, kept)]
+    assert not caplog.text
+
+
+async def test_without_copies_callers_receive_the_returned_objects(caplog):
+    buffer = np.ones(2)
+    kept = Prediction(buffer[:1])
+    first, second = await batch_of_two(lambda: [[buffer, kept]] * 2, copy=False)
+    assert first is second
+    assert (first[0] is buffer, first[1] is kept, caplog.text) == (True, True, "")
+
+
+@pytest.mark.parametrize("copy", [True, False])
+async def test_an_error_reaches_only_its_caller(copy):
+    failed, result = await batch_of_two(lambda: [KeyError("a"), [1]], copy)
+    assert (type(failed), result) == (KeyError, [1])
+
+
+async def test_objects_with_an_identity_are_not_copied():
+    parts = [Handle(), threading.Lock(), asyncio.Event(), enum.Enum("Color", "red").red]
+    result, _ = await batch_of_two(lambda: [Prediction(parts)] * 2, copy=True)
+    assert result.scores is not parts
+    assert [*map(id, result.scores)] == [*map(id, parts)]
+
+
+async def test_a_result_may_contain_itself():
+    circular = [bytearray(1)]
+    circular.append(circular)
+    result, _ = await batch_of_two(lambda: [circular] * 2, copy=True)
+    circular[0][0] = 1
+    assert result[0][0] == 0
+
+
+async def test_an_object_that_is_passed_by_reference_is_not_copied():
+    class Room:
+        async def read(self) -> None: ...
+
+    @rpcfw.service
+    class Rooms:
+        async def join(self) -> list[rpcfw.Ref[Handle]]:
+            return await batch_of_two(lambda: [Room()] * 2, copy=True)
+
+    async with in_memory(Rooms()) as client:
+        first, second = await client.stub(Rooms).join()
+    assert first == second
+
+
+def closed_after_a_timeout(copy, load):
+    """Return how often each result has been closed, after the second of two callers has timed out."""
+    loaded = []
+
+    @rpcfw.service
+    class Loader:
+        async def get(self, key: int) -> rpcfw.Ref[Handle]:
+            return await self._load(key)
+
+        @rpcfw.batched(max_size=2, max_wait_s=60, copy=copy)
+        async def _load(self, keys):
+            await asyncio.sleep(2)
+            loaded.extend(load())
+            return [loaded[key] for key in keys]
+
+    async def scenario(*_):
+        async with in_memory(Loader()) as client:
+            stub = client.stub(Loader)
+            hurried = rpcfw.with_options(stub, timeout_s=1)
+            _held = await asyncio.gather(stub.get(0), hurried.get(1), return_exceptions=True)
+            await asyncio.sleep(1)
+            closed.extend(getattr(each, "closed", 0) for each in loaded)
+
+    closed = []
+    simulate(scenario)
+    return closed
+
+
+@pytest.mark.parametrize("copy", [True, False])
+def test_the_object_of_a_cancelled_call_is_released_unless_another_caller_receives_it(copy, caplog):
+    assert closed_after_a_timeout(copy, lambda: [Handle(), Handle()]) == [0, 1]
+    assert closed_after_a_timeout(copy, lambda: [Handle()] * 2) == [0, 0]
+    assert "batch" not in caplog.text
+
+
+def test_by_default_only_a_skipped_cleanup_hook_is_reported(caplog):
+    class Room:
+        async def read(self) -> None: ...
+
+    closed_after_a_timeout(None, lambda: [Room(), Room()])
+    assert "batch" not in caplog.text
+    assert closed_after_a_timeout(None, lambda: [Handle(), Handle()]) == [0, 0]
+    assert "pass copy=True or copy=False" in caplog.text
+
+
+def test_copy_must_be_a_boolean():
+    with pytest.raises(ValueError, match="copy must be True or False, got 'deep'"):
+        rpcfw.batched(max_size=1, max_wait_s=0, copy="deep")
