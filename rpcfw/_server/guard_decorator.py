@@ -50,7 +50,8 @@ class _CheckedGuard(Guard):
 def guard(provider: Provider, /, *providers: Provider) -> Marker:
     """Run dependencies before a remote method, without passing their values to it.
 
-    To reject the call, a guard raises an error or returns a false value other than None.
+    Annotate a guard with `-> bool` if it returns its decision, or with `-> None` if it raises an error to reject the
+    call. A false result rejects the call with `PERMISSION_DENIED`.
 
     To guard all methods of a class, place this decorator below ``@rpcfw.service``. Subclasses and overrides keep the
     guards of their bases. The guards of classes run first, then those of the method, and then its other dependencies.
@@ -61,6 +62,9 @@ def guard(provider: Provider, /, *providers: Provider) -> Marker:
 
     Example:
         ```python
+        async def owns_order(order_id: int, call: rpcfw.Call) -> bool:
+            return owners.get(order_id) == call.principal.name
+
         @rpcfw.guard(owns_order)
         async def cancel(self, order_id: int) -> None: ...
         ```

@@ -16,7 +16,7 @@ from rpcfw.middleware import IdempotencyCache
 from tests.protocols.http.raw import request, serving
 
 
-async def is_allowed(allowed: bool):
+async def is_allowed(allowed: bool) -> bool:
     for _ in range(3):
         await asyncio.sleep(0)
     return allowed
