@@ -55,7 +55,6 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
     async def run(call: Call, where: _Where) -> bytes:
         data = codec.encode_arguments(call.arguments)
         where = where._replace(caller=(call.principal.name, *call.principal.roles))
-        executors.snapshots[where.key].report_changes()
         outcome = await _in_process(executors, where, sources, data, call)
         if outcome.result is not None:
             return outcome.result

@@ -19,7 +19,7 @@ import numpy as np
 import pytest
 
 import rpcfw
-from rpcfw._server import object_copy, process_calls
+from rpcfw._server import attribute_digests, process_calls
 from rpcfw._server.object_copy import MissingAttributes, ObjectCopy, Snapshot
 
 
@@ -95,7 +95,7 @@ def test_a_configured_instance_never_uses_a_default_attribute(
     arguments: tuple[str, float], caplog: pytest.LogCaptureFixture
 ) -> None:
     copy = copied(Loaded(*arguments))
-    assert "its attribute session cannot be pickled" in caplog.text
+    assert not caplog.text  # the methods in the pool may never use it
     assert copy.threshold == arguments[1]
     with pytest.raises(TypeError, match=r"Loaded\.session cannot be pickled.*__getstate__"):
         _ = copy.session.model
@@ -125,7 +125,7 @@ def test_a_constructor_without_parameters_runs_in_each_process(caplog: pytest.Lo
     first, second = state.restore(), state.restore()
     assert first.random.getstate() != second.random.getstate()
     assert (first.session.model, len(first.weights)) == ("tiny", 2 << 20)
-    assert state.attributes["weights"] is None
+    assert state.captured.attributes["weights"] is None
     assert not caplog.records
 
 
@@ -260,25 +260,18 @@ def test_a_class_attribute_that_only_the_server_has_changed_is_reported(monkeypa
     assert "Network.scale may differ" in caplog.text
 
 
-@pytest.mark.parametrize(
-    "change",
-    [
-        lambda served: served.layer.weights.append(1.0),
-        lambda served: setattr(served, "layer", None),
-        lambda served: setattr(served, "added", 1),
-        lambda served: delattr(served, "layer"),
-    ],
-)
-@pytest.mark.parametrize("kind", [Network, CustomNetwork])
-def test_a_change_after_startup_is_reported_once(kind, change, monkeypatch, caplog):
-    monkeypatch.setattr(Network, "create", LAYERS["small"])
-    (snapshot := Snapshot(served := kind())).take()
-    snapshot.report_changes()
+class Hooked(Network):
+    @rpcfw.on_process_start
+    def load(self) -> None: ...
+
+
+def test_a_start_hook_silences_the_warnings_about_attributes_that_differ(monkeypatch, caplog):
+    monkeypatch.setattr(Network, "create", LAYERS["random"])
+    with monkeypatch.context() as server:
+        server.setattr(Network, "scale", 2)
+        state = ObjectCopy.of(Hooked())
+    state.restore()
     assert not caplog.text
-    change(served)
-    snapshot.report_changes()
-    snapshot.report_changes()
-    assert caplog.text.count("has changed") == 1
 
 
 def test_the_order_of_a_set_is_not_a_difference(monkeypatch, caplog):
@@ -348,7 +341,7 @@ def test_a_graph_is_compared_without_following_every_path(monkeypatch):
         nodes = [Session(name) for name in names]
         for node in nodes:
             vars(node)["neighbours"] = set(nodes)
-        return object_copy._digest(set(nodes))
+        return attribute_digests.digest_of(set(nodes))
 
     printed = []
     monkeypatch.setattr(Session, "__repr__", lambda self: printed.append(self) or "")
@@ -358,7 +351,7 @@ def test_a_graph_is_compared_without_following_every_path(monkeypatch):
 
 def test_a_shared_set_is_read_once():
     numbers = set(range(500))
-    assert object_copy._digest([numbers] * 100).size < 2 * object_copy._digest(numbers).size
+    assert attribute_digests.digest_of([numbers] * 100).size < 2 * attribute_digests.digest_of(numbers).size
 
 
 class Entry(NamedTuple):
@@ -368,20 +361,22 @@ class Entry(NamedTuple):
 @pytest.mark.parametrize("kind", [dict, functools.partial(collections.defaultdict, int)])
 @pytest.mark.parametrize("row", [int, lambda number: {"ids": [number]}, Layer, Frozen, Entry])
 def test_a_table_is_compared_without_a_python_call_for_each_item(kind, row, monkeypatch):
-    visits, visit = [], object_copy._DigestPickler.persistent_id
-    monkeypatch.setattr(object_copy._DigestPickler, "persistent_id", lambda *a: visits.append(1) or visit(*a))
+    visits, visit = [], attribute_digests._DigestPickler.persistent_id
+    monkeypatch.setattr(
+        attribute_digests._DigestPickler, "persistent_id", lambda *a: visits.append(1) or visit(*a)
+    )
     first, second = (kind({str(number): row(number) for number in range(2000)}) for _ in range(2))
-    assert object_copy._digest(first) == object_copy._digest(second)
+    assert attribute_digests.digest_of(first) == attribute_digests.digest_of(second)
     second["777"] = row(0)
-    assert object_copy._digest(first) != object_copy._digest(second)
+    assert attribute_digests.digest_of(first) != attribute_digests.digest_of(second)
     assert len(visits) < 200
 
 
 def test_a_table_may_contain_sets_or_itself():
     first, second = ([*range(2000), last] for last in ({0, 8}, {8, 0}))
-    assert object_copy._digest(first) == object_copy._digest(second)
+    assert attribute_digests.digest_of(first) == attribute_digests.digest_of(second)
     first[0], second[0] = first, second
-    assert object_copy._digest(first) == object_copy._digest(second)
+    assert attribute_digests.digest_of(first) == attribute_digests.digest_of(second)
 
 
 def test_a_requested_attribute_needs_only_one_more_instance(monkeypatch):
@@ -430,7 +425,7 @@ def test_attributes_that_equal_those_of_the_constructor_stay_linked(size):
 @pytest.mark.parametrize("count", [1, 2000])
 def test_classes_with_the_same_name_are_compared_by_module(count):
     def digest(module):
-        return object_copy._digest([type("Model", (), {"__module__": module})()] * count)
+        return attribute_digests.digest_of([type("Model", (), {"__module__": module})()] * count)
 
     assert digest("v1") != digest("v2")
     assert digest("__main__") == digest("__mp_main__")
@@ -456,7 +451,7 @@ def test_another_slice_of_a_mapped_file_is_reported(monkeypatch, tmp_path, caplo
     ],
 )
 def test_similar_values_have_different_digests(pair):
-    assert len({*map(object_copy._digest, pair)}) == 2
+    assert len({*map(attribute_digests.digest_of, pair)}) == 2
 
 
 class Prepared(Buffered):

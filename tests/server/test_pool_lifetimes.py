@@ -177,10 +177,9 @@ async def test_a_pool_process_has_the_weights_that_the_lifespan_loaded(kind, cap
         rpcfw.connect(server.endpoint, timeout_s=60) as client,
     ):
         assert await asyncio.gather(*(client.stub(Weights).first() for _ in range(3))) == [7] * 3
-        assert "has changed" not in caplog.text
         service.weights = bytearray(1)
-        await client.stub(Weights).first()
-        assert "Weights.weights has changed" in caplog.text
+        assert await client.stub(Weights).first() == 7
+        assert "Weights.weights" not in caplog.text
 
 
 @pytest.mark.slow

@@ -1,0 +1,198 @@
+"""Summarizes a value, so that a pool process can compare it with the server's without receiving it."""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import functools
+import hashlib
+import mmap
+import os
+import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
+import types
+from collections import defaultdict
+from collections.abc import Hashable
+from typing import Any, NamedTuple, NoReturn
+
+from rpcfw._server.pickled_attributes import attributes_of, full_name
+
+_FEW_ITEMS = 16
+_MIN_TABLE_ITEMS = 1024
+"""The length from which a collection is tried with `table_digest`."""
+_COLLECTIONS = frozenset({dict, list, tuple, set, frozenset})
+
+
+class Digest(NamedTuple):
+    """The size and hash of a value, and whether it contains a random number generator or mapped memory."""
+
+    size: int
+    sha256: bytes
+    has_generator: bool
+    is_mapped: bool
+
+
+class _DigestPickler(pickle.Pickler):
+    owner: object = None
+    has_generator = is_mapped = False
+    table_bytes = 0
+    substitutes: dict[int, tuple[object, object]]  # holds the original too, so that its ID is not reused
+
+    def persistent_id(self, value: Any, /) -> Any:
+        """Sort sets, because their order differs between processes, and replace tables with their digests."""
+        if (kind := type(value)) not in _COLLECTIONS:
+            return None
+        is_set = kind is set or kind is frozenset
+        if not is_set and len(value) < _MIN_TABLE_ITEMS:
+            return None
+        if id(value) not in self.substitutes:
+            is_simple = is_set and {str, int}.issuperset(map(type, value))
+            items = sorted(value, key=repr if is_simple else _sort_key) if is_set else None
+            if is_simple and len(value) <= _FEW_ITEMS:
+                return f"{kind.__name__}{items}"
+            if table := table_digest(items or value):
+                self.table_bytes += table.size
+            parts = [table.sha256] if table else items
+            self.substitutes[id(value)] = value, parts and [kind.__name__, *parts]
+        return self.substitutes[id(value)][1]
+
+    def reducer_override(self, value: Any, /) -> Any:
+        """Substitute the type's name for the service, a random number generator or a part that cannot be pickled."""
+        if value is str:
+            return NotImplemented
+        if isinstance(value, (type, types.FunctionType)):
+            cells = (
+                (value.__closure__, value.__defaults__, value.__kwdefaults__)
+                if not isinstance(value, type) and "<locals>" in value.__qualname__
+                else None
+            )
+            return str, (full_name(value) + outline_of(value, int(not isinstance(value, type))),), cells
+        if type(value).__name__ == "ndarray":
+            self.is_mapped |= _is_mapped(value)
+        if type(value).__name__ == "memmap" and value.mode in ("r", "r+", "w+"):  # processes share the file
+            start = value.offset + value.ctypes.data - getattr(value.base, "ctypes", value.ctypes).data
+            return str, (f"{value.filename} {start} {value.strides} {value.shape} {value.dtype}",)
+        if type(value) is types.MappingProxyType:
+            return str, (), dict(value)
+        if type(value) is defaultdict:  # as a dict, it can be a table
+            return str, (), (value.default_factory, dict(value))
+        if type(value) is types.CellType:
+            with contextlib.suppress(ValueError):  # the variable is not set
+                return str, (), [value.cell_contents]
+        if is_random(type(value).__module__):
+            self.has_generator = True
+        elif value is not self.owner:
+            with contextlib.suppress(Exception):
+                reduce = copyreg.dispatch_table.get(type(value))
+                parts = reduce(value) if reduce else value.__reduce_ex__(5)
+                if isinstance(parts, str):
+                    return str, (full_name(value, parts),)
+                return str, (parts[:2],), *parts[2:]
+        return str, (type(value).__qualname__,)
+
+
+def _sort_key(value: Any, depth: int = 3) -> str:
+    """Return a key that orders the members of a set. `repr` would follow every path through a graph of objects."""
+    if isinstance(value, (str, int, float, type, os.PathLike)):
+        return repr(value)
+    if not depth or isinstance(value, (dict, list, set)):
+        return ""
+    if isinstance(value, frozenset):
+        return " ".join(sorted(_sort_key(part, 0) for part in value)) if len(value) <= _FEW_ITEMS else ""
+    if parts := value if isinstance(value, tuple) else [*attributes_of(value).values()]:
+        return " ".join([_sort_key(part, depth - 1) for part in parts[:_FEW_ITEMS]])
+    return repr(value) if isinstance(value, Hashable) else ""
+
+
+class _TablePickler(pickle.Pickler):
+    def reducer_override(self, value: Any, /) -> NoReturn:
+        """Reject all values except the built-in ones, for which pickle does not call this method."""
+        raise TypeError
+
+
+def _unpack_records(table: Any) -> object:
+    """Replace the items of a collection with their fields, if they are instances of one ordinary class."""
+    keys, rows = (table, table.values()) if type(table) is dict else ((), table)
+    kinds: set[Any] = {*map(type, rows)}
+    kind = kinds.pop()
+    if not kinds and kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__:
+        if kind.__new__ is object.__new__:
+            next(iter(rows)).__reduce_ex__(5)  # raises TypeError if the class keeps its state in C
+            return full_name(kind), [*keys], [*map(kind.__getstate__, rows)]
+        if kind.__base__ is tuple and not kind.__dictoffset__:  # a named tuple
+            return full_name(kind), [*keys], [*map(tuple, rows)]
+    return table
+
+
+def table_digest(value: Any) -> Digest | None:
+    """Return the digest of a long collection of built-in values or records without sets, or else None.
+
+    This is several times faster than `_DigestPickler`, because it needs no memo and no Python call for each item.
+    """
+    if type(value) not in _COLLECTIONS or len(value) < _MIN_TABLE_ITEMS:
+        return None
+    digest, seen, size = hashlib.sha256(), list[object](), 0
+
+    def write(data: bytes) -> None:
+        nonlocal size
+        size += len(data) + 5 * len(seen)  # at least the size with a memo
+        # The size is limited because shared items are written repeatedly.
+        if size > 512 * len(value) or not {set, frozenset}.isdisjoint(map(type, seen)):
+            raise OverflowError
+        digest.update(data)
+        seen.clear()
+
+    file: Any = types.SimpleNamespace(write=write)
+    pickler: Any = _TablePickler(file, 5)
+    pickler.fast, pickler.persistent_id = True, seen.append
+    with contextlib.suppress(Exception):
+        pickler.dump(_unpack_records(value))
+        return Digest(size, digest.digest(), has_generator=False, is_mapped=False)
+    return None
+
+
+def digest_of(value: object, owner: object = None) -> Digest:
+    """Return a digest of a value's content, for comparison with a value in another process."""
+    digest, sizes = hashlib.sha256(), list[int]()
+
+    def write(data: Any) -> None:
+        view = pickle.PickleBuffer(data).raw()
+        digest.update(view)
+        sizes.append(len(view))
+
+    file: Any = types.SimpleNamespace(write=write)
+    pickler = _DigestPickler(file, 5)
+    pickler.owner, pickler.substitutes = owner, {}
+    try:
+        pickler.dump(value)
+    except Exception:  # it cannot be compared, so it counts as different
+        write(os.urandom(16))
+    return Digest(sum(sizes) + pickler.table_bytes, digest.digest(), pickler.has_generator, pickler.is_mapped)
+
+
+def _is_mapped(array: Any) -> bool:
+    """Return whether an array uses shared memory or a mapped file, whose updates a copy would miss."""
+    while (base := array.obj if isinstance(array, memoryview) else getattr(array, "base", None)) is not None:
+        array = base
+    return isinstance(array, mmap.mmap)
+
+
+def outline_of(value: object, depth: int = 2) -> str:
+    """Summarize an object that cannot be pickled, so that it can be compared with an object in another process.
+
+    The summary holds its type, and the strings and numbers in its attributes or closure.
+    """
+    if isinstance(value, str | int | float):
+        return repr(value)
+    parts: list[object] = []
+    if isinstance(value, types.FunctionType):
+        with contextlib.suppress(ValueError):  # a variable of the closure is not set
+            parts = [value.__code__.co_firstlineno, *(cell.cell_contents for cell in value.__closure__ or ())]
+    elif depth:
+        parts = [*getattr(value, "__dict__", {}).values()]
+    return f"{type(value).__qualname__}({', '.join(outline_of(part, depth - 1) for part in parts if depth)})"
+
+
+@functools.cache
+def is_random(module: str) -> bool:
+    """Return whether a module defines random number generators."""
+    return "random" in module.split(".")
