@@ -16,7 +16,7 @@ from pydantic import Field
 
 import rpcfw
 from rpcfw._core.codec import plan_of
-from rpcfw._core.interface.implementation.definitions import likeness
+from rpcfw._core.interface.implementation.likeness import likeness
 from rpcfw._core.method_codec import codec_of
 from rpcfw.testing.memory import in_memory
 

@@ -20,7 +20,8 @@ from rpcfw._core.interface.decorated import BATCHED, blocking_of, is_async
 from rpcfw._core.interface.dependencies import Dependency, check_not_from_request, report_hidden
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import report_skipped
-from rpcfw._core.interface.implementation.definitions import Definition, definitions_of, is_abstract, likeness
+from rpcfw._core.interface.implementation.definitions import Definition, definitions_of, is_abstract
+from rpcfw._core.interface.implementation.likeness import likeness
 from rpcfw._core.interface.implementation.merged_types import copied_type, merged_type
 from rpcfw._core.interface.markers import (
     SERVICE_ATTRIBUTE,

@@ -25,7 +25,7 @@ from rpcfw._core.hints import (
 )
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.interface.constraints import constraints_in
-from rpcfw._core.interface.implementation.definitions import likeness
+from rpcfw._core.interface.implementation.likeness import likeness
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.references import is_reference
 from rpcfw._core.tree import Choice, node_of
