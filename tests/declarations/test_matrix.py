@@ -259,9 +259,7 @@ async def test_a_declaration_takes_effect_or_is_reported(name, placement, tmp_pa
         (report,) = reports
         assert re.search(row.fix, report)
         return
-    assert not reports or (
-        name in ("raises", "reads") and placement in HIDDEN
-    )  # stubs only see a part of these
+    assert not reports or (name == "reads" and placement in HIDDEN)  # stubs only see a part of it
     threads = {*threading.enumerate()}
     async with server, contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
         address = f"127.0.0.1:{server.endpoint.port}"

@@ -301,9 +301,9 @@ def unconsumed(member: Any) -> list[Marker]:
     return [marker for marker in markers if marker not in checked or isinstance(marker, Guard)]
 
 
-def is_marked(cls: type, attribute: str) -> bool:
-    """Return whether a class attribute, or a function that it wraps, is decorated with a `Marker`."""
-    return bool(_of_method(cls, attribute))
+def is_marked(cls: type, attribute: str, kind: type[Marker] = Marker) -> bool:
+    """Return whether a class attribute, or a function that it wraps, is decorated with a marker of a kind."""
+    return any(isinstance(each, kind) for each in _of_method(cls, attribute))
 
 
 def schema_of_markers(markers: Sequence[Marker]) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from rpcfw._core.interface.markers import (
     SERVICE_ATTRIBUTE,
     Marker,
     check_assigned,
-    is_enforced,
+    is_marked,
     markers_of,
     record_remote,
     unconsumed,
@@ -151,27 +151,34 @@ def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tup
 
 
 def _report_replaced(spec: ServiceSpec, method: MethodSpec, markers: Sequence[Marker], cls: type) -> None:
-    """Warn if a route, an access rule or a similar marker of an interface or its implementation has no effect."""
+    """Warn if an access rule or a similar safeguard of an interface or its implementation has no effect."""
     name, where = method.attribute, f"{cls.__name__}.{method.attribute}"
     for each in markers:
         if getattr(each, "_is_for_stubs", False) and method.marker(type(each)) is None:
             logger.warning("%s has %r, which stubs cannot see; put it on the interface", where, each)
     bases = [base for base in spec.interface.__mro__ if name in vars(base) and is_abstract(base, name)]
-    for each in (*method.markers, *markers_of(name, *bases[:1])):
-        if (
-            is_enforced(each)
-            and each not in markers
-            and (new := [one for one in markers if type(one) is type(each)])
-        ):
+    for each in _lost_safeguards([*method.markers, *markers_of(name, *bases[:1])], markers):
+        if new := [one for one in markers if type(one) is type(each)]:
             logger.warning(
                 "%s replaces the interface's %r with %r; repeat the first to apply both", where, each, new
             )
             return
-    for each in unconsumed(cls) if cls is not spec.interface else ():
-        if each not in markers and (kept := method.marker(type(each))):
+    if cls is spec.interface:
+        return
+    owners = [base for base in cls.__mro__ if name in vars(base) and base not in spec.interface.__mro__]
+    for each in _lost_safeguards(unconsumed(cls), markers):
+        is_deliberate = any(is_marked(owner, name, type(each)) for owner in owners)
+        if not is_deliberate and (kept := method.marker(type(each))):
             logger.warning(
-                "%s has the interface's %r, not its class's %r; put both on the method", where, kept, each
+                "%s has the interface's %r, not its class's %r; put the ones that should apply on the method",
+                *(where, kept, each),
             )
+
+
+def _lost_safeguards(declared: Sequence[Marker], effective: Sequence[Marker]) -> list[Marker]:
+    """Return the declared markers that would restrict calls, but do not apply."""
+    safeguards = [each for each in declared if each.middleware and not getattr(each, "is_public", False)]
+    return [each for each in safeguards if each not in effective]
 
 
 def _check_other_members(spec: ServiceSpec, cls: type) -> None:
@@ -233,7 +240,8 @@ def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
         except InterfaceError:  # the interface's decorator explains the problem
             ignored.append("raises")
         else:
-            ignored += ["raises"] * (errors != values["raises"])
+            if method.oneway and errors:
+                ignored.append("raises")
             values["raises"] = () if method.oneway else errors
         if ignored:
             logger.warning(
@@ -301,13 +309,6 @@ def _dependencies(
                 and not {id(one), id(other.provider)} <= named
                 and likeness(one) == likeness(other.provider)
             ):
-                if type(one) is not FunctionType:
-                    logger.warning(
-                        "%s: only one of the two equal %r runs for %r; share one provider, or use two parameter names",
-                        method.path,
-                        other,
-                        name,
-                    )
                 return other
         return None
 
@@ -319,24 +320,29 @@ def _dependencies(
             if not is_passed and (same := same_as(name, dependency)):
                 earlier += [("", same)] * same.use_cache  # it must still run before the following ones
             elif each.is_replaced and not is_passed:
-                logger.warning(
-                    "%s overrides %s without %r, so that does not run; repeat the parameter if you need it",
-                    *(cls.__name__, each.where, dependency),
-                )
-            else:
-                alike = (one for _, one in provided if likeness(one) == likeness(dependency))
-                if other := dict(provided).get(name) or (not is_passed and next(alike, None)):
+                if name.startswith("_") or name not in dict(provided):  # otherwise, it is replaced by name
                     logger.warning(
-                        "%s: both %r and %r run for %r; share one provider if they are the same",
-                        each.where,
-                        dependency,
-                        other,
-                        name,
+                        "%s overrides %s without %r, so that does not run; repeat the parameter if you need it",
+                        *(cls.__name__, each.where, dependency),
                     )
+            else:
+                if not is_passed:
+                    _report_alike(each.where, name, dependency, [other for _, other in provided])
                 provided.append((name, dependency))
                 added += [*earlier, (name if is_passed else "", dependency)]
                 earlier = []
     return tuple(added)
+
+
+def _report_alike(where: str, name: str, dependency: Dependency, others: Sequence[Dependency]) -> None:
+    """Warn if a dependency looks like a copy of another one that also runs."""
+    for other in others:
+        if likeness(other) == likeness(dependency):
+            logger.warning(
+                "%s: both %r and %r run for %r; share one provider if they are the same",
+                *(where, dependency, other, name),
+            )
+            return
 
 
 def _is_mock(function: Any) -> bool:
@@ -396,14 +402,21 @@ def _parameters(
             if hint is not Any:
                 is_redeclared.add(name)
         if not each.is_replaced:
-            hint = each.hint("return", cls, declared)
-            if method.kind.streams_out:
-                hint = next(iter(node_of(hint).arguments), Any)
-            if merged_type(method.result, hint, lambda _: None) is not method.result:
-                logger.warning(
-                    "%s: the metadata of the result has no effect; declare it on the interface", each.where
-                )
+            _report_result(method, each.where, each.hint("return", cls, declared))
     return tuple(parameters.values())
+
+
+def _report_result(method: MethodSpec, where: str, hint: Any) -> None:
+    """Warn if an implementation's result has a serializer or validator that the interface's lacks."""
+    if method.kind.streams_out:
+        hint = next(iter(node_of(hint).arguments), Any)
+    merged = merged_type(method.result, hint, lambda _: None)
+    if merged is not method.result and _count_functions(merged) > _count_functions(method.result):
+        logger.warning("%s: the metadata of the result has no effect; declare it on the interface", where)
+
+
+def _count_functions(hint: Any) -> int:
+    return sum(hasattr(note, "func") for part in node_of(hint).walk() for note in part.notes)
 
 
 def _has_other_default(own: inspect.Parameter, declared: Any) -> bool:
