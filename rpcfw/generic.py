@@ -275,6 +275,8 @@ def service_from_schema(schema: Schema) -> ServiceSpec:
 class _Replicated(Marker, schema_name=REPLICATED):
     """Marks a method that its schema describes as replicated."""
 
+    _is_enforced = True
+
 
 def _method(
     service: str,

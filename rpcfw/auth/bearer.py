@@ -77,6 +77,8 @@ class BearerToken:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, token: TokenSource, *, margin_s: float = 60.0) -> None:
         check_number(margin_s, "margin_s")
         self._margin_s = margin_s

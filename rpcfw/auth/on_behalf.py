@@ -24,6 +24,8 @@ class OnBehalf:
         ```
     """
 
+    _is_built_in = True
+
     def __call__(self, handler: Handler) -> Handler:
         """Return a handler that adds the current user to each call and passes it to `handler`."""
 

@@ -60,6 +60,8 @@ class AdaptiveLimit:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(
         self,
         gradient: Gradient | None = None,

@@ -40,6 +40,8 @@ class Broadcast:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, *methods: str, result: Literal["first", "all"] = "first") -> None:
         for name in methods:
             check_text(name, "methods", 'Broadcast("shop.Cache.clear")')

@@ -37,6 +37,8 @@ class Bulkhead:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(
         self,
         max_running: int,

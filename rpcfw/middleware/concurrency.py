@@ -43,6 +43,8 @@ class ConcurrencyLimit:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, max_running: int, *, queue: int = 0, max_wait_s: float = 1.0) -> None:
         check_number(max_running, "max_running")
         check_number(queue, "queue")

@@ -34,6 +34,8 @@ class ErrorCodes:
         expose: The keys of `codes` whose exception text is sent to the caller. Otherwise, only its type is named.
     """
 
+    _is_built_in = True
+
     def __init__(self, codes: Mapping[Any, Code], *, expose: Collection[type[Exception]] = ()) -> None:
         _check(codes, expose)
         self._codes = dict(codes)

@@ -60,6 +60,8 @@ class Failback:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(
         self,
         attempts: int = 3,

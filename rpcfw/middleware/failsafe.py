@@ -39,6 +39,8 @@ class Failsafe:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, result: Any | Callable[[Call, RpcError], Any] = None) -> None:
         self._result = result
         self._logged_at = -math.inf

@@ -41,6 +41,8 @@ class Fallback:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(
         self,
         answers: Mapping[str, Any],

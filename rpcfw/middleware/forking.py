@@ -32,6 +32,8 @@ class Forking:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, forks: int = 2, *, only_idempotent: bool = True) -> None:
         check_number(forks, "forks")
         if forks < 2:

@@ -68,6 +68,8 @@ class Hedge:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(
         self,
         after_s: float | None = None,

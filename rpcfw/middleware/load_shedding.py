@@ -40,6 +40,8 @@ class LoadShedding:
         ```
     """
 
+    _is_built_in = True
+
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler with load shedding. Call durations are measured separately for each wrapped handler."""
         expectations: dict[str, _Expectation] = {}

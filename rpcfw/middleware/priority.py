@@ -25,6 +25,8 @@ class PropagatePriority:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, default: Priority | None = None) -> None:
         if default is not None:
             check_instance(default, "default", Priority, "Priority.CRITICAL")

@@ -40,6 +40,8 @@ class Propagate:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, *names: str) -> None:
         if not names:
             raise ValueError(

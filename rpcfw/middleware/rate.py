@@ -38,6 +38,8 @@ class RateLimit:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(
         self,
         rate_per_s: float,

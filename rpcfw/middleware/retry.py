@@ -78,6 +78,8 @@ class Retry:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(
         self,
         attempts: int = 3,

@@ -324,6 +324,8 @@ class Transactions:
 class _DatabaseName:
     """Answers `database` before the user's middleware, because that call has the metadata and signature of a step."""
 
+    _is_built_in = True
+
     def __init__(self, participant: Participant, services: Iterable[object]) -> None:
         self._participant, self._paths = (
             participant,
@@ -341,6 +343,7 @@ class _Steps:
     """The server middleware that guards steps. `rpcfw.telemetry` reads its `gauges`."""
 
     handles = (Step,)
+    _is_built_in = True
 
     def __init__(self, application: str, participant: Participant, instance: Instance) -> None:
         self.transactions_name, self._participant, self._instance = application, participant, instance

@@ -13,6 +13,7 @@ from urllib.parse import unquote
 from msgspec.structs import replace
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.checks.built_in import is_built_in
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.interface import spec_of
 from rpcfw._core.interface.dependencies import warn_once
@@ -171,7 +172,7 @@ class Enlisting:
     def __init__(self, owner: object, middleware: Sequence[Any]) -> None:
         self._owner = owner
         # Custom middleware may send a step through another client, which skips `send_to_node`.
-        self._may_divert = any(map(_is_custom, middleware))
+        self._may_divert = not all(map(is_built_in, middleware))
         self._calls: dict[object, _StepCall] = {}
         self._databases: dict[str, tuple[str, float]] = {}
         self._probing = weakref.WeakValueDictionary[str, asyncio.Lock]()
@@ -322,11 +323,6 @@ async def _recorded(send: Handler, call: Call, outcomes: list[Any]) -> Any:
         outcomes.append(error)
         raise
     return reply
-
-
-def _is_custom(middleware: Any) -> bool:
-    is_own = type(middleware).__module__.startswith("rpcfw.")
-    return not is_own or any(map(_is_custom, getattr(middleware, "scoped", ())))
 
 
 def _aborted(id: object) -> RpcError:

@@ -11,6 +11,7 @@ from typing import Any
 from rpcfw import Server
 from rpcfw._cli.notation import sample_call
 from rpcfw._cli.samples import callable_methods
+from rpcfw._core.checks.built_in import is_built_in
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec, service_schema
 from rpcfw.auth import ClientCertificates, Login
@@ -107,7 +108,7 @@ def _login_options(middleware: Iterable[Any]) -> str:
     known_by = [authenticate for login in logins for authenticate in login.authenticators]
     if any(not isinstance(one, ClientCertificates) for one in known_by):
         return _TOKEN_OPTION
-    if logins or all((getattr(wrap, "__module__", None) or "").startswith("rpcfw.") for wrap in middleware):
+    if logins or all(map(is_built_in, middleware)):
         return ""
     return "\nif the middleware requires authentication, add --token-file FILE or -m KEY=VALUE"
 

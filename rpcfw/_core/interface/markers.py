@@ -282,7 +282,7 @@ def is_remote(cls: type, function: Any) -> bool:
 
 def is_enforced(marker: Marker) -> bool:
     """Return whether a marker changes how a method is served, as opposed to holding data for the user's tools."""
-    return bool(marker.middleware) or type(marker).__module__.startswith("rpcfw.")
+    return bool(marker.middleware) or hasattr(marker, "_is_enforced")
 
 
 def unconsumed(member: Any) -> list[Marker]:

@@ -68,6 +68,7 @@ class Route(Marker):
     media_type: str = ""
     event_id: str | Callable[[Any], object] = ""
     event_name: str | Callable[[Any], object] = ""
+    _is_enforced = True
 
     def __post_init__(self) -> None:
         where = f"@rpcfw.http.{self.verb.lower()}"

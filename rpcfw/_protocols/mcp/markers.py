@@ -22,6 +22,7 @@ class ToolMarker(Marker):
     read_only: bool | None
     destructive: bool | None
     max_items: int
+    _is_enforced = True
 
     def __post_init__(self) -> None:
         if self.name is not None and not (isinstance(self.name, str) and NAME.fullmatch(self.name)):

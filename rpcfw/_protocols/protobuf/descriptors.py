@@ -133,6 +133,11 @@ def _is_message(node: Node) -> bool:
     return isinstance(node, Custom) and isinstance(node.conversion, MessageType)
 
 
+def _is_reserved(service: ServiceSpec) -> bool:
+    """Return whether rpcfw itself declares a service, so that an application cannot change its fields."""
+    return hasattr(service.interface, "_is_internal") or service.name.startswith(("raft.", "rpcfw."))
+
+
 def missing_locks(services: Iterable[ServiceSpec]) -> str:
     """Return a warning about the Python interfaces that have no lock file, or an empty string if there are none."""
     names: list[str] = []
@@ -140,7 +145,7 @@ def missing_locks(services: Iterable[ServiceSpec]) -> str:
     for service in services:
         path, module = lock_path(service.interface), service.interface.__module__
         is_numbered = all(map(_is_numbered, service.methods.values()))
-        if path and not path.exists() and not is_numbered and not module.startswith("rpcfw."):
+        if path and not path.exists() and not is_numbered and not _is_reserved(service):
             is_script = module in ("__main__", "__mp_main__")
             target = shlex.quote(f"{str(path).removesuffix(LOCK_SUFFIX)}.py") if is_script else module
             names.append(service.name)

@@ -36,6 +36,7 @@ class ProtoDescriptors(Marker):
     """
 
     data: str = dataclasses.field(repr=False)
+    _is_enforced = True
 
     def bind(self, classes: Mapping[str, type]) -> None:
         """Record the generated dataclass of each of the file's messages, by full name. Generated code calls this."""

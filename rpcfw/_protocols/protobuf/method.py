@@ -220,6 +220,7 @@ class CustomCodec(Marker):
     """Provides the codec of a method that has no Python types, such as one found by reflection."""
 
     codec: ProtoMethod
+    _is_enforced = True
 
 
 @functools.lru_cache(maxsize=4096)

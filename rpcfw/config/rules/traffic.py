@@ -42,6 +42,8 @@ class TrafficRules:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, *sources: str | os.PathLike[str] | Source) -> None:
         self._sources = sources or tuple(default_sources())
         self._initial = [(source, first_document(source)) for source in open_all(self._sources)]

@@ -45,6 +45,8 @@ class IdempotencyKeys:
         ```
     """
 
+    _is_built_in = True
+
     def __init__(self, *, rng: random.Random | None = None) -> None:
         self._rng = rng or new_rng()
         self._process = os.getpid()

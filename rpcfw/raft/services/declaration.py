@@ -49,6 +49,7 @@ class Reads(Marker):
     """Marks a method that does not change the state."""
 
     _is_read = True  # an MCP tool with this marker is read-only
+    _is_enforced = True
 
 
 def reads(function: F) -> F:

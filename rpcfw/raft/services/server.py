@@ -102,6 +102,8 @@ def serve(  # noqa: PLR0913  # independent options
 class _Served(Replicated, middleware=""):
     """Replaces `Replicated`, which servers reject at startup. A middleware that accepted it would slow every call."""
 
+    _is_enforced = True
+
 
 def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
     """Return the object to serve: it has the service's methods and markers, but passes calls to `replica`."""
