@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.dispatcher.outages import reports_outage
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, Origin, RpcError, ServiceError
 from rpcfw.transactions._context import (
@@ -30,8 +30,6 @@ from rpcfw.transactions.coordinator.active import ActiveTransactions
 from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Lock, Message, Outcome, State
 
 _ABORT_S = 1.0
-_UNREACHABLE = re.compile(r" failed(?: with|:) \w*(?:Timeout|Connect)")
-"""Matches an undeclared error of a provider, of which a server only sends the class name."""
 _logger = get_logger("rpcfw.transactions")
 
 
@@ -160,7 +158,7 @@ def _aborted(id: str, error: BaseException) -> Aborted:
     cause, is_outage = describe(error), isinstance(error, TimeoutError | ConnectionError)
     if isinstance(error, RpcError):
         is_outage = error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
-        is_outage |= error.code is Code.UNKNOWN and bool(_UNREACHABLE.search(error.message))
+        is_outage |= error.code is Code.UNKNOWN and reports_outage(error)
         if error.names_nodes or error.origin is Origin.CONNECTION or "://" in cause:
             cause = f"{error.code.name}: a downstream call failed; see the server's log for details"
     elif not isinstance(error, ServiceError):

@@ -39,6 +39,7 @@ class Step(Marker, middleware="transactions.serve(...)"):
     timeout_s: float = 0.0
     formerly: tuple[str, ...] = ()
     _is_internal = True  # exposing a service over HTTP or gRPC does not expose its steps
+    _reports_outages = True  # an undeclared error has a detail for `Aborted.is_outage`
 
     @property
     def _is_for_stubs(self) -> bool:

@@ -212,6 +212,34 @@ async def test_a_refused_connection_in_a_step_is_an_outage_but_a_bug_is_not(file
             assert caught.value.is_outage == bool(cents)
 
 
+class ReadTimeout(Exception):
+    """Like the errors of HTTP clients and database drivers, it does not inherit from a built-in one."""
+
+
+class SlowReply(ReadTimeout): ...
+
+
+@pytest.mark.parametrize(
+    ("error", "is_outage"),
+    [
+        (BrokenPipeError(), True),
+        (SlowReply(), True),
+        (ValueError("the job failed with Timeout"), False),
+        (rpcfw.RpcError(rpcfw.Code.UNKNOWN, "Older/charge failed with ConnectError"), True),
+    ],
+)
+async def test_a_provider_reports_whether_its_error_is_an_outage(file, error, is_outage, caplog):
+    class Failing(Provider):
+        async def charge(self, cents):
+            raise error
+
+    orders = Orders(file)
+    async with orders.app.serve(Failing(), dev=True):
+        with pytest.raises(tx.Aborted) as caught:
+            await orders.place([1])
+    assert caught.value.is_outage == is_outage
+
+
 async def test_a_violated_check_constraint_is_not_an_outage(url, tmp_path):
     async with App(url, tmp_path) as app:
         async with app.transactions.begin() as db:

@@ -17,6 +17,7 @@ from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import node_of
+from rpcfw._protocols.dispatcher.outages import outage_details
 from rpcfw.crash_points import tell_host
 from rpcfw.errors import REDIRECT_TO, Code, Origin, Redirect, RpcError, ServiceError
 
@@ -83,10 +84,12 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
     logger.error(
         "%s failed: %s: %s%s", codec.path, type(error).__name__, error, how_to_declare(error), exc_info=error
     )
+    is_step = any(hasattr(marker, "_reports_outages") for marker in codec.spec.markers)
+    details = outage_details(error) if is_step else {}
     if not dev:
         message = f"{codec.path} failed with {type(error).__name__}{UNDECLARED}"
-        return RpcError(Code.UNKNOWN, message)
-    failure = RpcError(Code.UNKNOWN, f"{codec.path} failed: {type(error).__name__}: {error}")
+        return RpcError(Code.UNKNOWN, message, details)
+    failure = RpcError(Code.UNKNOWN, f"{codec.path} failed: {type(error).__name__}: {error}", details)
     failure.remote_traceback = "".join(traceback.format_exception(error))
     return failure
 

@@ -1,0 +1,26 @@
+"""The error detail with which a saga's provider reports whether a step failed because of an outage."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from rpcfw.errors import RpcError
+
+_DETAIL: Final = "outage"
+_OLD_MESSAGE: Final = re.compile(r" failed(?: with|:) \w*(?:Timeout|Connect)")
+"""Providers on release 0.4.0 or earlier send no detail, only the name of the exception's class in the message."""
+
+
+def outage_details(error: BaseException) -> dict[str, bool]:
+    """Return the details for an undeclared exception of a step."""
+    # The errors of HTTP clients and database drivers do not inherit from TimeoutError or ConnectionError.
+    names = [cls.__name__ for cls in type(error).__mro__]
+    return {_DETAIL: any("Timeout" in name or "Connect" in name for name in names)}
+
+
+def reports_outage(error: RpcError) -> bool:
+    """Return whether an UNKNOWN error from a provider stands for a timeout or a failed connection."""
+    if _DETAIL in error.details:
+        return error.details[_DETAIL] is True
+    return _OLD_MESSAGE.search(error.message) is not None
