@@ -126,6 +126,7 @@ nav:
   - Reference:
       - reference/api.md
       - reference/messages.md
+      - reference/calls.md
       - reference/command-line.md
       - reference/options.md
       - reference/configuration-keys.md

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 
-def is_built_in(middleware: object) -> bool:
+def is_built_in_class(middleware: object) -> bool:
     """Return whether a middleware's class sets `_is_built_in`. Subclasses do not inherit it."""
-    if "_is_built_in" not in vars(type(middleware)):
-        return False
-    return all(map(is_built_in, getattr(middleware, "scoped", ())))  # set by `only_for`
+    return "_is_built_in" in vars(type(middleware))
+
+
+def is_built_in(middleware: object) -> bool:
+    """Return whether a middleware is built in, as well as any that it applies through `only_for`."""
+    return is_built_in_class(middleware) and all(map(is_built_in, getattr(middleware, "scoped", ())))
