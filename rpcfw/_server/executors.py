@@ -11,18 +11,21 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.object_copy import Snapshot
 from rpcfw._server.thread_pool import ThreadPool
 from rpcfw.errors import Code, RpcError
 
+if TYPE_CHECKING:
+    from rpcfw._server.process_pool import ProcessPool
+
 logger = get_logger("rpcfw")
 
 _LAST_WAIT_S = 0.9
 """Less than `drain.ENDING_S`, so that a handler's cleanup still runs before the lifespan exits."""
-_MAX_DEFAULT_PROCESSES = 61 if sys.platform == "win32" else sys.maxsize  # the limit of ProcessPoolExecutor
+_MAX_DEFAULT_PROCESSES = 61 if sys.platform == "win32" else sys.maxsize  # as in ProcessPoolExecutor
 _keys = itertools.count()  # `id()` is reused, and in a simulation all pools share one process
 
 
@@ -51,10 +54,11 @@ class Executors:
     def __init__(self, threads: int, processes: int) -> None:
         self._sizes = threads, processes or min(os.cpu_count() or 1, _MAX_DEFAULT_PROCESSES)
         self._threads: ThreadPoolExecutor | None = None
-        self._processes: Executor | None = None
+        self._processes: ProcessPool | None = None
+        self._close_processes: Callable[[], object] = lambda: None
         self._reservations = asyncio.Semaphore(threads or 32)  # None means the executor's default, at most 32
         self._unreserved: list[Executor] = []
-        self._closed = self._has_warned = self._is_interpreter_exiting = False
+        self._closed = self._has_warned = False
         self.snapshots: dict[int, Snapshot] = {}
         # Each submitted pool call has a slot in `_deadlines`, which is shared with the processes. Two slots per
         # process let it start its next call without waiting for the event loop.
@@ -62,7 +66,6 @@ class Executors:
         self._free_slots = list(range(len(self._deadlines)))
         self._slots = asyncio.Semaphore(len(self._free_slots))
         self._submitted: set[asyncio.Future[Any]] = set()
-        self._exiting: weakref.WeakSet[Any] = weakref.WeakSet()  # a process object keeps its pipes open
 
     def add_object(self, served: object) -> int:
         """Register a service instance whose methods run in worker processes, and return the key that identifies it."""
@@ -102,19 +105,21 @@ class Executors:
 
     def processes(self) -> Executor:
         """Return the process pool."""
-        if self._is_interpreter_exiting:  # the event loop may still be running in another thread
-            raise RpcError(Code.UNAVAILABLE, "the server's process is exiting")
+        self._check_open()
         if self._processes is None:
-            self._check_open()
-            # Imported here, as few servers need it.
-            from rpcfw._server.pool_process import PoolContext, at_exit, create_pool, is_exiting
+            # Imported here, as few servers need them.
+            from multiprocessing import RawArray
 
-            if is_exiting():  # a server without a pool has no hook
+            from rpcfw._server.process_pool import ProcessPool, is_exiting
+
+            if is_exiting():  # the event loop may still be running in another thread
                 raise RpcError(Code.UNAVAILABLE, "the server's process is exiting")
             if isinstance(self._deadlines, list):
-                self._deadlines = PoolContext().RawArray("d", self._deadlines)
-                at_exit(self._on_exit)  # a script may end without closing its server
-            self._processes = create_pool(self._sizes[1], self._deadlines)
+                self._deadlines = RawArray("d", self._deadlines)
+            self._processes = ProcessPool(self._sizes[1], self._deadlines)
+            # The pool also ends if the server is collected without being closed.
+            self._close_processes = closer = weakref.finalize(self, self._processes.close)
+            closer.atexit = False
         return self._processes
 
     def full_pool(self) -> tuple[Executor, int]:
@@ -154,13 +159,13 @@ class Executors:
         def finish(done: asyncio.Future[Any]) -> None:
             self._submitted.remove(done)
             if not done.cancelled() and isinstance(done.exception(), BrokenExecutor):
-                self.replace(pool)
+                self._discard(pool)
 
         loop, pool = asyncio.get_running_loop(), self.processes()
         try:
             future = loop.run_in_executor(pool, work, slot)
         except BrokenExecutor:  # it broke while idle, so no call is lost
-            self.replace(pool)
+            self._discard(pool)
             future = loop.run_in_executor(pool := self.processes(), work, slot)
         self._submitted.add(future)
         future.add_done_callback(finish)
@@ -174,45 +179,33 @@ class Executors:
     def kill_if_busy(self) -> None:
         """Kill the pool's processes if they have work. Otherwise, the interpreter would wait for them at exit."""
         if self._submitted and self._processes is not None:
-            logger.warning("killing the process pool, because a call is still running at shutdown")
-            self.kill_processes()
+            self._processes.kill_if_busy()
 
     def kill_processes(self) -> None:
         """Discard the process pool, without waiting for its work."""
-        if (pool := self._processes) is not None:
-            for process in self._workers():  # `kill_workers` requires Python 3.14
-                process.kill()
-            self.replace(pool)
-
-    def replace(self, broken: Executor) -> None:
-        """Discard a broken process pool, so that the next call creates a new pool. Repeated calls do nothing."""
-        if broken is self._processes:
-            self._processes = None
-            broken.shutdown(wait=False)
+        if self._processes is not None:
+            self._processes.kill()
+            self._discard(self._processes)
 
     def close(self) -> None:
         """Stop accepting work, and kill a busy process pool. Do not wait for running threads."""
         self._closed = True
         self.kill_if_busy()
-        self._exiting.update(self._workers())
-        for executor in (self._threads, self._processes, *self._unreserved):
+        self._close_processes()
+        for executor in (self._threads, *self._unreserved):
             if executor is not None:
                 executor.shutdown(wait=False, cancel_futures=True)
 
     async def wait_for_exit(self) -> None:
         """Wait for the processes of the closed pool to run their exit hooks. The pool kills those that are late."""
-        if self._exiting:
-            from rpcfw._server.pool_process import wait_for_exit  # imported here, as few servers need it
+        if self._closed and self._processes is not None:
+            await self._processes.wait_for_exit()
 
-            await wait_for_exit([*self._exiting])
-
-    def _workers(self) -> list[Any]:
-        running: dict[int, Any] = getattr(self._processes, "_processes", None) or {}
-        return list(running.values())
-
-    def _on_exit(self) -> None:
-        self._is_interpreter_exiting = True
-        self.kill_if_busy()
+    def _discard(self, broken: Executor) -> None:
+        """Forget a broken process pool, so that the next call creates a new pool. Repeated calls do nothing."""
+        if broken is self._processes:
+            self._processes = None
+            self._close_processes()
 
     def _check_open(self) -> None:
         if self._closed:

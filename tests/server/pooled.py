@@ -97,11 +97,11 @@ class Work:
 
     @rpcfw.in_process
     def die_while_replying(self) -> None:
-        def send_part(connection: Connection, data: bytes) -> None:
-            os.write(connection.fileno(), data[:-1])
+        def send_part(connection: Connection, message: object) -> None:
+            os.write(connection.fileno(), (100).to_bytes(4) + b"less than 100 bytes")
             os.kill(os.getpid(), signal.SIGKILL)
 
-        Connection._send = send_part  # type: ignore[attr-defined]
+        Connection.send = send_part  # type: ignore[method-assign]
 
     @rpcfw.in_process
     def leave_thread(self, folder: str) -> None:

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 from collections.abc import AsyncIterator
-from concurrent.futures import Executor
-from concurrent.futures.process import BrokenProcessPool
 from typing import Any, cast
 
 import pytest
@@ -87,14 +86,10 @@ async def test_a_process_that_dies_fails_its_call_and_the_next_call_gets_a_new_o
     assert await stub.pid() not in (pid, os.getpid())
 
 
-class Broken(Executor):
-    """What is left of processes that died while none of them had work."""
-
-    def submit(self, *args: Any, **kwargs: Any) -> Any:
-        raise BrokenProcessPool("a child process terminated abruptly")
-
-
 @pytest.mark.slow
 async def test_processes_that_died_idle_cost_no_call(server: rpcfw.Server, stub: Any) -> None:
-    server._executors._processes = Broken()
-    assert await stub.pid() != os.getpid()
+    pid = await stub.pid()
+    [worker] = [each for each in multiprocessing.active_children() if each.pid == pid]
+    worker.kill()
+    await server._executors._processes.wait_for_exit()
+    assert await stub.pid() not in (pid, os.getpid())

@@ -203,11 +203,19 @@ async def test_queued_calls_do_not_each_run_the_constructor():
 
 
 BROKEN_PIPES = """
-import asyncio, multiprocessing, os, signal, sys, time
+import asyncio, multiprocessing, os, signal, sys, threading, time
+from multiprocessing.connection import Connection
 import rpcfw
 from tests.server.pooled import Work
 
+def pipe_with_fork(create=multiprocessing.Pipe):
+    ends = create()
+    multiprocessing.get_context("fork").Process(target=time.sleep, args=[60], daemon=True).start()
+    return ends
+
 async def main(folder, kind):
+    if kind == "forked server":  # its child holds both ends of the pipe
+        multiprocessing.Pipe = pipe_with_fork
     limits = rpcfw.Limits(processes=1)
     async with rpcfw.serve(Work(), limits=limits) as server, rpcfw.connect(server.endpoint, timeout_s=60) as client:
         stub = client.stub(Work)
@@ -222,44 +230,47 @@ async def main(folder, kind):
             await server.close()
             await calls
         if kind == "forked server":
-            helper = multiprocessing.get_context("fork").Process(target=time.sleep, args=[60], daemon=True)
-            [worker] = multiprocessing.active_children()
-            helper.start()
+            [worker] = [each for each in multiprocessing.active_children() if not each.daemon]
             os.kill(worker.pid, signal.SIGSTOP)
+            send, is_writing = Connection.send, threading.Event()
+            Connection.send = lambda pipe, message: (is_writing.set(), send(pipe, message))
             calls = asyncio.gather(stub.fork(folder, bytes(1 << 20)), return_exceptions=True)
-            while not worker._calls.poll():  # until the pool has begun to write the call
+            while not is_writing.is_set():
                 await asyncio.sleep(0.01)
             worker.kill()
-            await calls
+            [error] = await calls
+            assert error.code is rpcfw.Code.UNAVAILABLE
             await stub.touch(folder + "/used")
 
 asyncio.run(main(*sys.argv[1:]))
 """
 STOPPED = """
-import os, signal, threading
+import multiprocessing, os, signal, threading
 from rpcfw._server import pool_process
+from rpcfw._server.process_pool import ProcessPool
 
-pool_process._EXIT_S = 0.5
-pool = pool_process.create_pool(2, ())
+pool_process.KILL_S = 0.5
+pool = ProcessPool(2)
 for each in [pool.submit(pool_process.wait_for_pool) for _ in range(2)]:
     each.result()
-workers = list(pool._processes.values())
+workers = multiprocessing.active_children()
 threading.Thread(target=workers[0].join, daemon=True).start()  # only the pool's own wait has a limit
-workers[0].join(2.5)
+workers[0].join(1.5)
 assert workers[0].is_alive()
 for each in workers:
     os.kill(each.pid, signal.SIGSTOP)
-pool.shutdown()
+pool.close()
+pool.join()
 assert not workers[1].is_alive()
 """
 IN_A_CHILD = """
 import asyncio, contextlib, gc, multiprocessing, os, sys, time
-from concurrent.futures.process import _ExecutorManagerThread as Manager
 import httpx, rpcfw, rpcfw.http
+from rpcfw._server.pool_process import Worker
 from tests.server.pooled import Work
 
-ask_to_exit = Manager.shutdown_workers
-Manager.shutdown_workers = lambda self: (time.sleep(0.3), ask_to_exit(self))  # as on a busy machine
+ask_to_exit = Worker.end
+Worker.end = lambda self: (time.sleep(0.3), ask_to_exit(self))  # as on a busy machine
 
 @contextlib.asynccontextmanager
 async def failing():
@@ -348,25 +359,23 @@ def test_no_pool_starts_while_a_script_exits(kind, folder):
 
 
 BEFORE_PYTHONS_HOOK = """
-import concurrent.futures.process, threading
-threading._register_atexit(lambda: print(threading.active_count()))  # runs between rpcfw's hook and Python's
-from rpcfw._server import pool_process
+import threading
+threading._register_atexit(lambda: print(threading.active_count()))  # runs after rpcfw's hook
+from rpcfw._server.process_pool import ProcessPool
 
-pool = pool_process.create_pool(1, ())
+pool = ProcessPool(1)
 pool.submit(int).result()
 """
 
 
 @pytest.mark.slow
 def test_a_pool_has_ended_before_the_exit_hook_of_python():
-    """On Python 3.11, that hook fails if a pool closes its pipes at the same time, and then no thread is awaited."""
     command = [sys.executable, "-c", BEFORE_PYTHONS_HOOK]
     assert subprocess.check_output(command, cwd=Path(__file__).parents[2], timeout=60).split() == [b"1"]
 
 
 @pytest.mark.slow
 def test_a_closed_pool_kills_processes_that_cannot_read_the_request_to_exit():
-    """That happens if a process dies with the lock of the queue just as the pool closes."""
     subprocess.run([sys.executable, "-c", STOPPED], cwd=Path(__file__).parents[2], timeout=40, check=True)
 
 
