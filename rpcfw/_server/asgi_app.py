@@ -10,6 +10,7 @@ import traceback
 from collections.abc import AsyncIterator
 from typing import Any
 
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.http.asgi import AsgiExchange, Message, Receive, Send, running_uvicorn
 from rpcfw._protocols.http.exchange import Application
 from rpcfw._protocols.http.protocol import Http
@@ -83,7 +84,7 @@ class AsgiApp:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         started = self._running[loop]
-        return started.result() if started.done() else await asyncio.shield(started)
+        return started.result() if started.done() else await shielded(started)
 
     async def _run_until_cancelled(self) -> None:
         async with self.lifespan():

@@ -29,6 +29,7 @@ from rpcfw._core.observers.observer import Observer
 from rpcfw._core.observers.server import ServerObservers
 from rpcfw._core.reflection import Reflection
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
 from rpcfw._protocols.dispatcher.gate import Gate
@@ -443,7 +444,7 @@ class Server:
         """
         self._background.exempt_current_task()
         try:
-            await asyncio.shield(self._begin_drain(grace_s))  # shutdown continues if this caller is cancelled
+            await shielded(self._begin_drain(grace_s))  # shutdown continues if this caller is cancelled
         except asyncio.CancelledError:
             self._drain.cut.set()
             raise

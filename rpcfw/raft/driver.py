@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 import rpcfw
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw.raft.application import Application
 from rpcfw.raft.audit import Audit
 from rpcfw.raft.contract import PeerReply
@@ -246,7 +247,7 @@ class Driver:
         """Wait until a write is synced to disk. The write is shielded from cancellation."""
         assert written is not None
         try:
-            await asyncio.shield(written)
+            await shielded(written)
         except OSError as error:
             why = f"{self.node.id} has stopped because its disk failed"
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, why) from error

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.raft.core import Entry, HardState, Ready, Snapshot, Stored
@@ -186,7 +187,7 @@ class Journal:
         self._queue += records
         if self._writing is None:
             self._writing = asyncio.create_task(self._write_queue())
-        return asyncio.shield(self._queued)
+        return shielded(self._queued)
 
     async def _write_queue(self) -> None:
         while self._queued is not None:

@@ -39,6 +39,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from rpcfw._core import interface as _interface  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, stall_limit, time_limit
 
 __all__ = ["SqlAlchemyStore", "metadata"]
@@ -474,7 +475,7 @@ async def _uninterrupted(function: Callable[[], Any]) -> Any:
     """Open or close a connection. A cancelled caller waits a moment for it, because a driver would leak its socket."""
     task = asyncio.ensure_future(greenlet_spawn(function))
     try:
-        return await asyncio.shield(task)
+        return await shielded(task)
     except asyncio.CancelledError:
         with contextlib.suppress(Exception):
             if (opened := await asyncio.wait_for(task, 2.0)) is not None:

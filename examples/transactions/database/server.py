@@ -233,7 +233,7 @@ class ServerDatabase:
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
             pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
-    def start(self, function: Callable[[_Watch], T], permits: Semaphore | None = None) -> asyncio.Future[T]:
+    async def start(self, function: Callable[[_Watch], T], permits: Semaphore | None = None) -> T:
         """Call a function in a thread. It continues even if the caller is cancelled, and then releases `permits`.
 
         The function must register its session with the watchdog that it receives.
@@ -249,7 +249,8 @@ class ServerDatabase:
 
         running = asyncio.get_running_loop().run_in_executor(self._threads, function, watch)
         running.add_done_callback(end)
-        return asyncio.shield(running)
+        await asyncio.wait([running])
+        return running.result()
 
     # The following methods run in a thread.
 

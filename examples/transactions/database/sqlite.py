@@ -66,7 +66,9 @@ class SqliteDatabase:
 
     async def call(self, function: Callable[[], T], *, unlocks: bool = True) -> T:
         """Call a function in the thread. The caller must hold the lock, which is released afterwards if `unlocks`."""
-        return await asyncio.shield(self._start(function, unlocks=unlocks))
+        running = self._start(function, unlocks=unlocks)
+        await asyncio.wait([running])  # cancelling the caller does not cancel it
+        return running.result()
 
     def _start(self, function: Callable[[], T], *, unlocks: bool) -> asyncio.Future[T]:
         def end(call: asyncio.Future[T]) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.observers.client import CountedCalls
 from rpcfw._core.runtime.deadlines import came_late
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.calls.attempts import Repeater, next_attempt
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -128,7 +129,7 @@ class PooledConnection:
             timeout = asyncio.timeout(timeout_s)
             try:
                 async with timeout:
-                    return await asyncio.shield(self._opened)
+                    return await shielded(self._opened)
             except TimeoutError:
                 if is_last or not came_late(timeout):
                     break

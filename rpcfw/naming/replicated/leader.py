@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.call import outside_call
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw.errors import Redirect, RpcError
 from rpcfw.naming.interface import Granted, Refusal
 from rpcfw.naming.limits import RegistryLimits
@@ -133,7 +134,7 @@ class Leader(RegistryLeader):
             with outside_call():  # other callers may wait for it after this one is cancelled
                 task = self._in_progress[key] = asyncio.create_task(self._propose(command))
             task.add_done_callback(lambda task: self._finished(key, task))
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     def _finished(self, key: tuple[Any, ...], task: asyncio.Task[Any]) -> None:
         del self._in_progress[key]

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from rpcfw._client.client import Client
 from rpcfw._core.call import outside_call
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw.errors import Code, RpcError
 from rpcfw.naming.interface import Granted
 from rpcfw.naming.replicated.contract import RegistryLeader, Renewal
@@ -113,7 +114,7 @@ class Renewals:
             self._sending.add_done_callback(self._ended)
         place, sending = len(self._next), self._sending
         self._next.append(Renewal(lease, number))
-        return (await asyncio.shield(sending))[place]
+        return (await shielded(sending))[place]
 
     async def _send(self, renewals: list[Renewal]) -> list[Granted | None]:
         await asyncio.sleep(_BATCH_S)

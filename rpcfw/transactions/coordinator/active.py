@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from types import TracebackType
 from typing import Any, Protocol, Self
 
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.text.logs import get_logger
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
@@ -133,7 +134,7 @@ class ActiveTransactions:
                 changed = self._changed[gid] = asyncio.get_running_loop().create_future()
             if self.has_stopped:
                 raise taken_over()
-            await asyncio.shield(changed)
+            await shielded(changed)
 
     def is_pending(self, message: Message) -> bool:
         """Return whether the message still has to be sent."""

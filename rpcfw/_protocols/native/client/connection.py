@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 
 from rpcfw._core.limits import ConnectionLimits
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.calls.connection import not_connected
 from rpcfw._protocols.native.client.requests import ClientRequests
 from rpcfw._protocols.native.frame_writer import COPIED_BYTES
@@ -63,7 +64,7 @@ class ClientConnection(ClientRequests):
 
     async def wait_opened(self) -> None:
         """Wait for the handshake without a timeout. Cancelling this call leaves the connection open."""
-        await asyncio.shield(self._opened)
+        await shielded(self._opened)
 
     def drain(self) -> None:
         """Stop accepting calls, and close the connection after the last call has finished."""

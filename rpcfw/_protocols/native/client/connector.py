@@ -13,6 +13,7 @@ from rpcfw._core.budget import Budget
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.deadlines import came_late
+from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.snapshot import copy_error
 from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.busy_poller import BusyPoller
@@ -95,7 +96,7 @@ class Connector:
             self._attempt.add_done_callback(self._attempt_ended)
         attempt = self._attempt
         try:
-            return await asyncio.shield(attempt)
+            return await shielded(attempt)
         except RpcError as error:  # each waiting call gets its own copy
             raise copy_error(error) from error.__cause__
         except asyncio.CancelledError:

@@ -1,0 +1,35 @@
+"""Waits for a shared future without cancelling it.
+
+On Python 3.14, `asyncio.shield` logs an error if the future fails after a waiter was cancelled, even if the future's
+owner handles the failure. A connection attempt that outlives its first caller is an ordinary example.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def shielded(shared: asyncio.Future[T]) -> asyncio.Future[T]:
+    """Return a future with the outcome of `shared`. Cancelling it has no effect on `shared`."""
+    if shared.done():
+        return shared
+    waiter: asyncio.Future[T] = shared.get_loop().create_future()
+
+    def pass_on(_: object) -> None:
+        if shared.cancelled():
+            waiter.cancel()
+            return
+        error = shared.exception()
+        if waiter.cancelled():
+            return
+        if error is None:
+            waiter.set_result(shared.result())
+        else:
+            waiter.set_exception(error)
+
+    shared.add_done_callback(pass_on)
+    waiter.add_done_callback(lambda _: shared.remove_done_callback(pass_on))
+    return waiter
