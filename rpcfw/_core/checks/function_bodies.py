@@ -16,6 +16,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 _GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+_CONSTANT_LOADS = ("LOAD_CONST", "LOAD_COMMON_CONSTANT")  # Python 3.15 loads None with the second
 
 
 def is_empty(function: Any) -> bool:
@@ -43,7 +44,7 @@ def _returns_nothing(code: CodeType) -> bool:
     ends, before = 0, None
     for step in dis.get_instructions(code):
         if step.opname == "RETURN_VALUE":
-            is_none = before is not None and before.opname == "LOAD_CONST" and before.argval is None
+            is_none = before is not None and before.opname in _CONSTANT_LOADS and before.argval is None
             if not is_none or step.is_jump_target:
                 return False
             ends += 1

@@ -21,7 +21,10 @@ def annotations_of(owner: Any) -> dict[str, Any]:
     Undefined names are returned as forward references.
     """
     if sys.version_info >= (3, 14):
-        return get_annotations(owner, format=Format.FORWARDREF)
+        annotations = get_annotations(owner, format=Format.FORWARDREF)
+        if not annotations and inspect.isroutine(owner) and hasattr(owner, "__wrapped__"):
+            return annotations_of(owner.__wrapped__)  # `functools.wraps` omits annotations that were assigned
+        return annotations
     else:
         return inspect.get_annotations(owner)
 

@@ -239,7 +239,7 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
         methods[key] = dataclasses.replace(
             methods[key], fingerprint=whole, places=places, schema=schema, definitions=definitions
         )
-    doc = inspect.cleandoc(cls.__dict__.get("__doc__") or "")
+    doc = inspect.cleandoc(cls.__doc__ or "")
     spec_without_schema = ServiceSpec(name, version, methods, cls, doc)
     document = service_document(spec_without_schema, schemas, definitions)
     setattr(cls, SERVICE_ATTRIBUTE, dataclasses.replace(spec_without_schema, schema=document))

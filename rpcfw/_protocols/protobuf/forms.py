@@ -95,7 +95,7 @@ class Form:
     @property
     def doc(self) -> str:
         """The docstring of a record or an enum, unless Python generated it."""
-        doc = vars(self.cls).get("__doc__") if self.name and self.cls else None
+        doc = self.cls.__doc__ if self.name and self.cls else None
         return "" if not doc or doc.startswith(f"{self.cls.__name__}(") else inspect.cleandoc(doc)
 
     @property

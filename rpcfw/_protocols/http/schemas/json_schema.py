@@ -322,7 +322,7 @@ def unique_name(name: str, taken: set[str]) -> str:
 
 def description_of(cls: type) -> Json:
     """Return a ``description`` with the docstring of a class, unless Python generated that docstring."""
-    text = inspect.cleandoc(vars(cls).get("__doc__") or "")
+    text = inspect.cleandoc(cls.__doc__ or "")
     return {"description": text} if text and not text.startswith(f"{cls.__name__}(") else {}
 
 
