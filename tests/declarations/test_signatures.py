@@ -327,7 +327,7 @@ def test_functions_from_one_factory_are_alike_only_if_their_values_will_stay_equ
 
 @pytest.mark.parametrize("note", [Field, Meta])
 def test_a_copy_of_a_validated_argument_need_not_satisfy_the_constraints_of_the_input(note):
-    own = Annotated[str, pydantic.AfterValidator("/data/{}".format)]
+    own = Annotated[str, pydantic.AfterValidator(lambda name: f"/data/{name}")]
     method = (
         rpcfw.serve(service_for(list[Annotated[str, note(max_length=5)]], list[own])).specs[0].methods["run"]
     )

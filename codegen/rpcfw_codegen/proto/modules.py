@@ -6,7 +6,6 @@ Fields keep the order of the .proto file, because the codec pairs them with the 
 from __future__ import annotations
 
 import base64
-import os
 import textwrap
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
@@ -102,7 +101,9 @@ class _Module:
 
     def _import(self, file: str) -> str:
         *package, module = names.module_path(file, self._protos)
-        shared = len(os.path.commonprefix([package, list(self.path[:-1])]))  # noqa: RUF071  # of lists, not text
+        shared = min(len(package), len(self.path) - 1)
+        while package[:shared] != list(self.path[:shared]):
+            shared -= 1
         source = "." * (len(self.path) - shared) + ".".join(package[shared:])
         return f"from {source} import {module} as {self.used[file]}"
 

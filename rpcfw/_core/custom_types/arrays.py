@@ -139,6 +139,8 @@ class ArrayType:
         self._check(dtype, shape)
         if dtype.kind == "U" and 4 * len(items) * max(map(len, items), default=0) > _MAX_TEXT_BYTES:
             raise ValueError(f"the array would take more than {_MAX_TEXT_BYTES:,} bytes; use list[str]")
+        if dtype.kind == "M" and "NaT" in items:  # NumPy 2.6 warns if it parses NaT before it knows the unit
+            dtype = numpy.array([item for item in items if item != "NaT"], dtype).dtype
         try:
             with numpy.errstate(over="raise"):
                 return numpy.array(items, dtype).reshape(shape)

@@ -212,9 +212,17 @@ def _text(encoded: bytes) -> str:
         return repr(encoded)
 
 
+def _first_difference(first: str, second: str) -> int:
+    """Return the length of the prefix that two strings share."""
+    for index, (one, other) in enumerate(zip(first, second, strict=False)):
+        if one != other:
+            return index
+    return min(len(first), len(second))
+
+
 def _compare(label: str, expected: _Observed, actual: _Observed, where: str) -> None:
     for name, text in expected.items():
         if text != actual[name]:
-            start = max(0, len(os.path.commonprefix([text, actual[name]])) - 60)  # noqa: RUF071  # not paths
+            start = max(0, _first_difference(text, actual[name]) - 60)
             first, second = ("..." * bool(start) + each[start : start + 120] for each in (text, actual[name]))
             raise Diverged(f"{label}: {name} is {first}, but {second} {where}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import sys
 import tracemalloc
 from collections.abc import Callable, Iterator
 from datetime import date, datetime
@@ -228,8 +229,12 @@ def test_a_type_that_cannot_travel_is_refused_when_its_plan_is_built() -> None:
         match=r"pydantic failed to build a validator for .*: .*Row.*replace the unsupported type with a dataclass",
     ):
         plan_of(pydantic.HttpUrl | Row)
-    with pytest.raises(TypeError):
-        plan_of(Line | Options)
+    if sys.version_info < (3, 12):  # pydantic rejects the TypedDict of these versions
+        with pytest.raises(TypeError):
+            plan_of(Line | Options)
+    else:
+        plan = plan_of(Line | Options)
+        assert plan.decode(plan.encode({"depth": 1})) == {"depth": 1}
 
 
 # bombs
