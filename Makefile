@@ -2,7 +2,7 @@
 # Keep each recipe to one line that works with GNU make 3.81 and /bin/sh, and put logic in a script in .ci/.
 
 PYTHON ?= python3
-PYTHONS ?= 3.11 3.12 3.13 3.14
+PYTHONS ?= 3.11 3.12 3.13 3.14 3.15
 TESTERS ?= 2
 
 BIN := .venv/bin
@@ -14,7 +14,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-lowest test-all-pythons pythons servers check docs build clean
+.PHONY: help demo shop documents conduit test test-slow test-integration test-long test-stalled test-windows test-lowest test-newest test-all-pythons pythons servers check docs build clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -42,6 +42,8 @@ test-windows: env-grpc ## Windows Python under Wine (ARGS=--short runs a sample;
 	@$(BIN)/python .ci/windows.py $(ARGS)
 test-lowest: ## the fast tests with the lowest declared version of each dependency
 	@$(PYTHON) .ci/lowest.py $(PARALLEL) $(ARGS)
+test-newest: ## the fast tests with the newest pydantic and msgspec, including pre-releases
+	@$(PYTHON) .ci/newest.py $(PARALLEL) $(ARGS)
 test-all-pythons: ## the fast tests on each version in PYTHONS
 	@$(PYTHON) .ci/pythons.py $(PYTHONS) -- $(PARALLEL) $(ARGS)
 pythons: ## show the interpreters that test-all-pythons uses

@@ -51,8 +51,8 @@ def install(python: Path, *requirements: str) -> bool:
     """Install with uv, which is several times faster, or with pip if uv fails. Return whether it succeeded."""
     pip, uv = (python, "-m", "pip"), python.with_name("uv")
     if uv.exists() or succeeds(*pip, "install", "--quiet", "--only-binary=uv", "uv"):
-        options = ("--quiet", "--compile-bytecode", "--python", python)
-        if succeeds(uv, "pip", "install", *options, *requirements, env=uv_settings(python) | os.environ):
+        settings = {"UV_COMPILE_BYTECODE": "1", **uv_settings(python), **os.environ}
+        if succeeds(uv, "pip", "install", "--quiet", "--python", python, *requirements, env=settings):
             return True
     print("uv failed; installing with pip", flush=True)
     return succeeds(*pip, "install", "--quiet", *requirements)

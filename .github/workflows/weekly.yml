@@ -23,7 +23,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: make test test-slow
         env:
           RPCFW_CORE: plain
@@ -41,6 +41,19 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory '*'
       - run: make test-lowest
+
+  newest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make test-newest
 
   long:
     runs-on: ubuntu-latest
