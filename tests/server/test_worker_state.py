@@ -45,8 +45,8 @@ async def test_a_hook_that_fails_in_a_restarted_pool_is_reported_and_retried(tmp
             with pytest.raises(RpcError, match="load failed in a worker process with FileNotFound") as caught:
                 await call()
             assert caught.value.code is Code.UNAVAILABLE
-            assert str(weights) not in caught.value.message
-        assert str(weights) in caplog.text
+            assert tmp_path.name not in caught.value.message
+        assert repr(str(weights)) in caplog.text
         assert "generating.py" in caplog.text
         weights.write_text("found")
         assert await stub.predict() == ["found", "load"]

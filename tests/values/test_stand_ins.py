@@ -161,7 +161,7 @@ def test_a_deprecated_validator_receives_a_number_whatever_the_other_numbers_are
     )
 
 
-@pytest.mark.parametrize(("validate", "count"), [("/media/{}".format, 1), (str.upper, 0)])
+@pytest.mark.parametrize(("validate", "count"), [(lambda name: f"/media/{name}", 1), (str.upper, 0)])
 def test_a_validator_that_changes_a_copy_is_reported_once(validate, count, caplog):
     photo = model(Annotated[str, pydantic.AfterValidator(validate)])
     for _ in range(2):
