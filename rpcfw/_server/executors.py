@@ -19,7 +19,7 @@ from rpcfw._server.thread_pool import ThreadPool
 from rpcfw.errors import Code, RpcError
 
 if TYPE_CHECKING:
-    from rpcfw._server.process_pool import ProcessPool
+    from rpcfw._server.processes.pool import ProcessPool
 
 logger = get_logger("rpcfw")
 
@@ -110,7 +110,7 @@ class Executors:
             # Imported here, as few servers need them.
             from multiprocessing import RawArray
 
-            from rpcfw._server.process_pool import ProcessPool, is_exiting
+            from rpcfw._server.processes.pool import ProcessPool, is_exiting
 
             if is_exiting():  # the event loop may still be running in another thread
                 raise RpcError(Code.UNAVAILABLE, "the server's process is exiting")
@@ -133,7 +133,7 @@ class Executors:
 
         `next_work` receives the previous result, at first None, and returns the next step or None. The call only
         waits for a slot once. An executor cannot cancel its queued work, so a step must pass its argument to
-        `pool_process.is_abandoned`. `deadline` is on the event loop's clock.
+        `worker.is_abandoned`. `deadline` is on the event loop's clock.
         """
         await self._slots.acquire()
         slot, future, result = self._free_slots.pop(), None, None

@@ -214,7 +214,7 @@ _incomplete: dict[int, tuple[tuple[str, ...], object]] = {}
 
 def _start_process(services: list[_Where]) -> tuple[int, _Outcome] | None:
     """Recreate the services in a pool process. If one fails, return its key and the failure."""
-    from rpcfw._server.pool_process import wait_for_pool  # imported here, as few servers need it
+    from rpcfw._server.processes.worker import wait_for_pool  # imported here, as few servers need it
 
     wait_for_pool()  # otherwise, one process could take the task of another
     for where in services:
@@ -253,7 +253,7 @@ def _run_in_process(
     where: _Where, data: bytes, limits: tuple[int | None, int | None, int], slot: int
 ) -> _Outcome:
     """Call the method inside a pool process. Never raises an exception."""
-    from rpcfw._server.pool_process import is_abandoned  # imported here, as few servers need it
+    from rpcfw._server.processes.worker import is_abandoned  # imported here, as few servers need it
 
     codec: MethodCodec | None = None
     if (failure := _restore(where)) is not None:

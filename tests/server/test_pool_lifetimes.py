@@ -246,12 +246,12 @@ asyncio.run(main(*sys.argv[1:]))
 """
 STOPPED = """
 import multiprocessing, os, signal, threading
-from rpcfw._server import pool_process
-from rpcfw._server.process_pool import ProcessPool
+from rpcfw._server.processes import worker
+from rpcfw._server.processes.pool import ProcessPool
 
-pool_process.KILL_S = 0.5
+worker.KILL_S = 0.5
 pool = ProcessPool(2)
-for each in [pool.submit(pool_process.wait_for_pool) for _ in range(2)]:
+for each in [pool.submit(worker.wait_for_pool) for _ in range(2)]:
     each.result()
 workers = multiprocessing.active_children()
 threading.Thread(target=workers[0].join, daemon=True).start()  # only the pool's own wait has a limit
@@ -266,7 +266,7 @@ assert not workers[1].is_alive()
 IN_A_CHILD = """
 import asyncio, contextlib, gc, multiprocessing, os, sys, time
 import httpx, rpcfw, rpcfw.http
-from rpcfw._server.pool_process import Worker
+from rpcfw._server.processes.worker import Worker
 from tests.server.pooled import Work
 
 ask_to_exit = Worker.end
@@ -361,7 +361,7 @@ def test_no_pool_starts_while_a_script_exits(kind, folder):
 BEFORE_PYTHONS_HOOK = """
 import threading
 threading._register_atexit(lambda: print(threading.active_count()))  # runs after rpcfw's hook
-from rpcfw._server.process_pool import ProcessPool
+from rpcfw._server.processes.pool import ProcessPool
 
 pool = ProcessPool(1)
 pool.submit(int).result()

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from rpcfw._server.executors import Executors
-from rpcfw._server.pool_process import PoolProcess
-from rpcfw._server.process_pool import ProcessPool
+from rpcfw._server.processes.pool import ProcessPool
+from rpcfw._server.processes.worker import PoolProcess
 from tests.server.pooled import work
 
 pytestmark = pytest.mark.slow
@@ -59,7 +59,7 @@ def test_a_process_that_is_still_starting_delays_neither_a_call_nor_the_end(pool
 
     pid, start = pool.submit(os.getpid).result(60), PoolProcess.start
     monkeypatch.setattr(PoolProcess, "start", lambda process: (start(process), os.kill(process.pid, SIGSTOP)))
-    monkeypatch.setattr("rpcfw._server.pool_process.KILL_S", 0.1)
+    monkeypatch.setattr("rpcfw._server.processes.worker.KILL_S", 0.1)
     pool.submit(work, str(tmp_path))
     queued = pool.submit(os.getpid)
     (tmp_path / "gate").touch()
@@ -80,8 +80,8 @@ async def test_the_pool_of_a_collected_server_ends():
 
 KILLED_SERVER = """
 import os, sys, time
-from rpcfw._server.pool_process import wait_for_pool
-from rpcfw._server.process_pool import ProcessPool
+from rpcfw._server.processes.worker import wait_for_pool
+from rpcfw._server.processes.pool import ProcessPool
 from tests.server.pooled import work
 
 pool = ProcessPool(2)

@@ -20,7 +20,7 @@ from concurrent.futures import BrokenExecutor, Executor, Future
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.pool_process import KILL_S, Shared, Worker, is_pool_process
+from rpcfw._server.processes.worker import KILL_S, Shared, Worker, is_pool_process
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -44,7 +44,7 @@ class ProcessPool(Executor):
 
     Args:
         size: The maximum number of processes.
-        deadlines: An array in shared memory, which `pool_process.is_abandoned` reads.
+        deadlines: An array in shared memory, which `worker.is_abandoned` reads.
     """
 
     def __init__(self, size: int, deadlines: Sequence[float] = ()) -> None:

@@ -1,0 +1,1 @@
+"""The process pool, which runs `in_process` methods."""
