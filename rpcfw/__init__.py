@@ -66,11 +66,11 @@ if TYPE_CHECKING:
     from rpcfw._server.batching import batched
     from rpcfw._server.guard_decorator import guard
     from rpcfw._server.offload import in_process, in_thread
+    from rpcfw._server.processes.worker_state import on_process_start
     from rpcfw._server.references.proxies import release
     from rpcfw._server.registration import Membership, ServiceRegistration, register
     from rpcfw._server.server import Limits, Server, serve
     from rpcfw._server.skeleton import Skeleton
-    from rpcfw._server.worker_state import on_process_start
     from rpcfw.blocking import BlockingClient, BlockingStub
     from rpcfw.errors import Code, InterfaceError, Origin, Redirect, ReferenceLost, RpcError, ServiceError
     from rpcfw.naming import lookup as lookup
@@ -196,7 +196,7 @@ _SOURCES = {
     "rpcfw._server.registration": "Membership ServiceRegistration register",
     "rpcfw._server.server": "Limits Server serve",
     "rpcfw._server.skeleton": "Skeleton",
-    "rpcfw._server.worker_state": "on_process_start",
+    "rpcfw._server.processes.worker_state": "on_process_start",
     "rpcfw.blocking": "BlockingClient BlockingStub",
     "rpcfw.errors": "Code InterfaceError Origin Redirect ReferenceLost RpcError ServiceError",
     "rpcfw.registry": "Registration Registry open_registry",

@@ -14,7 +14,7 @@ from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.object_copy import Snapshot
+from rpcfw._server.processes.object_copy import Snapshot
 from rpcfw._server.thread_pool import ThreadPool
 from rpcfw.errors import Code, RpcError
 

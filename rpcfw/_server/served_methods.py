@@ -22,8 +22,8 @@ from rpcfw._protocols.native.server.exchange import MethodTable
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._server.dependencies import dependency_handler, guard_handler
 from rpcfw._server.executors import Executors
+from rpcfw._server.processes.worker_state import check_start_hooks
 from rpcfw._server.skeleton import handlers_of
-from rpcfw._server.worker_state import check_start_hooks
 from rpcfw.errors import InterfaceError
 from rpcfw.middleware import ErrorCodes, IdempotencyCache, RateLimit
 from rpcfw.middleware.scope import _Scoped

@@ -43,7 +43,7 @@ from rpcfw._server.background import Background
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.executors import Executors
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, Lifespans, sources_of
-from rpcfw._server.process_calls import start_pool
+from rpcfw._server.processes.process_calls import start_pool
 from rpcfw._server.readiness import check_readiness, polling
 from rpcfw._server.references.objects import ExportedObjects
 from rpcfw._server.references.table import References

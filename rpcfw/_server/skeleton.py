@@ -24,7 +24,7 @@ from rpcfw._core.interface.markers import Guard
 from rpcfw._server.dependencies import dependency_handler
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import thread_handler, thread_stream_handler, with_keywords
-from rpcfw._server.process_calls import process_handler
+from rpcfw._server.processes.process_calls import process_handler
 from rpcfw.errors import Code, InterfaceError, RpcError
 
 allows_missing = contextvars.ContextVar("rpcfw_allows_missing_methods", default=False)

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from rpcfw._core.call import CallContext, outside_call, serving
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.worker_state import IN_POOL_CALL
+from rpcfw._server.processes.worker_state import IN_POOL_CALL
 from rpcfw.config.copies import OWN_FILES, Checkpoint, Copy, checkpoint_of, continue_from
 from rpcfw.config.files import DiskSource
 from rpcfw.config.opening import open_source

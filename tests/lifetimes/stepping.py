@@ -12,9 +12,10 @@ import random
 import selectors
 import threading
 import weakref
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
+from rpcfw._server.processes.pool import ProcessPool
 from rpcfw.transport import MemoryTransport
 from tests.protocols.calls.virtual import START_S
 
@@ -77,7 +78,7 @@ class SteppedLoop(asyncio.SelectorEventLoop):
         """Count the unfinished jobs of all executors."""
         with (
             mock.patch.object(ThreadPoolExecutor, "submit", self._counting(ThreadPoolExecutor.submit)),
-            mock.patch.object(ProcessPoolExecutor, "submit", self._counting(ProcessPoolExecutor.submit)),
+            mock.patch.object(ProcessPool, "submit", self._counting(ProcessPool.submit)),
         ):
             yield
 

@@ -19,8 +19,8 @@ import numpy as np
 import pytest
 
 import rpcfw
-from rpcfw._server import attribute_digests, process_calls
-from rpcfw._server.object_copy import MissingAttributes, ObjectCopy, Snapshot
+from rpcfw._server.processes import attribute_digests, process_calls
+from rpcfw._server.processes.object_copy import MissingAttributes, ObjectCopy, Snapshot
 
 
 def copied(served: object) -> Any:

@@ -29,11 +29,11 @@ from rpcfw._protocols import dispatcher as _dispatcher  # noqa: F401  # loads th
 from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw._server.executors import Executors
-from rpcfw._server.item_pipe import ItemPipe, send_items
-from rpcfw._server.object_copy import MissingAttributes, ObjectCopy
 from rpcfw._server.offload import with_keywords
-from rpcfw._server.source_digests import Source, changed_module, sources_of
-from rpcfw._server.worker_state import IN_POOL_CALL, start_hooks
+from rpcfw._server.processes.item_pipe import ItemPipe, send_items
+from rpcfw._server.processes.object_copy import MissingAttributes, ObjectCopy
+from rpcfw._server.processes.source_digests import Source, changed_module, sources_of
+from rpcfw._server.processes.worker_state import IN_POOL_CALL, start_hooks
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
 
 logger = get_logger("rpcfw")

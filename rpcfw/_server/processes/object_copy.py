@@ -13,16 +13,16 @@ from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.attribute_digests import Digest, digest_of
-from rpcfw._server.pickled_attributes import attributes_of, full_name, pickled_or_none
-from rpcfw._server.recreated_attributes import (
+from rpcfw._server.processes.attribute_digests import Digest, digest_of
+from rpcfw._server.processes.pickled_attributes import attributes_of, full_name, pickled_or_none
+from rpcfw._server.processes.recreated_attributes import (
     DIFFERS,
     CapturedAttributes,
     MissingAttributes,
     digests_of,
     report_difference,
 )
-from rpcfw._server.worker_state import start_hooks
+from rpcfw._server.processes.worker_state import start_hooks
 
 __all__ = ["MissingAttributes", "ObjectCopy", "Snapshot"]
 

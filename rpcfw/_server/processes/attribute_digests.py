@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Hashable
 from typing import Any, NamedTuple, NoReturn
 
-from rpcfw._server.pickled_attributes import attributes_of, full_name
+from rpcfw._server.processes.pickled_attributes import attributes_of, full_name
 
 _FEW_ITEMS = 16
 _MIN_TABLE_ITEMS = 1024

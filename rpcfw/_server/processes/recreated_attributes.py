@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.attribute_digests import Digest, digest_of, is_random, outline_of, table_digest
-from rpcfw._server.pickled_attributes import attributes_of, can_pickle, pickled_or_none
-from rpcfw._server.worker_state import start_hooks
+from rpcfw._server.processes.attribute_digests import Digest, digest_of, is_random, outline_of, table_digest
+from rpcfw._server.processes.pickled_attributes import attributes_of, can_pickle, pickled_or_none
+from rpcfw._server.processes.worker_state import start_hooks
 
 logger = get_logger("rpcfw")
 
@@ -172,7 +172,7 @@ def digests_of(instance: object) -> dict[str, Digest]:
 @functools.cache
 def _digests_elsewhere(kind: Any) -> Any:
     """Return the digests of a default instance in another process, or None if they are unavailable."""
-    from rpcfw._server.pool_process import in_new_process  # imported here, as few servers need it
+    from rpcfw._server.processes.pool import in_new_process  # imported here, as few servers need it
 
     return in_new_process(_default_digests, kind)
 
