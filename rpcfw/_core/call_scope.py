@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextvars import ContextVar
-from types import AsyncGeneratorType, TracebackType
+from types import TracebackType
 from typing import Any, Final
 
 from rpcfw._core.call import Call
@@ -35,7 +35,7 @@ class CallScope:
 
     def __init__(self, call: Call) -> None:
         self.call = call
-        self.exits: list[Exit | AsyncGeneratorType[Any, None]] = []
+        self.exits: list[Exit | AsyncGenerator[Any, None]] = []
 
     async def enter(self, manager: contextlib.AbstractAsyncContextManager[Any]) -> Any:
         """Enter a context manager until the call ends, and return its value."""
@@ -43,7 +43,7 @@ class CallScope:
         self.exits.append(manager.__aexit__)
         return value
 
-    async def start(self, generator: AsyncGeneratorType[Any, None]) -> Any:
+    async def start(self, generator: AsyncGenerator[Any, None]) -> Any:
         """Run a generator up to its `yield`, and return that value. This is faster than a context manager."""
         async for value in generator:
             self.exits.append(generator)
@@ -82,7 +82,7 @@ class CallScope:
         try:
             while exits:
                 last = exits.pop()
-                if not isinstance(last, AsyncGeneratorType):
+                if callable(last):
                     await last(None, None, None)
                     continue
                 async for _ in last:
@@ -113,7 +113,7 @@ class CallScope:
     async def _unwind(self, error: BaseException) -> None:
         while self.exits:
             last = self.exits.pop()
-            leave = _manager_of(last).__aexit__ if isinstance(last, AsyncGeneratorType) else last
+            leave = last if callable(last) else _manager_of(last).__aexit__
             try:
                 await leave(type(error), error, error.__traceback__)
             except BaseException as problem:
