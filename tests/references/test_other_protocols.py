@@ -59,12 +59,13 @@ class PlainDesk(Protocol):
     async def take_one(self) -> str: ...
 
 
-def omitted_in(caplog):
-    return sorted(message.split()[0] for message in caplog.messages if "by reference" in message)
+def omitted_in(caplog, level):
+    messages = [record.getMessage() for record in caplog.records if record.levelno == level]
+    return sorted(message.split()[0] for message in messages if "by reference" in message)
 
 
 async def test_http_omits_methods_with_references(caplog):
-    caplog.set_level(logging.WARNING)
+    caplog.set_level(logging.INFO)
     http = rpcfw.http.Http()
     async with (
         rpcfw.serve(Desk(), protocols=[http]),
@@ -75,11 +76,12 @@ async def test_http_omits_methods_with_references(caplog):
             assert response.status_code == 501
             assert "passes objects by reference" in response.text
         assert list((await web.get("/openapi.json")).json()["paths"]) == ["/Desk/hello"]
-    assert omitted_in(caplog) == ["Desk/drop", "Desk/show", "Desk/take_one"]
+    assert omitted_in(caplog, logging.INFO) == ["Desk/drop", "Desk/show"]
+    assert omitted_in(caplog, logging.WARNING) == ["Desk/take_one"]  # its route has no effect
 
 
 async def test_grpc_omits_methods_with_references(caplog):
-    caplog.set_level(logging.WARNING)
+    caplog.set_level(logging.INFO)
     grpc = rpcfw.grpc.Grpc()
     async with rpcfw.serve(Desk(), Dispenser(), protocols=[grpc]), rpcfw.connect(grpc.endpoints[0]) as client:
         assert await client.stub(Desk).hello() == "hello"
@@ -89,7 +91,8 @@ async def test_grpc_omits_methods_with_references(caplog):
             assert raised.value.code is Code.UNIMPLEMENTED
         assert list((await schema_from(client, "Desk"))["methods"]) == ["Hello"]
         assert not (await schema_from(client, "Dispenser"))["methods"]
-    assert omitted_in(caplog) == ["Desk/drop", "Desk/show", "Desk/take_one", "Dispenser/take"]
+    assert omitted_in(caplog, logging.INFO) == ["Desk/drop", "Desk/show", "Desk/take_one", "Dispenser/take"]
+    assert omitted_in(caplog, logging.WARNING) == []
 
 
 async def test_datagram_endpoint_rejects_references():

@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.interface import declare
-from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._protocols.http.operations import SKIPPED_ROUTES
 from rpcfw._protocols.http.transcoding.rules import bindings_of, rule_of
 from rpcfw._protocols.protobuf.descriptors import BUILT_IN
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
@@ -84,11 +84,13 @@ def _declaration(method: Any) -> Callable[..., Any]:
         **({"requests": stream[request]} if method.client_streaming else {"request": request}),
         "return": stream[result] if method.server_streaming else result,
     }
+    skipped: list[str] = []
     for binding in reversed(bindings_of(method)):
         try:
             function = rule_of(method, binding)(function)
         except InterfaceError as error:
-            warn_once(f"{method.full_name}: a google.api.http route was skipped: {error}")
+            skipped.append(f"{method.full_name}: a google.api.http route was skipped: {error}")
+    setattr(function, SKIPPED_ROUTES, skipped)
     declared: Callable[..., Any] = declare.method(
         name=name, idempotent=bool(method.GetOptions().idempotency_level)
     )(function)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import logging
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import parse_qs
 
@@ -76,8 +77,7 @@ class Gateway:
                     if operation.is_proto:
                         raise
                     self._codecs[operation] = f"{method.path} is not available over HTTP: {error}"
-        for reason in dict.fromkeys(each for each in self._codecs.values() if isinstance(each, str)):
-            logger.warning("%s", reason)
+        _log_unavailable(self._codecs)
         self._router = Router(self._codecs)
         self._proto_calls: Any = None
         self.proto_services = {each.method.service for each in self._codecs if each.is_proto}
@@ -260,3 +260,17 @@ def _use_query_token(exchange: Exchange) -> None:
     if tokens and exchange.method == "GET" and exchange.headers.get("accept", "").lower() == EVENT_STREAM:
         exchange.headers.setdefault("authorization", f"Bearer {tokens[0]}")
         exchange.memo = {}
+
+
+def _log_unavailable(codecs: Mapping[Operation, OperationCodec | str]) -> None:
+    """Log the methods that HTTP cannot serve. Only a declared route shows that one was meant to be served."""
+    levels: dict[str, int] = {}
+    for operation, reason in codecs.items():
+        if not isinstance(reason, str):
+            continue
+        if operation.is_rest:
+            levels[reason] = logging.WARNING
+        else:
+            levels.setdefault(reason, logging.INFO)
+    for reason, level in levels.items():
+        logger.log(level, "%s", reason)

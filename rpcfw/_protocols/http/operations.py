@@ -41,6 +41,8 @@ Form = Literal["value", "list", "json"]
 """How a parameter appears in a URL: as one value, as a repeated query parameter, or as JSON text."""
 
 WITHOUT_BODY: Final = (204, 205, 304)
+SKIPPED_ROUTES: Final = "_rpcfw_skipped_routes"
+"""The attribute of a ``_pb2`` service's method that explains its unsupported routes. They only matter to `Http`."""
 
 
 class Route(Marker):

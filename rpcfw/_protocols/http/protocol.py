@@ -10,6 +10,7 @@ from typing import Any
 from rpcfw._core.checks.arguments import check_objects
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.docs import Docs
 from rpcfw._protocols.http.encodings import Encoding
@@ -17,7 +18,7 @@ from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.failures.error_format import ErrorFormat, ErrorHook
 from rpcfw._protocols.http.gateway import Gateway
 from rpcfw._protocols.http.listening import HttpProtocol
-from rpcfw._protocols.http.operations import Operation, operations_of
+from rpcfw._protocols.http.operations import SKIPPED_ROUTES, Operation, operations_of
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.policies.exposure import exposed_specs
 from rpcfw._protocols.http.schemas.document import document_of
@@ -91,8 +92,16 @@ class Http(HttpProtocol):
             raise InterfaceError(
                 "proto_json applies to google.api.http routes, but no exposed method has one"
             )
+        self._report_skipped_routes()
         docs = Docs(host, functools.partial(self._document, host.specs, host.middleware))
         self._gateway = Gateway(host, self._encodings, docs if self.has_docs else None, self._operations)
+
+    def _report_skipped_routes(self) -> None:
+        for spec in self._specs:
+            for method in spec.methods.values():
+                function = getattr(spec.interface, method.attribute, None)
+                for problem in getattr(function, SKIPPED_ROUTES, ()):
+                    warn_once(problem)
 
     def _operations(self, method: MethodSpec) -> list[Operation]:
         operations = operations_of(method, self._proto_json) if self.exposes(method) else ()

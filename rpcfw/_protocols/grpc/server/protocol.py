@@ -98,7 +98,7 @@ class Grpc(HttpProtocol):
             f"/{spec.service}/{pascal_case(spec.name)}": unavailable(spec) for spec in omitted
         }
         for reason in self._unavailable.values():
-            logger.warning("%s", reason)
+            logger.info("%s", reason)
         methods = [method for method in methods if not method.codec.has_references]
         codecs = [proto_method(method.spec) for method in methods]
         self._routes = standard_routes(host, self._specs, codecs, reflection=self.has_reflection)
