@@ -269,7 +269,8 @@ class Transactions:
             )
         message_id = message_id if isinstance(message_id, str) else bytes(message_id)
         async with time_limit():
-            connection = await getattr(self._store, "_join_tenant", self._store.join)(session)
+            join_tenant = getattr(self._store, "_join_tenant", None)
+            connection = await (join_tenant(session, consumer) if join_tenant else self._store.join(session))
             return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)
 
     async def __aenter__(self) -> Self:

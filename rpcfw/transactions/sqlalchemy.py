@@ -184,6 +184,7 @@ class SqlAlchemyStore:
         # SQLite has one writer, and its busy handler is not fair.
         self._turns: dict[object, asyncio.Lock] = {}
         self._mapped = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
+        self._schemas_of_consumers = {"": self._mapped}  # the default consumer names no tenant
         self._prefix = "" if self.dialect == "sqlite" and not self._mapped else None
         self._finding, self._location = asyncio.Lock(), ""
         if engine.dialect.driver == "psycopg":
@@ -279,12 +280,11 @@ class SqlAlchemyStore:
             )
         return _Connection(connection, self._sessions, self._prefix)
 
-    async def _join_tenant(self, session: Any) -> Connection:
+    async def _join_tenant(self, session: Any, consumer: str) -> Connection:
         """Return the transaction of a session, with the tables of its own schema if it has any."""
         connection: Any = await self.join(session)
-        if (connection._sync.get_execution_options().get("schema_translate_map") or {}).get(
-            None
-        ) != self._mapped:
+        schema = (connection._sync.get_execution_options().get("schema_translate_map") or {}).get(None)
+        if self._schemas_of_consumers.setdefault(consumer, schema) != schema:
             warn_once(
                 "is_new ignores a session's schema_translate_map; if tenants share message IDs, "
                 "name the tenant in `consumer`"

@@ -301,6 +301,22 @@ async def test_is_new_warns_that_it_ignores_the_schema_map_of_a_session(migrated
             assert ("name the tenant in `consumer`" in caplog.text) == (engine is tenant)
 
 
+async def test_is_new_only_warns_of_a_consumer_that_several_tenants_share(file, caplog):
+    warn_once.cache_clear()
+    async with tx.Transactions("shop", store := SqlAlchemyStore(file), lease_s=1000) as app:
+
+        async def receive(tenant, consumer):
+            engine = store.engine.execution_options(schema_translate_map={None: tenant})
+            async with AsyncSession(engine) as db, db.begin():
+                await app.is_new(db, "broadcast", consumer=consumer)
+
+        for tenant in ("acme", "globex", "acme"):
+            await receive(tenant, consumer=tenant)
+        assert not caplog.records
+        await receive("globex", consumer="acme")
+        assert "name the tenant in `consumer`" in caplog.text
+
+
 async def test_each_commit_inside_begin_covers_the_statements_of_its_connection(url, tmp_path):
     async with App(url, tmp_path) as app:
         with contextlib.suppress(KeyError):
