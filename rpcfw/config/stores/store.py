@@ -101,7 +101,9 @@ class StoreSource(abc.ABC):
             reason = "the key has disappeared; write it again, or set it to an empty string"
             raise ConfigError(self.name, "", reason)
         if stored is None and (self._last or not self._was_read):
-            state = "was deleted, so its settings no longer apply" if self._last else "does not exist yet"
+            state = "does not exist yet; check the URL, or set the key to an empty string"
+            if self._last:
+                state = "was deleted, so its settings no longer apply"
             log.warning("%s: the key %r %s", self.name, self._key, state)
         self._last, self._was_read, self._had_outage = stored, True, False
         return self._parse(stored)
