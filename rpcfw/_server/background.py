@@ -14,6 +14,7 @@ from rpcfw._core.call import detached, serving
 from rpcfw._core.interface import is_async
 from rpcfw._core.runtime.exits import ends_process
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.calls.stub import Stub
 from rpcfw._protocols.dispatcher import Dispatcher, ServerContext
 from rpcfw._server.offload import run_in_thread
@@ -99,7 +100,9 @@ class Background:
         except (Exception, SystemExit) as error:
             if ends_process(error):
                 raise
-            logger.error("%s failed with %s", name, type(error).__name__, exc_info=error)
+            counting_repeats(logger, name, error).error(
+                "%s failed with %s", name, type(error).__name__, exc_info=error
+            )
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Literal
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import log_counts
 from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
 from rpcfw._protocols.native.datagram import Datagrams
 from rpcfw._protocols.native.server.connections import ServerConnections
@@ -116,6 +117,7 @@ class Drain:
             async with asyncio.timeout(ENDING_S):
                 await self._end_protocols("close")
                 await self._executors.idle()
+        log_counts()
         await self._connections.wait_closed()
 
     async def _all_ended(self) -> None:

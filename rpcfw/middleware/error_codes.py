@@ -10,6 +10,7 @@ from typing import Any, Final
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -68,7 +69,8 @@ class ErrorCodes:
         if kind is None:
             return
         code, summary = self._codes[kind], f"{call.method.path} failed with {type(cause).__name__}"
-        logger.log(logging.ERROR if code in _SERVER_FAULTS else logging.DEBUG, "%s", summary, exc_info=error)
+        level = logging.ERROR if code in _SERVER_FAULTS else logging.DEBUG
+        counting_repeats(logger, call.method.path, error).log(level, "%s", summary, exc_info=error)
         text = str(cause) if kind in self._exposed else ""
         raise RpcError(code, text or summary, executed=True) from error
 

@@ -25,6 +25,7 @@ from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.snapshot import ROW, Found, snapshot
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats, log_counts
 from rpcfw._core.tree import node_of
 from rpcfw.errors import Code, RpcError
 
@@ -103,6 +104,7 @@ class Failback:
             await asyncio.wait(tasks)
             logger.warning("Failback was closed with %d undelivered calls: %s", len(left), _paths(left))
         self.lost += len(left)
+        log_counts()
         return left
 
     async def __aenter__(self) -> Self:
@@ -164,7 +166,7 @@ class Failback:
                 if again and attempt < self._attempts:
                     continue
                 self.lost += 1
-                logger.error(
+                counting_repeats(logger, call.method.path, error).error(
                     "%s was dropped after %d delivery attempts: %s", call.method.path, attempt, error
                 )
             else:

@@ -5,9 +5,7 @@ The failure is logged. Use `Fallback` if the result depends on the arguments.
 
 from __future__ import annotations
 
-import asyncio
 import functools
-import math
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
@@ -15,19 +13,17 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.items import WatchedItems, through
 from rpcfw._core.snapshot import snapshot
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import RpcError
 
 logger = get_logger("rpcfw")
-
-_LOG_INTERVAL_S = 1.0
-"""Minimum interval between warnings. Each warning includes the number of failures since the previous one."""
 
 
 class Failsafe:
     """Client middleware that returns a default value instead of raising `RpcError`.
 
-    Declared errors are still raised, and a failed stream ends early. At most one warning per second is logged, with the
-    latest error and the number of failures. Place this middleware before `Retry`, so that calls are retried first.
+    Declared errors are still raised, and a failed stream ends early. Each failure is logged as a warning, but frequent
+    repeats are only counted. Place this middleware before `Retry`, so that calls are retried first.
 
     Args:
         result: The value to return for a failed call, or a function that takes the call and the error and returns that
@@ -43,8 +39,6 @@ class Failsafe:
 
     def __init__(self, result: Any | Callable[[Call, RpcError], Any] = None) -> None:
         self._result = result
-        self._logged_at = -math.inf
-        self._unlogged = 0
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler so that an `RpcError` is replaced by the default value."""
@@ -54,7 +48,7 @@ class Failsafe:
             try:
                 result = await handler(call)
             except RpcError as error:
-                self._log(call, error)
+                _log(call, error)
                 if streams_out:
                     return _nothing()
                 return self._result(call, error) if callable(self._result) else _own(self._result)
@@ -66,21 +60,13 @@ class Failsafe:
 
     def _end(self, call: Call, error: BaseException | None) -> None:
         if isinstance(error, RpcError):
-            self._log(call, error)
+            _log(call, error)
             raise StopAsyncIteration from None
 
-    def _log(self, call: Call, error: RpcError) -> None:
-        now = asyncio.get_running_loop().time()
-        self._unlogged += 1
-        if now < self._logged_at + _LOG_INTERVAL_S:
-            return
-        others = (
-            f" (and {self._unlogged - 1} more failures since the previous warning)"
-            if self._unlogged > 1
-            else ""
-        )
-        logger.warning("%s failed and the error was suppressed: %s%s", call.method.path, error, others)
-        self._logged_at, self._unlogged = now, 0
+
+def _log(call: Call, error: RpcError) -> None:
+    path = call.method.path
+    counting_repeats(logger, path, error).warning("%s failed and the error was suppressed: %s", path, error)
 
 
 def _own(result: Any) -> Any:

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.dispatcher.outages import reports_outage
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, Origin, RpcError, ServiceError
@@ -164,7 +165,7 @@ def _aborted(id: str, error: BaseException) -> Aborted:
     elif not isinstance(error, ServiceError):
         cause = f"{type(error).__name__}; see the server's log for details"
     if cause != describe(error):
-        _logger.warning("%r was aborted: %s", id, describe(error))
+        counting_repeats(_logger, None, error).warning("%r was aborted: %s", id, describe(error))
     return Aborted(id, cause + OUTAGE * is_outage)
 
 

@@ -11,6 +11,7 @@ import msgspec
 from rpcfw._core.call import Handler, Middleware, chain, current_call
 from rpcfw._core.interface import MethodSpec, method, service, spec_of
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.auth import login
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware import only_for
@@ -62,7 +63,7 @@ class Branches:
                 return ABSENT_IN_COPY
             return "" if database is None and reply in (FOUND, ABSENT) else reply
         except Exception as error:
-            _logger.warning(
+            counting_repeats(_logger, (action, step), error).warning(
                 "%r: %s of %r failed", id, action, step, exc_info=not isinstance(error, TimeoutError)
             )
             # This code does not trip the coordinator's circuit breaker, which would also delay other transactions.

@@ -15,6 +15,7 @@ from msgspec import msgpack
 from rpcfw._core.codec import plan_of
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.calls.reply_stream import ReplyStream
 from rpcfw.crash_points import crash_point
 from rpcfw.transactions._context import Context, current_context, delivery_calls, in_trace, setting
@@ -126,7 +127,9 @@ class Relay:
                 try:
                     groups, lanes = await self._next_batch(skipped)
                 except Exception as error:
-                    _logger.error("the outbox cannot be read: %s", describe(error))
+                    counting_repeats(_logger, self._outbox.application, error).error(
+                        "the outbox cannot be read: %s", describe(error)
+                    )
                     await asyncio.sleep(1.0)
                 search_s += (now() - start) * bool(skipped)
                 for lane, _ in lanes.most_common(1):
@@ -243,7 +246,9 @@ class Relay:
         except (Exception, asyncio.CancelledError) as error:  # a sink may await a task that was cancelled
             if term is not self.term and isinstance(error, asyncio.CancelledError):
                 raise
-            _logger.warning("the message %s of %r will be retried: %s", row.id, row.topic, describe(error))
+            counting_repeats(_logger, row.topic, error).warning(
+                "the message %s of %r will be retried: %s", row.id, row.topic, describe(error)
+            )
             self._results.append((row, notes, describe(error)))
         finally:
             del self._sending[key]

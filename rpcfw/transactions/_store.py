@@ -13,6 +13,7 @@ from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 
 T = TypeVar("T")
 Values = Mapping[str, Any]
@@ -22,6 +23,7 @@ FORMAT = 1
 MAX_NAME_CHARS = 200
 TIMEOUT_S = 60.0
 """The longest time for which the library waits for the database."""
+_logger = get_logger("rpcfw.transactions")
 _ATTEMPTS = 10
 _MARK = int.from_bytes(b"rpcf")
 _END_STALLED = f"""SELECT (
@@ -116,7 +118,7 @@ class Reserved:
                         return task.result()
                 finally:
                     _keep_cancelling(task)
-                get_logger("rpcfw.transactions").warning(
+                counting_repeats(_logger, None).warning(
                     "the database did not reply in %.0f s; retrying", timeout_s
                 )
                 timeout_s *= 3
@@ -140,7 +142,9 @@ async def end_stalled(store: Store | Reserved) -> None:
         try:
             await fetch(store, _END_STALLED)
         except Exception as error:
-            get_logger("rpcfw.transactions").warning("cannot end stalled transactions: %s", describe(error))
+            counting_repeats(_logger, None, error).warning(
+                "cannot end stalled transactions: %s", describe(error)
+            )
 
 
 def _keep_cancelling(task: asyncio.Task[Any]) -> None:

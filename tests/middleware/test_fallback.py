@@ -189,7 +189,7 @@ async def test_failsafe_ends_a_stream_that_breaks_and_closes_it() -> None:
 
 
 @virtual_time
-async def test_failsafe_tells_an_outage_once_a_second_with_the_number_of_failures(
+async def test_failsafe_logs_the_first_failures_of_an_outage_and_counts_the_rest(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     handler = Failsafe()(Fleet(a=fails()))
@@ -197,6 +197,6 @@ async def test_failsafe_tells_an_outage_once_a_second_with_the_number_of_failure
         for _ in range(25):
             await handler(call_of("get", 1))
             await asyncio.sleep(0.1)
-    assert len(caplog.messages) == 3
-    assert caplog.messages[0].endswith("failed and the error was suppressed: UNAVAILABLE: unavailable")
-    assert caplog.messages[1].endswith(" (and 9 more failures since the previous warning)")
+        await asyncio.sleep(10)
+    message = "tests.Fleet/get failed and the error was suppressed: UNAVAILABLE: unavailable"
+    assert caplog.messages == [message] * 5 + [f"20 more like this: {message}"]

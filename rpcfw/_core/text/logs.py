@@ -9,6 +9,7 @@ import contextlib
 import logging
 import textwrap
 import traceback
+from collections.abc import Iterator
 
 from rpcfw._core.text.printable import as_line, as_text
 
@@ -41,20 +42,26 @@ def _needs_escaping(error: BaseException) -> bool:
 
     Line breaks count as control characters.
     """
-    pending: list[BaseException | None] = [error]
-    visited: set[int] = set()
-    while pending:
-        current = pending.pop()
-        if current is None or id(current) in visited:
-            continue
-        visited.add(id(current))
+    for current in related_errors(error):
         try:
             text = "".join([str(current), *getattr(current, "__notes__", ())])
         except Exception:
             return True
         if not text.isprintable() or isinstance(current, SyntaxError):  # which also prints the parsed text
             return True
+    return False
+
+
+def related_errors(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, its causes and contexts, and the members of its groups."""
+    pending = [error]
+    visited: set[int] = set()
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in visited:
+            continue
+        visited.add(id(current))
+        yield current
         pending += (current.__cause__, current.__context__)
         if isinstance(current, BaseExceptionGroup):
             pending += current.exceptions
-    return False

@@ -16,6 +16,7 @@ from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher.outages import outage_details
 from rpcfw.crash_points import tell_host
@@ -60,7 +61,7 @@ def caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exce
 def unreadable_exception(codec: MethodCodec, error: BaseException, problem: Exception) -> RpcError:
     """Log that a handler's exception could not be serialized, and return an INTERNAL error to send instead."""
     what = f"{codec.path} failed with {type(error).__name__}, which cannot be serialized: {type(problem).__name__}"
-    logger.error("%s", what, exc_info=problem)
+    counting_repeats(logger, what, problem).error("%s", what, exc_info=problem)
     return RpcError(Code.INTERNAL, what)
 
 
@@ -81,7 +82,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
     if isinstance(error, asyncio.CancelledError):
         return RpcError(Code.CANCELLED, f"{codec.path}: the handler was cancelled")
     tell_host(error)
-    logger.error(
+    counting_repeats(logger, codec.path, error).error(
         "%s failed: %s: %s%s", codec.path, type(error).__name__, error, how_to_declare(error), exc_info=error
     )
     is_step = any(hasattr(marker, "_reports_outages") for marker in codec.spec.markers)
@@ -109,7 +110,9 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
         )
     if dev or not (error.origin is Origin.CONNECTION or error.names_nodes):
         return answer
-    logger.warning("%s: a downstream call failed: %s: %s", path, error.code.name, error.message)
+    counting_repeats(logger, path, error).warning(
+        "%s: a downstream call failed: %s: %s", path, error.code.name, error.message
+    )
     message = f"{path}: a downstream call failed; see the server's log for details"
     details = {name: value for name, value in answer.details.items() if name in _FOR_RETRIES}
     return RpcError(error.code, message, details, executed=answer.executed)
@@ -120,7 +123,9 @@ def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) 
 
     The value is only logged, because it may have fields that the error does not declare.
     """
-    logger.error("%s raised %s with an invalid field: %s", codec.path, type(error).__name__, problem)
+    counting_repeats(logger, codec.path, error).error(
+        "%s raised %s with an invalid field: %s", codec.path, type(error).__name__, problem
+    )
     return RpcError(Code.INTERNAL, f"{codec.path} raised {type(error).__name__}: {problem.summary}")
 
 

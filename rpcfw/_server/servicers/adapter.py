@@ -23,6 +23,7 @@ from rpcfw._core.interface.markers import markers_of, record_remote
 from rpcfw._core.interface.options import NO_OPTIONS, attach, options_of
 from rpcfw._core.items import aclosing
 from rpcfw._core.results import context_of
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._imports import import_module
 from rpcfw._protocols.grpc.existing import interface_of, services_in
 from rpcfw._server.executors import Executors, wait_for_abandoned
@@ -151,7 +152,9 @@ class _Method:
             return task.result()
         is_abort = type(failure) is Exception and not failure.args
         if failure and not (is_abort or isinstance(failure, self._grpc.aio.BaseError | NotImplementedError)):
-            logger.error("%s: the servicer raised an exception", self._spec.path, exc_info=failure)
+            counting_repeats(logger, self._spec.path, failure).error(
+                "%s: the servicer raised an exception", self._spec.path, exc_info=failure
+            )
         raise status
 
     async def _handle(self, context: ServicerContext) -> Any:

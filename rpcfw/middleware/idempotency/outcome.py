@@ -7,6 +7,7 @@ import msgspec
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.snapshot import copy_error
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -42,7 +43,9 @@ def unknown_outcome(method: MethodSpec, why: str) -> RpcError:
 
 def unreadable(method: MethodSpec, problem: Exception) -> RpcError:
     """Log why a stored outcome cannot be decoded, and return the error for the caller."""
-    logger.warning("failed to decode the stored outcome of a call to %s: %r", method.path, problem)
+    counting_repeats(logger, method.path, problem).warning(
+        "failed to decode the stored outcome of a call to %s: %r", method.path, problem
+    )
     return unknown_outcome(method, "the stored outcome does not match this server's version of the method")
 
 

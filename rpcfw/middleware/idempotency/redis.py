@@ -18,6 +18,7 @@ from rpcfw._core.interface import MethodSpec
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.idempotency import redis_records as records
 from rpcfw.middleware.idempotency.outcome import Outcome, unknown, unreadable
@@ -127,7 +128,9 @@ class RedisIdempotencyStore:
                     return unknown(method, why)
                 message = f"{method.path}: {why}; retry with the same key"
                 if method.oneway:  # the caller gets no reply
-                    get_logger("rpcfw").warning("%s: dropped a one-way call, because %s", method.path, why)
+                    counting_repeats(logger, method.path).warning(
+                        "%s: dropped a one-way call, because %s", method.path, why
+                    )
                 raise RpcError(Code.UNAVAILABLE, message, executed=False) from error
             if state != b"running":
                 break
@@ -192,7 +195,10 @@ class RedisIdempotencyStore:
         except (StoreUnavailable, TimeoutError) as error:
             problem = str(error) or "redis did not respond in time"
             if not self._is_failing:
-                logger.warning("the idempotency store is unavailable: %s", problem)
+                # An overloaded server alternates between failures and replies, so this can still repeat.
+                counting_repeats(logger, self._prefix, error).warning(
+                    "the idempotency store is unavailable: %s", problem
+                )
             self._is_failing = True
             raise StoreUnavailable(problem) from error
         self._is_failing = False

@@ -14,6 +14,7 @@ from typing import Any, Protocol, Self
 
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions.coordinator.machine import Decisions, Event, Expire, Message, State, advance
@@ -184,7 +185,9 @@ class ActiveTransactions:
             except Superseded:
                 self.give_up()
             except Exception as error:
-                _logger.error("the log of transactions cannot be written: %r", error)
+                counting_repeats(_logger, None, error).error(
+                    "the log of transactions cannot be written: %r", error
+                )
                 self._is_unsure = True
                 for _, _, written in batch:
                     _fail(written, RpcError(Code.UNAVAILABLE, "the log cannot be written"))
@@ -256,8 +259,8 @@ class ActiveTransactions:
                     pause_s = 0.0  # continue immediately, but let other writes run first
             except Superseded:
                 self.give_up()
-            except Exception:
-                _logger.exception("finished transactions cannot be pruned")
+            except Exception as error:
+                counting_repeats(_logger, None, error).exception("finished transactions cannot be pruned")
             await asyncio.sleep(pause_s)
 
     def _stop(self) -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Awaitable, Callable
 
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions.coordinator.active import ActiveTransactions
@@ -58,12 +58,13 @@ async def deliver(
             reason = error if now() - start >= retry_s else None
             if isinstance(failure, RpcError) and failure.code is Code.DEADLINE_EXCEEDED:
                 timeout_s = min(2 * timeout_s, _MAX_TIMEOUT_S)
-        if reason or error not in ("", logged):
-            level, outlook = (logging.ERROR, "is stuck") if reason else (logging.WARNING, "will be retried")
-            _logger.log(
-                level, "%r: %s of %s %s: %r", message.gid, message.action, message.method, outlook, error
-            )
-            logged = error
+            if reason is None and error != logged:
+                counting_repeats(_logger, (message.action, message.method), failure).warning(
+                    "%r: %s of %s will be retried: %r", message.gid, message.action, message.method, error
+                )
+                logged = error
+        if reason:  # an operator must resolve each of these, so none is only counted
+            _logger.error("%r: %s of %s is stuck: %r", message.gid, message.action, message.method, reason)
         if reason is not None:
             crash_point("branch has answered")
             with contextlib.suppress(RpcError):  # resend if the reply could not be logged
