@@ -1,4 +1,4 @@
-"""What every test gets: a choice of event loops, a guard against hangs, a check that no task is left behind.
+"""What every test gets: a choice of event loops, a guard against hangs, checks for left tasks and warnings.
 
 Only what is true of the whole suite lives here; a fixture of one area belongs to that area's own conftest.
 The check for left tasks is trio's nursery rule, applied from outside: what a test starts ends before it.
@@ -20,6 +20,7 @@ import hypothesis
 import pytest
 import pytest_asyncio
 
+from tests.logged_warnings.check import checking_warnings
 from tests.platforms import LOOPS, WINDOWS, alarm
 from tests.seed import SEED
 
@@ -177,6 +178,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
             return (yield)
     finally:
         faulthandler.cancel_dump_traceback_later()
+
+
+@pytest.fixture(autouse=True)
+def expect_every_warning(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail if rpcfw logs a warning that the test does not expect."""
+    with checking_warnings(request.node):
+        yield
 
 
 @pytest.fixture(autouse=True)

@@ -46,7 +46,8 @@ def marks_of(page: Path) -> list[pytest.MarkDecorator]:
     ids=name_of,
 )
 async def test_the_snippets_of_a_page_run_and_print_what_it_says(page: Path) -> None:
-    environ = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "codegen")])}
+    paths = [str(ROOT), str(ROOT / "codegen"), os.environ.get("PYTHONPATH", "")]
+    environ = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.docs.run_page", str(page)),
         stdout=asyncio.subprocess.PIPE,
