@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 logger = get_logger("rpcfw")
 
+_LONG_WAIT_S = 5.0
+"""How long a call waits for a reserved thread before the server warns."""
 _LAST_WAIT_S = 0.9
 """Less than `drain.ENDING_S`, so that a handler's cleanup still runs before the lifespan exits."""
 _MAX_DEFAULT_PROCESSES = 61 if sys.platform == "win32" else sys.maxsize  # as in ProcessPoolExecutor
@@ -85,23 +87,35 @@ class Executors:
     @contextlib.asynccontextmanager
     async def reserve_thread(self) -> AsyncIterator[Executor]:
         """Wait for a thread that only the caller uses. There are as many of these as the pool has threads."""
-        if self._reservations.locked() and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "calls are waiting because all threads for sync dependencies and generators are in use; "
-                "increase Limits.threads, or use async providers and generators"
-            )
-        async with self._reservations:
+        loop, is_full = asyncio.get_running_loop(), self._reservations.locked()
+        # A short wait is normal under load. A long one usually means that streams hold all threads.
+        timer = loop.call_later(_LONG_WAIT_S, self._report_long_wait) if is_full else None
+        try:
+            await self._reservations.acquire()
+        finally:
+            if timer is not None:
+                timer.cancel()
+        thread = None
+        try:
             self._check_open()
             idle = self._unreserved
             thread = idle.pop() if idle else ThreadPoolExecutor(1, thread_name_prefix="rpcfw-reserved")
-            try:
-                yield thread
-            finally:
-                if self._closed:
-                    thread.shutdown(wait=False)
-                else:
-                    idle.append(thread)
+            yield thread
+        finally:
+            if thread is not None and self._closed:
+                thread.shutdown(wait=False)
+            elif thread is not None:
+                self._unreserved.append(thread)
+            self._reservations.release()
+
+    def _report_long_wait(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "a call has waited %g s because all threads for sync dependencies and generators are in use; "
+                "increase Limits.threads, or use async providers and generators",
+                _LONG_WAIT_S,
+            )
 
     def processes(self) -> Executor:
         """Return the process pool."""

@@ -100,6 +100,9 @@ async def session() -> Any:
     return connection.session
 
 
+session.__dict__["_only_provides"] = True  # it checks nothing, so a fake may omit it without a warning
+
+
 @contextlib.contextmanager
 def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
     """Set a context variable until the block ends."""

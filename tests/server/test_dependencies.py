@@ -18,6 +18,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, Depends, InterfaceError, RpcError
+from rpcfw._server import executors
 from rpcfw.middleware import around
 from rpcfw.testing import override_dependency
 from tests.protocols.callers import CALLERS
@@ -295,7 +296,10 @@ async def test_overrides_nest_and_can_use_the_original():
         assert await echo.get() == "ada"
 
 
-async def test_sync_providers_share_a_thread_with_the_method_and_do_not_deadlock(caplog):
+@pytest.mark.parametrize(("wait_s", "warnings"), [(0, 1), (600, 0)], ids=["long wait", "short wait"])
+async def test_sync_providers_share_a_thread_with_the_method_and_do_not_deadlock(
+    caplog, monkeypatch, wait_s, warnings
+):
     pool = threading.Semaphore(1)
 
     def connect():
@@ -309,9 +313,10 @@ async def test_sync_providers_share_a_thread_with_the_method_and_do_not_deadlock
         def get(self, database: sqlite3.Connection = Depends(connect)) -> str:
             return database.execute("SELECT ?", [tenant.get()]).fetchone()[0]
 
+    monkeypatch.setattr(executors, "_LONG_WAIT_S", wait_s)
     async with serving(Database(), limits=rpcfw.Limits(threads=2)) as database:
         assert await asyncio.gather(*(database.get() for _ in range(50))) == ["acme"] * 50
-    assert caplog.text.count("increase Limits.threads") == 1
+    assert caplog.text.count("increase Limits.threads") == warnings
 
 
 async def test_a_sync_provider_exits_if_the_call_is_cancelled_while_it_starts():

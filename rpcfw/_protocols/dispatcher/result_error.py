@@ -10,6 +10,7 @@ from rpcfw._core.codec import MessageError
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
@@ -49,7 +50,9 @@ def _log(codec: MethodCodec, handler: Handler | None, problem: str, declared: st
     error = MessageError(problem)
     if handler is not None:
         error.add_note(f"returned by {_source_of(handler)}")
-    logger.error("%s returned an invalid value; expected %s", codec.path, declared, exc_info=error)
+    counting_repeats(logger, codec.path).error(
+        "%s returned an invalid value; expected %s", codec.path, declared, exc_info=error
+    )
 
 
 def _source_of(handler: Any) -> str:

@@ -17,6 +17,7 @@ from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
 from rpcfw._core.metadata import Metadata, pack_metadata, unpack_metadata
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext
 from rpcfw._protocols.native.wire.frames import (
     BY_NAME,
@@ -249,4 +250,6 @@ class _Datagram(ServerContext):
         if refused:
             logger.debug("%s in a datagram from %s was rejected: %s", path, self.peer, error)
         elif not isinstance(error, RpcError) or error.executed:  # otherwise it was logged already
-            logger.error("%s failed: %s: %s", path, type(error).__name__, error, exc_info=error)
+            counting_repeats(logger, path, error).error(
+                "%s failed: %s: %s", path, type(error).__name__, error, exc_info=error
+            )

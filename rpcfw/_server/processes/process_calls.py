@@ -25,6 +25,7 @@ from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import Principal, acting_for
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols import dispatcher as _dispatcher  # noqa: F401  # loads the package before its submodule
 from rpcfw._protocols.dispatcher.outcomes import declared_as, how_to_declare
 from rpcfw._protocols.native.failures import pack_failure, unpack_failure
@@ -59,11 +60,13 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         if outcome.result is not None:
             return outcome.result
         if outcome.changed:
-            logger.error("%s: %s", method.path, outcome.text)
+            counting_repeats(logger, method.path).error("%s: %s", method.path, outcome.text)
             raise RpcError(Code.UNAVAILABLE, f"{method.path}: {outcome.text}")
         if outcome.hook:
             what = f"{method.path}: {cls.__qualname__}.{outcome.hook} failed in a worker process"
-            logger.error("%s: %s: %s", what, outcome.name, outcome.text, exc_info=outcome.failure())
+            counting_repeats(logger, what).error(
+                "%s: %s: %s", what, outcome.name, outcome.text, exc_info=outcome.failure()
+            )
             raise RpcError(
                 Code.UNAVAILABLE, f"{what} with {outcome.name}; see the server's log for the traceback"
             )
