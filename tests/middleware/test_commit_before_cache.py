@@ -6,9 +6,15 @@ import contextlib
 import pytest
 
 import rpcfw
+from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore, around
 from rpcfw.testing import simulate
 from rpcfw.testing.memory import in_memory
+
+REQUEST = (
+    b"POST /Orders/place HTTP/1.1\r\nHost: localhost\r\nIdempotency-Key: one\r\nConnection: close\r\n"
+    b"Content-Type: application/json\r\nContent-Length: 2\r\n\r\n{}"
+)
 
 
 @rpcfw.service
@@ -119,29 +125,23 @@ async def test_a_call_whose_connection_is_lost_commits_the_result_for_its_retry(
             await resume.wait()
             return [7]
 
-    async with rpcfw.serve(service := Slow(), middleware=[commit, IdempotencyCache()]) as server:
-        reader, writer = await asyncio.open_connection("127.0.0.1", server.endpoint.port)
+    service, middleware = Slow(), [commit, IdempotencyCache()]
+    async with rpcfw.serve(service, middleware=middleware, protocols=[Http()]) as server, asyncio.timeout(30):
 
-        async def copy(source, target):
-            with contextlib.closing(target), contextlib.suppress(ConnectionError):
-                while data := await source.read(65536):
-                    target.write(data)
+        async def post():
+            reader, writer = await asyncio.open_connection("127.0.0.1", server.endpoint.port)
+            writer.write(REQUEST)
+            return reader, writer
 
-        async def relay(own_reader, own_writer):
-            await asyncio.gather(copy(own_reader, writer), copy(reader, own_writer))
-
-        proxy = await asyncio.start_server(relay, "127.0.0.1")
-        async with proxy, rpcfw.connect(f"tcp://127.0.0.1:{proxy.sockets[0].getsockname()[1]}") as client:
-            first = asyncio.create_task(attempt(client))
-            await started.wait()
-            writer.transport.abort()
-            assert await first == "UNAVAILABLE"
-        async with asyncio.timeout(30):
-            while not service.context.cancelled:
-                await asyncio.sleep(0.001)
+        _, first = await post()
+        await started.wait()
+        first.transport.abort()
+        while not service.context.cancelled:
+            await asyncio.sleep(0.001)
         resume.set()
-        async with rpcfw.connect(server.endpoint) as client:
-            assert await attempt(client) == [7]
+        reader, retry = await post()
+        with contextlib.closing(retry):
+            assert (await reader.read()).endswith(b"[7]")
     assert events == ["commit", "replay"]
 
 
