@@ -14,6 +14,7 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
+from rpcfw._core.codec.send.explanations import explain_encoding
 from rpcfw._core.result_checks import checks_of
 from rpcfw._core.snapshot import copy_outline
 
@@ -98,3 +99,11 @@ def test_an_outline_has_its_own_lists_of_messages_and_shares_the_other_messages(
     copied_lines, copied_tree = copy_outline((lines, tree), tuple[list[Line], Tree])
     assert (copied_lines is lines, copied_lines[0] is lines[0]) == (False, True)
     assert (copied_tree == tree, copied_tree.children is tree.children) == (True, False)
+
+
+def test_the_search_for_an_invalid_part_visits_rows_that_refer_to_each_other_once():
+    rows = [types.SimpleNamespace() for _ in range(30)]
+    for row in rows:
+        row.others = [*rows]
+    rows[0].id = 2**70
+    assert "id: 1180591620717411303424 is out of range" in str(explain_encoding(OverflowError(), rows[0]))

@@ -23,7 +23,7 @@ def explain_encoding(error: Exception, value: object, references: Container[int]
     """
     # Unless the encoder has found an unsupported class, an unknown object is an ORM row whose attributes were sent.
     has_rows = not isinstance(error, TypeError | NotImplementedError)
-    for path, part in _scalars("", value, 0, references, has_rows):
+    for path, part in _Search(references, has_rows).scalars("", value, 0):
         place = path or "the value"
         if isinstance(part, float) and not math.isfinite(part) and "NaN" in str(error):
             return MessageError(f"{place}: {error}")
@@ -54,20 +54,34 @@ def _reason(part: object, error: Exception, has_rows: bool) -> str:
     return ""
 
 
-def _scalars(
-    path: str, value: object, depth: int, skipped: Container[int], has_rows: bool
-) -> Iterator[tuple[str, object]]:
-    """Yield the scalars in a value, with their paths."""
-    if id(value) in skipped:
-        return
-    if depth <= _MAX_DEPTH and isinstance(value, list | tuple | set | frozenset):
-        for index, item in enumerate(value):
-            yield from _scalars(f"{path}[{index}]", item, depth + 1, skipped, has_rows)
-    elif depth <= _MAX_DEPTH and (fields := _fields_of(value, has_rows)) is not None:
-        for key, part in fields.items():
-            yield from _scalars(f"{path}.{key}" if path else str(key), part, depth + 1, skipped, has_rows)
-    else:
-        yield path, value
+class _Search:
+    """Visits each part of a value once. Rows refer to each other, so following every path would never end."""
+
+    def __init__(self, skipped: Container[int], has_rows: bool) -> None:
+        self._skipped = skipped
+        self._has_rows = has_rows
+        self._entered: set[int] = set()
+        self._finished: dict[int, object] = {}  # holding an object keeps its ID unique
+
+    def scalars(self, path: str, value: object, depth: int) -> Iterator[tuple[str, object]]:
+        """Yield the scalars in a value with their paths, as well as any part that is too deep or contains itself."""
+        if id(value) in self._skipped or id(value) in self._finished:
+            return
+        parts = None if depth > _MAX_DEPTH or id(value) in self._entered else self._parts(path, value)
+        if parts is None:
+            yield path, value
+            return
+        self._entered.add(id(value))
+        for inner_path, part in parts:
+            yield from self.scalars(inner_path, part, depth + 1)
+        self._finished[id(value)] = value
+
+    def _parts(self, path: str, value: object) -> Iterator[tuple[str, object]] | None:
+        if isinstance(value, list | tuple | set | frozenset):
+            return ((f"{path}[{index}]", item) for index, item in enumerate(value))
+        if (fields := _fields_of(value, self._has_rows)) is None:
+            return None
+        return ((f"{path}.{key}" if path else str(key), part) for key, part in fields.items())
 
 
 def _fields_of(value: object, has_rows: bool) -> dict[str, object] | None:
@@ -77,8 +91,8 @@ def _fields_of(value: object, has_rows: bool) -> dict[str, object] | None:
     if names := getattr(cls, "__struct_fields__", None) or getattr(cls, "__dataclass_fields__", None):
         return {name: getattr(value, name) for name in names}
     attributes: dict[str, object] = getattr(value, "__dict__", {})
-    if hasattr(cls, "__pydantic_validator__"):
-        return attributes
-    if not has_rows or not attributes or isinstance(value, enum.Enum | type) or is_secret_class(cls):
+    is_row = has_rows and attributes and not isinstance(value, enum.Enum | type) and not is_secret_class(cls)
+    if not is_row and not hasattr(cls, "__pydantic_validator__"):
         return None
+    # A SQLModel table keeps its session in such a name.
     return {name: part for name, part in attributes.items() if not name.startswith("_")}
