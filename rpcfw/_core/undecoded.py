@@ -29,7 +29,7 @@ _ARGUMENTS_SLOT: Final[Any] = vars(Call)["arguments"]
 
 
 class UnreadableArgumentsError(RpcError):
-    """Raised by `Call.arguments` if decoding fails. It omits the reason, which only authorized callers may see."""
+    """Raised by `Call.arguments` if decoding fails. It omits the reason until the caller is authenticated."""
 
 
 class DeferredArguments(msgspec.Struct, eq=False):
@@ -60,6 +60,8 @@ class DeferredArguments(msgspec.Struct, eq=False):
                 error.executed = False
                 self._error = error
                 self.is_invalid = True
+        if self.is_admitted and (reason := self._error) is not None:
+            raise UnreadableArgumentsError(reason.code, reason.message, reason.details, executed=False)
         if self.is_invalid:
             message = "the arguments cannot be read, because the request is invalid or the call has ended"
             raise UnreadableArgumentsError(Code.INVALID_ARGUMENT, message, executed=False)

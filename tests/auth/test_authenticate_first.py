@@ -35,6 +35,7 @@ from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.auth import JwtTokens, Login, StaticTokens, bearer_token, public, requires
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import only_for
+from rpcfw.testing.memory import in_memory
 from tests.protocols.calls.rawpeer import RawPeer
 from tests.protocols.grpc.raw import GRPC, Peer, framed
 from tests.protocols.http.form_service import END as LAST_BOUNDARY
@@ -352,6 +353,30 @@ async def test_earlier_middleware_reads_arguments_but_cannot_reveal_why_they_are
     assert "secret" not in str(seen)
 
 
+async def test_an_accepted_caller_learns_the_reason_if_middleware_calls_the_handler_inside_its_stream():
+    @rpcfw.service
+    class Feed:
+        async def read(self, note: Note) -> AsyncIterator[int]:
+            yield 1
+
+    def lazily(handler):
+        async def items(call):
+            async for item in await handler(call):
+                yield item
+
+        async def run(call):
+            return items(call)
+
+        return run
+
+    note = Note("valid")
+    note.text = "invalid"
+    async with in_memory(Feed(), middleware=[only_for(Feed, lazily), login_of()]) as client:
+        stub = client.stub(Feed).with_options(metadata={"authorization": f"Bearer {SESSION}"})
+        with pytest.raises(rpcfw.RpcError, match=r"INVALID_ARGUMENT.*a secret rule"):
+            await anext(stub.read(note))
+
+
 @pytest.mark.parametrize("protocol", ["native", "json"])
 async def test_earlier_middleware_can_add_credentials_and_show_the_call_without_decoding_it(protocol):
     shown = []
@@ -396,7 +421,7 @@ async def test_a_method_does_not_run_without_its_arguments_after_its_call_has_en
 
     async with sender("json", keep, login_of()) as send:
         await send("short", SESSION)
-        with pytest.raises(rpcfw.RpcError, match="the call has ended"):
+        with pytest.raises(rpcfw.RpcError, match="the call ended before its request was decoded"):
             await kept[0]()
 
 
