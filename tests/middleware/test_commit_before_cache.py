@@ -159,3 +159,22 @@ def test_an_edit_of_the_first_result_does_not_reach_a_retry_that_waits_for_the_c
             return await asyncio.gather(attempt(client), attempt(client, 0.5))
 
     assert simulate(scenario) == [[7, 0], [7, 0]]
+
+
+def test_a_call_that_is_cancelled_twice_does_not_cancel_the_handler_that_its_retry_waits_for():
+    events, timeouts_s = [], [60, 1]
+
+    def limit(handler):
+        async def handle(call):
+            async with asyncio.timeout(timeouts_s.pop()):
+                return await handler(call)
+
+        return handle
+
+    async def scenario(_):
+        middleware = [limit, transaction(events), IdempotencyCache()]
+        async with in_memory(Orders(work_s=3), middleware=middleware) as client:
+            return await asyncio.gather(attempt(client, timeout_s=2), attempt(client, 0.5))
+
+    assert simulate(scenario) == ["DEADLINE_EXCEEDED", [7]]
+    assert events == ["commit"]

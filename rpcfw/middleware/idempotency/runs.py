@@ -123,23 +123,30 @@ class Run:
         """Cancel the handler if no caller is left, unless it runs exit code, and wait until it ends."""
         state, owner = self.state, self._owner
         if self.task.done():
-            return
+            return None
         is_first = call is state.call
         if is_first and owner is not None:
             owner.pending_work().is_held = True
         # The first call owns the remote objects that the handler uses, and the exit code that commits it.
         is_needed = is_first and (state.commit is not None or codec_of(call.method).has_references)
         if state.waiting and not is_needed:
-            return
-        is_stopped = owner is not None and getattr(owner.locate()[1], "stopped", False)
+            return None
         is_shielded = state.is_storing or getattr(owner, "shielded", False)
-        if is_stopped or not (state.waiting or self.task.cancelling() or is_shielded):
+        if self._is_stopped or not (state.waiting or self.task.cancelling() or is_shielded):
             self.task.cancel()
-        try:
-            await self._until_ended(call)
-        except asyncio.CancelledError:  # the grace period has ended
-            self.task.cancel()
-            raise
+        while True:
+            try:
+                return await self._until_ended(call)
+            except asyncio.CancelledError:
+                # A timeout and a lost connection can cancel one call twice, which must not affect its retry.
+                if self._is_stopped or not state.waiting:
+                    self.task.cancel()
+                    raise
+
+    @property
+    def _is_stopped(self) -> bool:
+        """Whether the server's grace period has ended."""
+        return self._owner is not None and getattr(self._owner.locate()[1], "stopped", False)
 
     async def _outlive_connection(self, call: Call) -> None:
         """Let the handler continue after the client disconnects, so that a retry can receive its result.
