@@ -31,6 +31,7 @@ DOCUMENTED = {
     *("_asdict", "_field_defaults", "_name_", "_value_"),  # named tuples and enums
     *("_current_frames", "_getframe"),  # sys
     *("_enter_task", "_leave_task", "_register_task", "_unregister_task"),  # "Extending asyncio"
+    "_exit",  # of os
 }
 
 

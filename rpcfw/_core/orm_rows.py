@@ -3,9 +3,28 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
 from rpcfw._core.snapshot import ROW, Found, is_mapped
+from rpcfw._core.tree import Anything, Node, Record
+
+
+class SavedRows(NamedTuple):
+    """A result, the rows in it, and a function that returns it with the values that they had before the commit."""
+
+    result: object
+    rows: list[Any]
+    restore: Callable[[], object]
+
+
+def may_keep_rows(node: Node) -> bool:
+    """Return whether a value of exactly some type can still contain rows, as a SQLModel table or `Any` can."""
+    return node.holds(_is_row_or_any)
+
+
+def _is_row_or_any(node: Node) -> bool:
+    return isinstance(node, Anything) or (isinstance(node, Record) and is_mapped(node.cls))
 
 
 def mapped_rows(found: Found) -> list[Any]:

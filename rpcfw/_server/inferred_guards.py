@@ -28,7 +28,10 @@ _LOOKUPS = frozenset(
 """The functions and methods of collections, regular expressions and databases that return None for "not found"."""
 _PREDICATES = frozenset({"all", "any", "bool", "isinstance", "len"})
 _EFFECTS: dict[OnNone, str] = {"admit": "admits", "reject": "rejects", "fail": "fails"}
-_FIX = "annotate it with `-> bool` if None must reject the call, or with `-> None` if it rejects by raising an error"
+_FIX = (
+    "annotate it with `-> bool` or with the class of its result if None must reject the call, or with `-> None` if "
+    "it returns nothing and rejects by raising an error"
+)
 
 
 def infer_on_none(function: FunctionType) -> OnNone:

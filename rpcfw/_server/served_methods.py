@@ -151,7 +151,7 @@ def guarding_replays(
 
         return replay
 
-    guard_replays.__dict__["_settles_results"] = True  # the cache inside it has done so
+    guard_replays.__dict__["_rpcfw_settles_results"] = True  # the cache inside it has done so
     return [*middleware[:place], guard_replays, *middleware[place:]]
 
 

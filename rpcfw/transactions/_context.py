@@ -100,7 +100,7 @@ async def session() -> Any:
     return connection.session
 
 
-session.__dict__["_only_provides"] = True  # it checks nothing, so a fake may omit it without a warning
+session.__dict__["_rpcfw_only_provides"] = True  # it checks nothing, so a fake may omit it without a warning
 
 
 @contextlib.contextmanager

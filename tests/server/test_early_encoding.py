@@ -11,6 +11,7 @@ import httpx
 import pydantic
 import pytest
 import sqlalchemy
+import sqlmodel
 from sqlalchemy import orm
 
 import rpcfw
@@ -18,6 +19,7 @@ from rpcfw._core import results
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache, around, only_for
+from rpcfw.testing.memory import in_memory
 from tests.server.test_results import Base, Order, Row, View, call, service_of
 
 SCHEMES = ["tcp", "http", "grpc"]
@@ -239,7 +241,7 @@ async def test_a_value_that_json_converts_is_still_committed(count):
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize(
     "middleware",
-    [lambda: [holding], lambda: [holding, IdempotencyCache()]],
+    [lambda: [holding], lambda: [holding, IdempotencyCache(scope=lambda call: 1)]],
     ids=["alone", "with a cache"],
 )
 async def test_middleware_receives_the_values_of_a_row_that_the_commit_has_expired(scheme, middleware):
@@ -283,3 +285,75 @@ async def test_head_has_the_status_of_get(accept, declares):
         httpx.AsyncClient(base_url=http.endpoints[0], trust_env=False, headers={"accept": accept}) as web,
     ):
         assert [(await web.head(f"/feeds/{name}")).status_code for name in ("ada", "eve")] == [200, 403]
+
+
+class Hero(sqlmodel.SQLModel, table=True):
+    __tablename__ = "early_heroes"
+    id: int | None = sqlmodel.Field(default=None, primary_key=True)
+    name: str
+
+
+def hero_service(declared, wrap, *, flushes):
+    engine = sqlalchemy.create_engine("sqlite://")
+    Hero.__table__.create(engine)
+
+    async def session():
+        with sqlmodel.Session(engine) as opened, opened.begin():
+            yield opened
+        engine.dispose()
+
+    def add(opened):
+        opened.add(hero := Hero(name="Ada"))
+        if flushes:
+            opened.flush()
+        return wrap(hero)
+
+    return service_of(declared, add, session)
+
+
+async def test_middleware_receives_the_values_of_an_expired_table_row():
+    values = {"id": 1, "name": "Ada"}
+    assert await call(hero_service(Hero, lambda hero: hero, flushes=True), "http", [holding]) == values
+    in_dict = hero_service(dict, lambda hero: {"hero": hero}, flushes=True)
+    assert await call(in_dict, "http", [holding]) == {"hero": values}
+
+
+async def test_a_table_row_that_cannot_be_read_fails_its_call(caplog):
+    reply = await call(hero_service(Hero, lambda hero: hero, flushes=False), "http")
+    assert reply["code"] == "INTERNAL"
+    assert "flush()" in caplog.text
+
+
+async def test_a_result_of_a_thread_that_is_too_large_for_one_client_is_still_stored():
+    @rpcfw.service
+    class Files:
+        def read(self) -> list[bytes]:
+            return [bytes(200_000)]
+
+    async def read(server, **limits):
+        options = rpcfw.ConnectionOptions(settings=rpcfw.ConnectionLimits(**limits))
+        async with rpcfw.connect(server.endpoint, options=options) as client:
+            return await client.stub(Files).with_options(metadata={":key": "one"}).read()
+
+    async with rpcfw.serve(Files(), middleware=[IdempotencyCache()]) as server:
+        with pytest.raises(rpcfw.RpcError, match="exceeds the client's limit"):
+            await read(server, max_message_bytes=100_000)
+        assert await read(server) == [bytes(200_000)]
+
+
+async def test_the_retry_of_an_unflushed_row_has_the_id_from_an_outer_commit(caplog):
+    engine = sqlalchemy.create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    session = orm.Session(engine, expire_on_commit=False)
+
+    @around
+    async def commit(call):
+        yield
+        session.commit()
+
+    service = service_of(View, lambda _: session.add(row := Row()) or row, lambda: None)
+    with session:
+        async with in_memory(service, middleware=[commit, IdempotencyCache()]) as client:
+            stub = client.stub(type(service)).with_options(metadata={":key": "one"})
+            assert [(await stub.run()).id for _ in range(2)] == [1, 1]
+    engine.dispose()

@@ -20,7 +20,8 @@ import pytest
 
 import rpcfw
 from rpcfw._server.processes import attribute_digests, process_calls
-from rpcfw._server.processes.object_copy import MissingAttributes, ObjectCopy, Snapshot
+from rpcfw._server.processes.object_copy import ObjectCopy, Snapshot
+from rpcfw._server.processes.recreated_attributes import MissingAttributes
 
 
 def copied(served: object) -> Any:

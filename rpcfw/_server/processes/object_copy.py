@@ -18,13 +18,10 @@ from rpcfw._server.processes.pickled_attributes import attributes_of, full_name,
 from rpcfw._server.processes.recreated_attributes import (
     DIFFERS,
     CapturedAttributes,
-    MissingAttributes,
     digests_of,
     report_difference,
 )
 from rpcfw._server.processes.worker_state import start_hooks
-
-__all__ = ["MissingAttributes", "ObjectCopy", "Snapshot"]
 
 logger = get_logger("rpcfw")
 

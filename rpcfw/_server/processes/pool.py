@@ -104,7 +104,7 @@ class ProcessPool(Executor):
                     await asyncio.sleep(0.01)
 
     def _add_worker(self) -> None:
-        _running.add(self)  # first, so that either `_end_pools` finds this pool or the next line raises
+        _running.add(self)  # first, so that either `_end_pools` finds this pool or `is_exiting` is true
         if is_exiting():
             raise BrokenExecutor("the server's process is exiting")
         worker = Worker(self._shared, self._on_process_exit)

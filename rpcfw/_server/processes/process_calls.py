@@ -32,7 +32,8 @@ from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw._server.executors import Executors
 from rpcfw._server.offload import with_keywords
 from rpcfw._server.processes.item_pipe import ItemPipe, send_items
-from rpcfw._server.processes.object_copy import MissingAttributes, ObjectCopy
+from rpcfw._server.processes.object_copy import ObjectCopy
+from rpcfw._server.processes.recreated_attributes import MissingAttributes
 from rpcfw._server.processes.source_digests import Source, changed_module, sources_of
 from rpcfw._server.processes.worker_state import IN_POOL_CALL, start_hooks
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError

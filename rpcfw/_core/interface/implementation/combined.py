@@ -321,7 +321,7 @@ def _dependencies(
                 earlier += [("", same)] * same.use_cache  # it must still run before the following ones
             elif each.is_replaced and not is_passed:
                 is_replaced_by_name = name in dict(provided) and not name.startswith("_")
-                if not is_replaced_by_name and not hasattr(dependency.provider, "_only_provides"):
+                if not is_replaced_by_name and not hasattr(dependency.provider, "_rpcfw_only_provides"):
                     logger.warning(
                         "%s overrides %s without %r, so that does not run; repeat the parameter if you need it",
                         *(cls.__name__, each.where, dependency),
