@@ -67,7 +67,7 @@ def _returned_kinds(code: CodeType, file: str) -> frozenset[_Kind] | None:
     definition = definition_of(code)
     if not isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef) or definition.name != code.co_name:
         return None
-    kinds = {kind for statement in _returns_in(definition) for kind in _kinds_of(statement.value)}
+    kinds = set[_Kind](kind for statement in _returns_in(definition) for kind in _kinds_of(statement.value))
     if not _always_exits(definition.body):
         kinds.add("none")
     return frozenset(kinds)
