@@ -8,7 +8,7 @@ import enum
 import functools
 import inspect
 import sys
-from collections import Counter
+from collections import Counter, UserDict, UserList
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -90,9 +90,12 @@ class _BatchCopier(Copier):
     def _rule(self, cls: Any) -> Any:
         if has_cleanup_hook(cls) or hasattr(cls, SERVICE_ATTRIBUTE):
             return None
+        is_standard = str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
+        # Only the class itself knows how the attributes of such a collection relate to its items.
+        if issubclass(cls, UserDict | UserList) or (issubclass(cls, dict | list) and not is_standard):
+            return _deep_copy
         if (rule := super()._rule(cls)) is not None:
             return rule
-        is_standard = str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
         if is_standard or issubclass(cls, enum.Enum):
             return None
         if hasattr(cls, "__deepcopy__"):

@@ -163,3 +163,29 @@ def test_by_default_only_a_skipped_cleanup_hook_is_reported(caplog):
 def test_copy_must_be_a_boolean():
     with pytest.raises(ValueError, match="copy must be True or False, got 'deep'"):
         rpcfw.batched(max_size=1, max_wait_s=0, copy="deep")
+
+
+class Encoding(collections.UserDict):
+    pass
+
+
+@dataclasses.dataclass
+class Output(collections.OrderedDict):
+    scores: object = None
+
+    def __post_init__(self):
+        self["scores"] = self.scores
+
+
+@pytest.mark.parametrize("cls", [Encoding, Output, collections.UserDict])
+async def test_a_mapping_with_attributes_does_not_share_a_reused_buffer(cls):
+    buffer = bytearray([1])
+
+    class Model:
+        @rpcfw.batched(max_size=1, max_wait_s=60, copy=True)
+        async def run(self, keys):
+            return [cls(scores=buffer)]
+
+    result = await Model().run(0)
+    buffer[0] = 2
+    assert (type(result), result["scores"][0]) == (cls, 1)
