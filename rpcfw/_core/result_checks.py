@@ -2,7 +2,7 @@
 
 The encoders trust an instance of a declared class, so they send None in a `str` field, and only the caller rejects it.
 That is too late if exit code commits the call. Decoding the reply would find such a value, but takes longer than
-encoding it. The tests in this module run in C, so a result is only decoded if it fails them.
+encoding it. The tests in this module mostly run in C, so a result is only decoded if it fails them.
 """
 
 from __future__ import annotations
@@ -80,11 +80,14 @@ class ResultChecks:
         self.is_plain = _test(node, _Declared(checks_scalars=False))
         self.is_valid = _test(node, _Declared(checks_scalars=True))
         self.is_acceptable = _test(node, _Declared(checks_scalars=True, accepts_stand_ins=True))
+        self._fits_json = _test(
+            node, _Declared(checks_scalars=True, accepts_stand_ins=True, checks_choices=False)
+        )
         self.is_rewritten = is_serialized(node) or holds_secrets(node)
 
     def problem_of(self, value: object) -> MessageError | None:
         """Return the error for a value that has been encoded, if a caller would reject it."""
-        if self.is_acceptable(value) or not needs_decoding(self._node):
+        if self._fits_json(value) or not needs_decoding(self._node):
             return None
         plan = plan_of(self._node.declared, reveal=True, stored=True)
         try:
@@ -130,10 +133,13 @@ class _Declared(Policy):
     Attributes:
         checks_scalars: Whether that includes scalars and their constraints, and not only messages.
         accepts_stand_ins: Whether any object that the encoder converts, such as a row, can replace a message.
+        checks_choices: Whether a `Literal` only allows its own values. SDKs return values that their types do not list
+            yet, and JSON sends those as they are.
     """
 
     checks_scalars: bool
     accepts_stand_ins: bool = False
+    checks_choices: bool = True
 
     def is_open(self, node: Node) -> bool:
         if any(isinstance(member, Anything) for member in node.members):
@@ -156,7 +162,8 @@ class _Declared(Policy):
                 self._fill_constrained(rules, node, builder)
             case Choice():
                 choices = (*(node.arguments if node.is_literal else node.cls), *node.values)
-                rules |= dict.fromkeys(map(type, choices), choices.__contains__)
+                allows_others = node.is_literal and not self.checks_choices
+                rules |= dict.fromkeys(map(type, choices), None if allows_others else choices.__contains__)
             case Foreign():  # a `Path` is an instance of a subclass
                 cls = constrained_class(node) or node.cls
                 rules[OTHER_CLASSES] = lambda value: isinstance(value, cls)

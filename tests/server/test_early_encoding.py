@@ -5,7 +5,7 @@ import dataclasses
 import decimal
 import threading
 from collections.abc import AsyncIterator, Iterator
-from typing import Annotated
+from typing import Annotated, Literal
 
 import httpx
 import pydantic
@@ -357,3 +357,15 @@ async def test_the_retry_of_an_unflushed_row_has_the_id_from_an_outer_commit(cap
             stub = client.stub(type(service)).with_options(metadata={":key": "one"})
             assert [(await stub.run()).id for _ in range(2)] == [1, 1]
     engine.dispose()
+
+
+class Completion(pydantic.BaseModel):
+    tier: Literal["auto", "flex"]
+
+
+@pytest.mark.parametrize(("tier", "code"), [("on_demand", None), (7, "INTERNAL")])
+async def test_json_sends_a_new_value_of_a_literal_as_the_sdks_of_vendors_return_it(tier, code):
+    service = service_of(Completion, lambda _: Completion.model_construct(tier=tier), nothing)
+    assert (await call(service, "http")).get("code") == code
+    with pytest.raises(rpcfw.RpcError, match="the result does not match"):  # a native client would reject it
+        await call(service)
