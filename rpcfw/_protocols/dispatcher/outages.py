@@ -20,7 +20,7 @@ def outage_details(error: BaseException) -> dict[str, bool]:
 
 
 def reports_outage(error: RpcError) -> bool:
-    """Return whether an UNKNOWN error from a provider stands for a timeout or a failed connection."""
+    """Return whether an UNKNOWN error from a provider was caused by a timeout or a failed connection."""
     if _DETAIL in error.details:
         return error.details[_DETAIL] is True
     return _OLD_MESSAGE.search(error.message) is not None
