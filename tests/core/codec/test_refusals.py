@@ -193,7 +193,7 @@ LOOP.append(LOOP)
         ),
         (Square(1.0, Stranger()), "around: <a stranger> cannot be serialized: objects of type"),  # type: ignore[arg-type]
         (Stranger(), "the value: <a stranger> cannot be serialized"),
-        (LOOP, "[0][0][0]"),
+        (LOOP, "[0]: nested too deeply, or contains itself"),
     ],
     ids=lambda value: str(value)[:30],
 )
