@@ -256,7 +256,9 @@ async def test_the_last_acknowledged_result_is_checked_after_a_crash(tmp_path, m
     url, old, new = free_url(), version(), version(price=15)
     async with raft.serve(old, url, data=tmp_path / "live"), rpcfw.connect(url, timeout_s=30) as client:
         assert not await client.stub(old).add(10)
-        crashed = shutil.copytree(tmp_path / "live", tmp_path / "crashed")
+        # The running member can rename a temporary file while the directory is being copied.
+        temporary_files = shutil.ignore_patterns(".*.new")
+        crashed = shutil.copytree(tmp_path / "live", tmp_path / "crashed", ignore=temporary_files)
     async with FileStorage(crashed) as storage:
         with pytest.raises(raft.Diverged, match="Shop/add"):
             await raft.salvage(storage, new)
