@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 from rpcfw._cli.samples import Sampler, callable_methods, simplest_method
 from rpcfw._core.interface import CallKind, Schema, ServiceSpec, service_schema
-from rpcfw._protocols.http.operations import operations_of
+from rpcfw._protocols.http.routes import operations_of
 from rpcfw.http import Http
 
 _TOKEN = '-H "Authorization: Bearer $TOKEN" '
@@ -45,9 +45,9 @@ def _rest_request(spec: ServiceSpec, url: str, *, uses_tokens: bool) -> str:
     for name, method in callable_methods(service_schema(spec)).items():
         has_required = any(parameter["required"] for parameter in method["parameters"])
         for route in () if has_required else operations_of(spec.methods[name]):
-            if route.is_rest and route.verb == "GET" and not route.in_path:
+            if route.is_rest and route.verb == "GET" and not route.path.parameters:
                 token = _TOKEN if uses_tokens and not _is_public(method.get("markers", ())) else ""
-                return token + shlex.quote(url + route.path)
+                return token + shlex.quote(url + route.path.template)
     return ""
 
 

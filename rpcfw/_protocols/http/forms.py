@@ -15,11 +15,12 @@ import msgspec
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.http.calls import HttpCall, body_too_large
-from rpcfw._protocols.http.codec import MAX_FORM_TEXT_BYTES, OperationCodec, Parts, form_text_too_large
+from rpcfw._protocols.http.codec import OperationCodec
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.encodings import FORMS
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, fail_request
 from rpcfw._protocols.http.exchange import header_text
+from rpcfw._protocols.http.parts.form import MAX_FORM_TEXT_BYTES, FormParts, form_text_too_large
 from rpcfw._protocols.http.urlencoded import parse_pairs
 from rpcfw.errors import Code, InterfaceError, RpcError
 
@@ -53,7 +54,7 @@ class MultipartReader:
     """
 
     def __init__(self, content_type: str, codec: OperationCodec) -> None:
-        self.parts: Parts = {}
+        self.parts: FormParts = {}
         self.file: File | None = None
         self.size = self._count = self._framing = 0
         self.is_complete = self._is_streaming = False
@@ -206,7 +207,7 @@ class FormCall(HttpCall, eq=False):
         else:
             self.exchange.listener = None
 
-    def _take_multipart(self) -> Parts:
+    def _take_multipart(self) -> FormParts:
         """Return the parts of a multipart body, after parsing it if it was buffered. Raises RpcError."""
         body, self.body = bytes(self.body), b""
         if body:
@@ -221,12 +222,12 @@ class FormCall(HttpCall, eq=False):
         parts, self.reader.parts = self.reader.parts, {}
         return parts
 
-    def _take_urlencoded(self) -> Parts:
+    def _take_urlencoded(self) -> FormParts:
         """Return the fields of a URL-encoded body. Raises RpcError."""
         body, self.body = bytes(self.body), b""
         if body.count(b"&") >= _MAX_PARTS:
             raise _too_many_fields()
-        parts: Parts = {}
+        parts: FormParts = {}
         for name, value in parse_pairs(body):
             part = File("", self.exchange.headers["content-type"], value)
             parts.setdefault(header_text(name), []).append(part)

@@ -30,7 +30,8 @@ from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, timeout_of, with_forwarded
-from rpcfw._protocols.http.operations import Operation, is_bytes
+from rpcfw._protocols.http.json_types import is_bytes
+from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.router import Router
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
@@ -216,16 +217,16 @@ class Gateway:
     def _response_type(self, accept: str, operation: Operation, request_type: str) -> str:
         """Return the media type of the response. Raises HttpError if the client accepts none of the options."""
         spec, offers = operation.method, self._media_types
-        if operation.media_type:
+        if operation.result.media_type:
             return BINARY
         if operation.is_proto:
             return (spec.kind.streams_out and negotiate(accept, (JSON, *_STREAM_TYPES))) or JSON
-        if operation.response:
+        if operation.result.field:
             offers = tuple(each for each in offers if each not in MSGPACK)
         if spec.kind.streams_out:
-            if is_bytes(spec.result) and not operation.events:  # the method can set any content type
+            if is_bytes(spec.result) and not operation.result.events:  # the method can set any content type
                 return negotiate(accept, (BINARY, *_STREAM_TYPES)) or BINARY
-            offers = (EVENT_STREAM, *NDJSON) if operation.events else _STREAM_TYPES
+            offers = (EVENT_STREAM, *NDJSON) if operation.result.events else _STREAM_TYPES
         elif request_type != JSON and request_type in offers:
             offers = (request_type, *offers)
         chosen = negotiate(accept, offers)

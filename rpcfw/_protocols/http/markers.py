@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypedDict, Unpack
 
-from rpcfw._protocols.http.operations import Route
+from rpcfw._protocols.http.routes import Route
 from rpcfw._protocols.http.transcoding.rules import VARIABLE, HttpRule, bindings_of, rule_of
 
 __all__ = ["VARIABLE", "HttpRule", "Route", "bindings_of", "delete", "get", "patch", "post", "put", "rule_of"]

@@ -2,78 +2,184 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import contextlib
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
 import msgspec
 
-from rpcfw._core.codec import MessageError
+from rpcfw._core.codec import MessageError, encode_json, plan_of
 from rpcfw._core.interface import REQUIRED
+from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.fastapi_parameters import marker_of
-from rpcfw._protocols.http.operations import Operation, form_of, message_fields, message_keys, validates_input
+from rpcfw._protocols.http.json_types import form_of, message_fields, message_keys, validates_input
+from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.parts.body import check_aliases, object_members
+from rpcfw._protocols.http.parts.query import field_owners
+from rpcfw._protocols.http.parts.values import Texts, text_reader
 
 _SCALAR: Final[Any] = str | int | float | bool | None
-_OBJECT: Final = dict[str, msgspec.Raw]
-_DECODERS: Final = (msgspec.json.Decoder(_OBJECT), msgspec.msgpack.Decoder(_OBJECT))
+
+
+class MisplacedNames:
+    """Checks the names in a query string or a form. The methods raise MessageError.
+
+    Args:
+        operation: The operation.
+        provided: The parameters of the method's providers, which a caller may expect to set in the query string.
+
+    Attributes:
+        renamed: The alias of each parameter that has one, by its Python name.
+        not_in_query: The parameters that are read from another part, by name.
+        checks_names: Whether `check_query_names` can find anything.
+        checks_values: Whether `check_query_values` can find anything.
+    """
+
+    def __init__(self, operation: Operation, provided: Iterable[str]) -> None:
+        self._operation = operation
+        in_query = operation.query.types
+        taken = {"access_token", *in_query, *(each.name for each in operation.parameters)}
+        elsewhere = (*operation.in_body, *operation.path.parameters, *filter(None, [operation.stream]))
+        self.not_in_query = {each.name: each for each in elsewhere if each.name not in in_query}
+        self.renamed = {name: alias for alias, name in operation.aliases.items() if name not in taken}
+        self._provided = {*provided} - taken
+        self._query_owners = field_owners(operation.query.parameters, taken)
+        self._body_owners = field_owners(operation.in_body, taken)
+        self.checks_names = bool(self.renamed or self._query_owners)
+        self.checks_values = bool(self.not_in_query or self._provided)
+
+    def check_query_names(self, names: Collection[str]) -> None:
+        """Reject a Python name in place of an alias, and a field of a message that must be sent as JSON."""
+        check_aliases(names, self.renamed)
+        for name, owner in self._query_owners.items():
+            if name in names:
+                raise MessageError(
+                    f"{name}: this is a field of {owner!r}, not a query parameter; "
+                    f'pass {owner!r} as JSON, as in ?{owner}={{"{name}":...}}'
+                )
+
+    def check_query_values(self, query: Texts, values: Sequence[Any], *, has_body: bool) -> None:
+        """Reject an argument in the query string that belongs in the path or the body, unless it is repeated."""
+        operation = self._operation
+        for name, texts in query.items():
+            if name in self.not_in_query:
+                try:
+                    data = encode_json(text_reader(self.not_in_query[name])(texts))
+                except MessageError:
+                    if has_body and operation.body.is_whole and len(texts) == 1:
+                        continue  # plain text is not a message, as in a webhook's ?event=push
+                    raise _misplaced(operation, name) from None
+                _check_repeated(operation, name, data, values, is_msgpack=False)
+            elif name in self._body_owners and (operation.bind or not has_body):
+                raise MessageError(
+                    f"{name}: this is a field of {self._body_owners[name]!r}; pass it in the body"
+                )
+            elif name in self._provided:
+                warn_once(
+                    f"{operation.method.path}: providers do not receive ?{name}=; declare it on the method"
+                )
+
+    def check_form(self, form: Texts, path_values: Sequence[str], query: Texts) -> None:
+        """Reject an argument in a form that belongs in the URL, unless it is repeated."""
+        operation = self._operation
+        in_url: dict[str, object] = {name: query.get(name) for name in operation.query.types}
+        for parameter, text in zip(operation.path.parameters, path_values, strict=True):
+            in_url[parameter.name] = [text]
+        own = operation.form.types if operation.form else {}
+        for name, texts in form.items():
+            if name in in_url and name not in own and texts != in_url[name]:
+                raise MessageError(f"{name}: pass this parameter in the URL")
+
+
+class MisplacedKeys:
+    """Checks the keys of a request body.
+
+    Attributes:
+        is_needed: Whether `check` can find anything.
+    """
+
+    def __init__(self, operation: Operation) -> None:
+        self._operation = operation
+        body, query = operation.body, operation.query.parameters
+        self._has_moved = bool(moved_to_query(operation))
+        self._rejects_body = not operation.in_body and any(form_of(each.type) != "value" for each in query)
+        self._own_keys: set[str] = set()
+        self._is_open = False  # whether any key can be a part of the whole body's value
+        self._wrapper = (
+            ""  # the name of the whole body, if a value under that name would be accepted as empty
+        )
+        in_url = [each.name for each in query]
+        if body.whole is not None:
+            self._describe_whole(body.whole.name, body.whole.type)
+            if self._is_open:
+                in_url = moved_to_query(operation)
+        elif operation.in_body:
+            in_url += [each.name for each in operation.path.parameters]
+        self._declared = {*in_url, *(each.name for each in operation.in_body)}
+        self._in_url = [name for name in in_url if name not in self._own_keys]
+        self._embedded_keys: set[str] = set()
+        if body.embedded is not None and not validates_input(body.embedded.type):
+            self._embedded_keys = message_keys(body.embedded.type) or set()
+        self.is_needed = operation.is_rest and bool(self._in_url or self._wrapper or body.embedded)
+
+    def _describe_whole(self, name: str, declared: object) -> None:
+        fields, keys = message_fields(declared), message_keys(declared)
+        self._own_keys = keys or {*fields}
+        self._is_open = keys is None
+        is_optional = all(field.default is not REQUIRED for field in fields.values())
+        if is_optional and (self._has_moved or not (self._is_open or validates_input(declared))):
+            self._wrapper = name
+
+    def check(
+        self, body: bytes, values: Sequence[Any], ignored: Collection[str], *, is_msgpack: bool
+    ) -> None:
+        """Raise MessageError if a body has the wrong layout, or an argument that differs from the one in the URL.
+
+        Args:
+            body: The request body.
+            values: The decoded value of each of the operation's parameters.
+            ignored: The names whose values may differ.
+            is_msgpack: Whether the body is msgpack instead of JSON.
+        """
+        found = object_members(body, is_msgpack) or {}
+        unknown = found.keys() - self._declared
+        if unknown and self._rejects_body:
+            raise MessageError("this route has no request body; remove it, and pass any arguments in the URL")
+        if self._wrapper and self._is_wrapped(found, unknown, is_msgpack):
+            raise _misplaced(self._operation, self._wrapper)
+        if (embedded := self._operation.body.embedded) and self._is_unwrapped(embedded.name, found, unknown):
+            name = embedded.name
+            raise MessageError(f'{name}: pass this parameter under its name, as in {{"{name}": ...}}')
+        for name in self._in_url:
+            if name in found and name not in ignored:
+                _check_repeated(self._operation, name, bytes(found[name]), values, is_msgpack=is_msgpack)
+
+    def _is_wrapped(self, found: dict[str, msgspec.Raw], unknown: set[str], is_msgpack: bool) -> bool:
+        """Return whether the value that must be the whole body was sent under its parameter's name."""
+        if self._wrapper not in found or self._wrapper in self._own_keys:
+            return False
+        has_own_keys = unknown if self._is_open else self._own_keys & unknown
+        if has_own_keys:
+            return False
+        value = found[self._wrapper]
+        if self._has_moved and as_text(value, is_msgpack) == "null":
+            return True
+        return object_members(value, is_msgpack) is not None
+
+    def _is_unwrapped(self, name: str, found: dict[str, msgspec.Raw], unknown: set[str]) -> bool:
+        """Return whether the message that must be under its parameter's name was sent as the whole body."""
+        if name in found and name not in self._embedded_keys:
+            return False
+        return bool(unknown & self._embedded_keys if self._embedded_keys else unknown)
 
 
 def moved_to_query(operation: Operation) -> list[str]:
     """Return the query parameters that would be in the body without their markers."""
-    return [each.name for each in operation.in_query if form_of(each.type) != "value" and marker_of(each)[0]]
-
-
-def misplaced_in_body(operation: Operation) -> Callable[[bytes, bool], dict[str, bytes]] | None:
-    """Return a function that extracts misplaced arguments from a body, or None if the route cannot have any.
-
-    The function takes the body and whether it is msgpack, and returns the encoded values by name. It raises
-    MessageError if the body has the wrong layout.
-    """
-    in_body = {each.name: each for each in operation.in_body}
-    names = [each.name for each in operation.in_query]
-    compound = [each for each in operation.in_query if form_of(each.type) != "value"]
-    moved = moved_to_query(operation)
-    own: set[str] = set()
-    wrapper, is_open, embedded = "", False, operation.embedded
-    if operation.is_whole_body:
-        whole = operation.in_body[0]
-        fields, read = message_fields(whole.type), message_keys(whole.type)
-        own, is_open = read or {*fields}, read is None
-        names = moved if is_open else names
-        is_optional = all(field.default is not REQUIRED for field in fields.values())
-        if is_optional and (moved or not (is_open or validates_input(whole.type))):
-            wrapper = whole.name  # a wrapped value would be valid
-    elif in_body:
-        names += [each.name for each in operation.in_path]
-    declared, names = {*names, *in_body}, [name for name in names if name not in own]
-    if not operation.is_rest or not (names or wrapper or embedded):
-        return None
-    known = message_keys(embedded.type) if embedded and not validates_input(embedded.type) else None
-
-    def extract(body: bytes, is_msgpack: bool) -> dict[str, bytes]:
-        found = object_members(body, is_msgpack) or {}
-        unknown = found.keys() - declared
-        if unknown and compound and not in_body:
-            raise MessageError("this route has no request body; remove it, and pass any arguments in the URL")
-        is_wrapped = wrapper in found and wrapper not in own and not (unknown if is_open else own & unknown)
-        is_null = moved and is_wrapped and as_text(found[wrapper], is_msgpack) == "null"
-        if wrapper and is_wrapped and (is_null or object_members(found[wrapper], is_msgpack) is not None):
-            raise misplaced_error(operation, wrapper)
-        name = embedded.name if embedded else ""
-        if name and (name not in found or name in (known or ())) and unknown & (known or unknown):
-            raise MessageError(f'{name}: pass this parameter under its name, as in {{"{name}": ...}}')
-        return {name: bytes(found[name]) for name in names if name in found}
-
-    return extract
-
-
-def object_members(data: Any, is_msgpack: bool) -> dict[str, msgspec.Raw] | None:
-    """Return the members of an encoded object, or None for any other value."""
-    try:
-        return _DECODERS[is_msgpack].decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return None
+    query = operation.query.parameters
+    return [each.name for each in query if form_of(each.type) != "value" and marker_of(each)[0]]
 
 
 def as_text(data: Any, is_msgpack: bool = False) -> str | None:
@@ -94,11 +200,39 @@ def check_connect_query(query: str, fields: Iterable[Any], body: bytes) -> None:
             raise HttpError(400, f"{min(names)}: pass this parameter in the body")
 
 
-def misplaced_error(operation: Operation, name: str) -> MessageError:
+def _check_repeated(
+    operation: Operation, name: str, data: bytes, values: Sequence[Any], *, is_msgpack: bool
+) -> None:
+    """Raise MessageError unless a misplaced value equals the argument, as an ID in both path and body does."""
+    for parameter, value in zip(operation.parameters, values, strict=True):
+        if parameter.name != name:
+            continue
+        if parameter in operation.path.parameters and as_text(data, is_msgpack) in ("null", str(value)):
+            return
+        decode = (
+            plan_of(parameter.type, reveal=True).decode
+            if is_msgpack
+            else _json_decoder(node_of(parameter.type))
+        )
+        with contextlib.suppress(Exception):  # a validator or `__eq__` can raise anything
+            if decode(data) == value:
+                return
+    raise _misplaced(operation, name)
+
+
+@per_node
+def _json_decoder(node: Node) -> Callable[[bytes], Any]:
+    return plan_of(node.declared, reveal=True).json_decoder()
+
+
+def _misplaced(operation: Operation, name: str) -> MessageError:
     """Return the error for an argument in a part of the request from which the route does not read it."""
-    place = "as the whole body, without its name" if operation.is_whole_body else "in the body"
-    if any(each.name == name for each in operation.in_path):
+    if any(each.name == name for each in operation.path.parameters):
         place = "in the path"
-    elif any(each.name == name for each in operation.in_query):
+    elif any(each.name == name for each in operation.query.parameters):
         place = f"in the query string, as in ?{name}=..."
+    elif operation.body.is_whole:
+        place = "as the whole body, without its name"
+    else:
+        place = "in the body"
     return MessageError(f"{name}: pass this parameter {place}")

@@ -23,13 +23,13 @@ class Router:
         self._literal: dict[str, dict[str, Operation]] = {}
         templates: dict[str, dict[str, Operation]] = {}
         for operation in operations:
-            shape = path_shape(operation.path)
+            shape = path_shape(operation.path.template)
             by_verb = (templates if "{" in shape else self._literal).setdefault(shape, {})
             other = by_verb.setdefault(operation.verb, operation)
             if other.method is not operation.method:
                 raise InterfaceError(
                     f"{other.method.path} and {operation.method.path} both have the route "
-                    f"{operation.verb} {operation.path}; change one of them"
+                    f"{operation.verb} {operation.path.template}; change one of them"
                 )
 
         def rank(shape: str) -> tuple[bool, object]:

@@ -23,9 +23,9 @@ from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
-from rpcfw._protocols.http.operations import Route, operations_of
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.http.routes import operations_of, routes_of
 from rpcfw._protocols.mcp.authorization import ProtectedResource
 from rpcfw._protocols.mcp.calls import Catalog, McpCall
 from rpcfw._protocols.mcp.markers import ToolMarker
@@ -147,7 +147,7 @@ class Mcp(HttpProtocol):
             if isinstance(other, Http):
                 self._policy = self._policy.with_defaults(other.policy)
                 specs = [each.spec for each in dispatcher.methods.values() if other.exposes(each.spec)]
-                taken += [route.path for spec in specs for route in spec.markers if isinstance(route, Route)]
+                taken += [route.path for spec in specs for route in routes_of(spec)]
             if both := sorted({*self.paths} & {*taken}):
                 raise ValueError(
                     f"the path {both[0]} is already in use; remove its route, or move MCP with path= or listen="

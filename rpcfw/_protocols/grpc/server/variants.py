@@ -19,11 +19,11 @@ from rpcfw._protocols.grpc.messages import decompress
 from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 from rpcfw._protocols.grpc.server.standard import Route
 from rpcfw._protocols.http.calls import HttpCall
-from rpcfw._protocols.http.codec import raw_struct
 from rpcfw._protocols.http.encodings import GzipReader
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange, Headers
-from rpcfw._protocols.http.operations import Route as RestRoute
+from rpcfw._protocols.http.parts.values import raw_struct
+from rpcfw._protocols.http.routes import Route as RestRoute
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 

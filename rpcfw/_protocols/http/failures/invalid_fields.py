@@ -23,14 +23,9 @@ from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.http.context import File
-from rpcfw._protocols.http.operations import (
-    Operation,
-    file_type,
-    form_of,
-    message_fields,
-    query_fields,
-    query_model,
-)
+from rpcfw._protocols.http.json_types import file_type, form_of, message_fields
+from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw.errors import RpcError
 
 _Input = tuple[list[Any], Parameter, Any]
@@ -50,10 +45,11 @@ def invalid_fields(
 ) -> list[Any]:
     """Return the invalid fields of a request whose body is JSON, the parts of a form, or None for other formats."""
     texts = parse_qs(query, keep_blank_values=True)
-    inputs = [(["path", each.name], each, text) for each, text in zip(operation.in_path, path, strict=True)]
+    in_path = zip(operation.path.parameters, path, strict=True)
+    inputs = [(["path", each.name], each, text) for each, text in in_path]
     found: list[Any] = []
     try:
-        inputs += _from_texts("query", operation, texts)
+        inputs += _from_texts("query", operation.query, texts)
         inputs += _from_body(operation, body)
     except json.JSONDecodeError as problem:
         entry = {"type": "json_invalid", "loc": ["body", problem.pos], "msg": "JSON decode error"}
@@ -71,7 +67,7 @@ def invalid_fields(
 
 def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
     if isinstance(body, Mapping) and operation.form:
-        files = {each.name for each in query_fields(operation.form) if file_type(each.type)}
+        files = {each.name for each in operation.form.fields if file_type(each.type)}
         texts = {
             name: [
                 "" if name in files else each.data[: 4 * _MAX_BYTES].decode(errors="replace")
@@ -84,18 +80,17 @@ def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | No
     elif isinstance(body, bytes) and len(body) <= _MAX_BYTES:
         value = json.loads(body or b"null")
         for each in operation.in_body:
-            if operation.is_whole_body:
+            if operation.body.is_whole:
                 yield ["body"], each, REQUIRED if value is None else value
             else:
                 given = value.get(each.name, REQUIRED) if isinstance(value, dict) else REQUIRED
                 yield ["body", each.name], each, given
 
 
-def _from_texts(place: str, operation: Operation, texts: dict[str, list[str]]) -> Iterator[_Input]:
+def _from_texts(place: str, part: QueryParameters, texts: dict[str, list[str]]) -> Iterator[_Input]:
     values: dict[str, Any] = {name: each[-1] for name, each in texts.items() if name != "access_token"}
     opaque = set[str]()  # files, and text that should be JSON
-    model = query_model(operation)
-    others = [each for each in operation.in_query if each is not model]
+    model, others = part.model, part.others
     fields = (
         [Parameter(name, each.type) for name, each in message_fields(model.type).items()] if model else []
     )
@@ -190,10 +185,9 @@ def _first_error(error: RpcError, operation: Operation) -> dict[str, Any]:
     """Return the decoder's error as an entry."""
     steps = re.findall(r"\[([0-9]+)\]|([^.\[\]'\"]+)", error.details.get("field", ""))
     location = [int(index) if index else name for index, name in steps]
-    places = {each.name: "query" for each in (*operation.in_query, *query_fields(operation))}
-    places |= {each.name: "path" for each in operation.in_path}
-    unnamed = [query_model(operation), operation.form and query_model(operation.form)]
-    unnamed += operation.in_body if operation.is_whole_body else ()
+    places = {each.name: "query" for each in (*operation.query.parameters, *operation.query.fields)}
+    places |= {each.name: "path" for each in operation.path.parameters}
+    unnamed = [operation.query.model, operation.form and operation.form.model, operation.body.whole]
     first = str(location[0]) if location else ""
     message = error.message.removeprefix(f"{operation.method.path}: ")
     return {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import re
 from collections.abc import Sequence
 from typing import Any, Final
@@ -16,20 +15,19 @@ from rpcfw._core.tree import Record, node_of
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.fastapi_parameters import marker_of
-from rpcfw._protocols.http.operations import (
-    WITHOUT_BODY,
-    Operation,
+from rpcfw._protocols.http.json_types import (
     accepts_array,
     file_type,
     form_of,
     is_bytes,
     item_type,
     members_of,
-    operations_of,
-    query_fields,
-    query_model,
 )
+from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.parts.query import QueryParameters
+from rpcfw._protocols.http.parts.result import WITHOUT_BODY
 from rpcfw._protocols.http.router import Router
+from rpcfw._protocols.http.routes import operations_of
 from rpcfw._protocols.http.schemas.json_schema import (
     Json,
     Schemas,
@@ -76,9 +74,7 @@ def document_of(
     for operation in operations:
         method, verb = operation.method, operation.verb.lower()
         # OpenAPI forbids paths that differ only in the names of their parameters.
-        path = templates.setdefault(
-            PARAMETER.sub("{}", operation.path), PARAMETER.sub(r"{\1}", operation.path)
-        )
+        path = templates.setdefault(PARAMETER.sub("{}", operation.path.template), operation.path.documented)
         if verb not in paths.setdefault(path, {}):
             name = re.sub(r"\W", "_", method.path) + (f"_{verb}" if operation.is_rest else "")
             described = {
@@ -127,10 +123,11 @@ def _is_public(method: MethodSpec, logins: Sequence[Login]) -> bool:
 def _operation(operation: Operation, path: str, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method = operation.method
     summary, _, description = method.doc.partition("\n\n")
-    in_path = zip(operation.in_path, PARAMETER.findall(path), strict=True)
-    in_query = [each for each in operation.in_query if getattr(marker_of(each)[1], "include_in_schema", True)]
-    if (model := query_model(operation)) and model in in_query:
-        in_query = [*query_fields(dataclasses.replace(operation, in_query=tuple(in_query)))]
+    in_path = zip(operation.path.parameters, PARAMETER.findall(path), strict=True)
+    listed = [
+        each for each in operation.query.parameters if getattr(marker_of(each)[1], "include_in_schema", True)
+    ]
+    in_query = QueryParameters(tuple(listed)).fields if operation.query.model in listed else listed
     parts: Json = {
         "tags": [method.service],
         "summary": " ".join(summary.split()),
@@ -194,7 +191,7 @@ def _form_body(fields: Sequence[Parameter], schemas: Schemas) -> Json:
 
 def _request_body(operation: Operation, schemas: Schemas) -> Json:
     if operation.form:
-        return _form_body([*query_fields(operation.form), *filter(None, [operation.stream])], schemas)
+        return _form_body([*operation.form.fields, *filter(None, [operation.stream])], schemas)
     if (stream := operation.method.stream_parameter) is not None:
         if is_bytes(stream.type):
             return {"content": {BINARY: _RAW}}
@@ -206,12 +203,12 @@ def _request_body(operation: Operation, schemas: Schemas) -> Json:
         return {}
     fields = {each.name: schemas.field(each.type, each.default, "validation") for each in operation.in_body}
     required = [each.name for each in operation.in_body if each.default is REQUIRED]
-    schema = fields[operation.in_body[0].name] if operation.is_whole_body else object_of(fields, required)
+    schema = fields[operation.in_body[0].name] if operation.body.is_whole else object_of(fields, required)
     return {"required": bool(required), "content": {JSON: {"schema": schema}}}
 
 
 def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None) -> Json:
-    statuses = (int(operation.status), *operation.other_statuses)
+    statuses = (int(operation.result.status), *operation.result.other_statuses)
     responses = {str(status): _result(operation, status, schemas, hook) for status in statuses}
     errors = _errors(operation.method, schemas, hook)
     for status, response in responses.items():
@@ -231,13 +228,15 @@ def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorForm
     # A redirect has no body if the result can be None.
     if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).inner not in results):
         return {"description": "The call succeeded."}
-    if media_type := operation.media_type.partition(";")[0].strip():
+    if media_type := operation.result.media_type.partition(";")[0].strip():
         if media_type.startswith("text/"):
             return {"description": "The result.", "content": {media_type: {"schema": {"type": "string"}}}}
         return {"description": "The result.", "content": {BINARY: _RAW, media_type: _RAW}}  # for generators
-    if method.kind.streams_out and is_bytes(method.result) and not operation.events:
+    if method.kind.streams_out and is_bytes(method.result) and not operation.result.events:
         return {"description": "A stream of bytes.", "content": {BINARY: _RAW, "*/*": _RAW}}
-    result = schemas.of(operation.response.type if operation.response else method.result, "serialization")
+    result = schemas.of(
+        operation.result.field.type if operation.result.field else method.result, "serialization"
+    )
     if not method.kind.streams_out:
         return {"description": "The result.", "content": {JSON: {"schema": result}}}
     line = any_of(
@@ -249,7 +248,7 @@ def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorForm
     ]
     return {
         "description": "A stream with one item per line or event. The last event is named end or error.",
-        "content": dict(reversed(formats) if operation.events else formats),
+        "content": dict(reversed(formats) if operation.result.events else formats),
     }
 
 

@@ -70,7 +70,7 @@ class ProtoCall(HttpCall, eq=False):
     def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
         """Send the handler's result or stream."""
         if self.media_type == BINARY:  # with a status, the result is passed to `prepare_reply`
-            self.status = self.status or self.codec.operation.status
+            self.status = self.status or self.codec.result.status
         return HttpCall.reply(self, method, result)
 
     def announce_stream(self) -> None:

@@ -20,9 +20,12 @@ from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.result_error import result_error
-from rpcfw._protocols.http.codec import OperationCodec, checked_json, parse_query
+from rpcfw._protocols.http.codec import OperationCodec
 from rpcfw._protocols.http.encodings import JSON, Encoding, parse_content_type
-from rpcfw._protocols.http.operations import Operation, message_fields
+from rpcfw._protocols.http.json_types import message_fields
+from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.parts.query import parse_query
+from rpcfw._protocols.http.parts.values import checked_json
 from rpcfw._protocols.http.transcoding.fields import (
     FIELD_MASK,
     as_json,
@@ -52,7 +55,7 @@ class Binding:
         self.cls = node_of(spec.parameters[0].type).inner
         if not (spec.marker(ProtoDescriptors) or hasattr(self.cls, "DESCRIPTOR")):
             raise InterfaceError(f"{spec.path}: proto_json requires messages from a .proto file for {rule!r}")
-        self.proto, self._declared = proto_method(spec), {each.name for each in operation.in_query}
+        self.proto, self._declared = proto_method(spec), {each.name for each in operation.query.parameters}
         self.request, self.response = self.proto._request, self.proto._response
         self.new, self.pool = GetMessageClass(self.request), TypeFinder(self.request.file.pool)
 
@@ -118,7 +121,8 @@ class CheckedCodec(OperationCodec):
     def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
         super().__init__(operation, method, encodings)
         self._proto, self._binding = None, None
-        self._nested = {each.name for each in operation.in_query if "." in each.name}
+        self._parameter_names = {each.name for each in operation.parameters}
+        self._nested = {each.name for each in operation.query.parameters if "." in each.name}
         with contextlib.suppress(InterfaceError):  # the method is not in a .proto file
             self._binding = Binding(operation) if operation.rule else None
             self._proto = proto_method(method.spec)
@@ -126,8 +130,8 @@ class CheckedCodec(OperationCodec):
             self.decode_item = lambda data: self._checked(self._spelled(item, data))
         if (array := self.decode_array) is not None:
             self.decode_array = lambda data: [*map(self._checked, self._spelled(array, data))]
-        if operation.response:
-            whole, name = self._encode, operation.response.name
+        if operation.result.field:
+            whole, name = self._encode, operation.result.field.name
             self._encode = lambda value: bytes(
                 msgspec.json.decode(whole(value), type=dict[str, msgspec.Raw])[name]
             )
@@ -164,11 +168,11 @@ class CheckedCodec(OperationCodec):
                 for name in self._nested.intersection(parse_query(own)) if own else ():
                     create_parents(arguments[0], name)  # a zero value also makes its message present
                 if body and content_type[0] == JSON and (path := self.operation.rule.body):
-                    document = json.loads(self._normalized(body, *content_type).strip() or b"{}")
+                    document = json.loads(self._body.normalized(body, *content_type).strip() or b"{}")
                     binding.check_mask_place(document)
                     self._check_spellings(document if path == "*" else {path: document})
             elif body and content_type[0] == JSON and not (self.stream or self.operation.is_rest):
-                document = json.loads(self._normalized(body, *content_type).strip() or b"{}")
+                document = json.loads(self._body.normalized(body, *content_type).strip() or b"{}")
                 name = self.method.spec.parameters[0].name
                 self._check_spellings(document.get(name) if isinstance(document, dict) else document[0])
             if others and self._binding:
@@ -184,12 +188,12 @@ class CheckedCodec(OperationCodec):
             for field in self._proto._request.fields if self._proto else ():
                 known |= {field.name, field.json_name}
             for key in parse_query(query):
-                if key not in self._query_types and key.partition("[")[0].partition(".")[0] in known:
+                if key not in self.operation.query.types and key.partition("[")[0].partition(".")[0] in known:
                     raise MessageError(f"{key:.200}: this route cannot read the field from the query string")
             return query, []
         own, others = {}, []
         for fields, name, texts in self._binding.query(query):
-            if not fields or name in self._names:
+            if not fields or name in self._parameter_names:
                 is_mask = name.endswith(".paths") and any(
                     type_name(each) == FIELD_MASK
                     for each in resolve(self._binding.request, self._binding.cls, name)[0]
@@ -235,7 +239,7 @@ class ProtoCodec(OperationCodec):
             if binding.reads_raw:
                 raw = value_at(message, binding.body)
                 raw.content_type, raw.data = content_type[0], body
-            elif body := self._normalized(body, JSON, parse_content_type(content_type[0])[1]).strip():
+            elif body := self._body.normalized(body, JSON, parse_content_type(content_type[0])[1]).strip():
                 message = message if body == b"null" else self._parsed(body)
             for name, text in path_fields(self.operation.rule, path_values):
                 populate(message, binding.in_path[name], name, [text])

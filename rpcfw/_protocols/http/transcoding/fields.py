@@ -16,7 +16,7 @@ from google.protobuf import json_format
 from rpcfw._core.codec import MessageError
 from rpcfw._core.custom_types.messages import JSON_TYPES, message_type, nested_fields
 from rpcfw._core.tree import Record, node_of
-from rpcfw._protocols.http.operations import members_of
+from rpcfw._protocols.http.json_types import members_of
 from rpcfw._protocols.http.schemas.proto_schema import is_map
 from rpcfw._protocols.http.transcoding.rules import SCALAR_FILES, WRAPPERS
 

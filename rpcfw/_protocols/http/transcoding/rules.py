@@ -10,7 +10,13 @@ from typing import Any, Final
 
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._core.tree import PydanticClass, Record, node_of
-from rpcfw._protocols.http.operations import Operation, Route, form_of, members_of
+from rpcfw._protocols.http.json_types import form_of, members_of
+from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.parts.body import RequestBody
+from rpcfw._protocols.http.parts.path import PathTemplate
+from rpcfw._protocols.http.parts.query import QueryParameters
+from rpcfw._protocols.http.parts.result import ResultFormat
+from rpcfw._protocols.http.routes import Route
 from rpcfw.errors import InterfaceError
 
 VARIABLE: Final = re.compile(r"\{([\w.]+)(?:=([^{}?#%\s]+))?\}|\*\*?")
@@ -40,10 +46,7 @@ class HttpRule(Route):
         return f"@rpcfw.grpc.HttpRule({self.verb!r}, {self.path!r})"
 
     def _operation(self, method: MethodSpec, proto_json: bool) -> Operation:
-        try:
-            return _rule_operation(method, self, proto_json)
-        except InterfaceError as error:
-            raise InterfaceError(f"{method.path}: invalid route {self!r}: {error}") from None
+        return _rule_operation(method, self, proto_json)
 
 
 def bindings_of(method: Any) -> list[Any]:
@@ -133,10 +136,18 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Ope
             return parameter(name, members_of(declared)[0], "")
         return _WILDCARD.sub(lambda wildcard: parameter(name, str, wildcard[0]), pattern)
 
-    route = method, rule.verb, VARIABLE.sub(expand, rule.path), rule.status, tuple(in_path)
-    operation = Operation(*route, is_rest=True, stream=method.stream_parameter, rule=rule, is_proto=is_proto)
-    if rule.response_body and not is_proto:
-        operation = dataclasses.replace(operation, response=_field_at(method.result, rule.response_body))
+    template = VARIABLE.sub(expand, rule.path)
+    field = _field_at(method.result, rule.response_body) if rule.response_body and not is_proto else None
+    operation = Operation(
+        method,
+        rule.verb,
+        PathTemplate(template, in_path),
+        stream=method.stream_parameter,
+        result=ResultFormat(rule.status, field=field),
+        is_rest=True,
+        rule=rule,
+        is_proto=is_proto,
+    )
     if is_proto or request.is_stream:
         return operation
     in_body = (_field_at(request.type, rule.body),) if rule.body and rule.body != "*" else ()
@@ -157,9 +168,8 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Ope
                 assign(message, field.name, value)
         return message
 
-    return dataclasses.replace(
-        operation, in_query=in_query, in_body=in_body, is_whole_body=bool(in_body), bind=bind
-    )
+    body = RequestBody(in_body, is_whole=bool(in_body))
+    return dataclasses.replace(operation, query=QueryParameters(in_query), body=body, bind=bind)
 
 
 def _field_at(declared: Any, path: str) -> Parameter:

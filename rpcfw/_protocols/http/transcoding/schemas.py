@@ -44,7 +44,7 @@ def proto_operation(operation: Operation, path: str, schemas: Schemas, hook: Err
     typed = {name.replace(".", "_"): field_schema(at[-1], define) for name, at in binding.in_path.items()}
     parameters = [
         {"name": name, "in": "path", "required": True, "schema": typed.get(each.name, _TEXT)}
-        for each, (name, _) in zip(operation.in_path, PARAMETER.findall(path), strict=True)
+        for each, (name, _) in zip(operation.path.parameters, PARAMETER.findall(path), strict=True)
     ]
     described: Json = {"parameters": [*parameters, *_query(binding, [], define)]}
     if operation.rule.body:
@@ -69,7 +69,7 @@ def proto_operation(operation: Operation, path: str, schemas: Schemas, hook: Err
         line, events = object_of({"error": error}), {EVENT_STREAM: {"schema": _TEXT}}
         result, error = any_of([object_of({"result": result}), line]), any_of([line, error])
     described["responses"] = {
-        str(operation.status): {
+        str(operation.result.status): {
             "description": "A stream of results." if events else "The result.",
             "content": _RAW if binding.writes_raw else {JSON: {"schema": result}, **events},
         },

@@ -1,0 +1,140 @@
+"""Converts the values in a request to JSON, so that one decoder validates them wherever they were sent."""
+
+from __future__ import annotations
+
+import functools
+import math
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from rpcfw._core.codec import ArgumentsPlan, MessageError, plan_of_arguments
+from rpcfw._core.codec.limits.json import check_json
+from rpcfw._core.interface import REQUIRED, Parameter
+from rpcfw._core.tree import Choice, node_of
+from rpcfw._protocols.http.fastapi_parameters import marker_of
+from rpcfw._protocols.http.json_types import (
+    form_of,
+    item_type,
+    json_members,
+    members_of,
+    repeated_items,
+    validates_input,
+)
+
+Texts = dict[str, list[Any]]
+"""The values of each name in a query string or a form. They are strings, except for the files of a form."""
+TextReader = Callable[[list[Any]], Any]
+"""Converts the values of one name to a JSON value. Raises MessageError."""
+
+_INTEGER: Final = re.compile(r"[+-]?[0-9]{1,30}")
+_NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
+_BOOLEANS: Final = {
+    **dict.fromkeys(("true", "1", "yes", "on"), True),
+    **dict.fromkeys(("false", "0", "no", "off"), False),
+}
+
+
+def arguments_plan(parameters: Sequence[Parameter]) -> ArgumentsPlan:
+    """Return the plan for an object that has the `identifier` of each parameter as a key."""
+    fields = [(identifier(each), each.type, each.default) for each in parameters]
+    return plan_of_arguments("arguments", fields, REQUIRED)
+
+
+def identifier(parameter: Parameter) -> str:
+    """Return a name for a parameter that is valid in a Struct, which ``page-size`` and ``book.name`` are not."""
+    name = parameter.name
+    return name if name.isidentifier() and not name.startswith("__") else f"x{name.encode().hex()}_"
+
+
+@functools.cache
+def raw_struct(keys: tuple[str, ...], *, is_closed: bool = False) -> type:
+    """Return a Struct that finds the given members of an object without decoding their values."""
+    fields = [(f"f{n}", msgspec.Raw, msgspec.field(default=None, name=key)) for n, key in enumerate(keys)]
+    return msgspec.defstruct("Body", fields, forbid_unknown_fields=is_closed)
+
+
+def checked_json(data: bytes, name: str) -> msgspec.Raw:
+    """Check that data is exactly one JSON value, so that it is safe to embed in a larger document."""
+    check_json(data)
+    try:
+        return msgspec.json.decode(data, type=msgspec.Raw)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise MessageError(f"{name}: {error}") from None
+
+
+def text_readers(parameters: Sequence[Parameter]) -> list[tuple[str, str, TextReader]]:
+    """Return the name of each parameter in a request, its key in the `arguments_plan`, and its reader."""
+    return [(each.name, identifier(each), text_reader(each)) for each in parameters]
+
+
+def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = False) -> TextReader:
+    """Return a function that converts the occurrences of a parameter in a URL or a form to a JSON value.
+
+    Args:
+        parameter: The parameter.
+        is_field: Whether it is a field of a message whose fields are sent separately.
+        is_raw: Whether a validator of that message expects the unconverted text.
+    """
+    name, declared = parameter.name, parameter.type
+    form = form_of(declared)
+    is_list = form == "list" and not validates_input(declared)
+    convert = _converter(item_type(declared) if is_list else declared, is_raw)
+    is_binary = members_of(declared) == [bytes]
+    has_items = bool(item_type(declared))
+    is_marked = is_field or marker_of(parameter)[0] in ("Query", "Form")
+    items = [_converter(each, is_raw) for each in repeated_items(declared) if is_marked]
+    choices = [value for choice in _choices(declared) for value in choice.values]
+
+    def read(texts: list[Any]) -> Any:
+        if not isinstance(texts[0], str):  # the files of a form
+            if has_items:
+                return texts
+            if len(texts) == 1:
+                return texts[0]
+        if items and not _is_one_json_value(texts):
+            single = convert(texts[0])
+            if len(texts) == 1 and (not isinstance(single, str) or single in choices):
+                return single  # a number or a literal in a union with a list
+            return [items[index % len(items)](text) for index, text in enumerate(texts)]
+        if form == "list":
+            return list(map(convert, texts))
+        if len(texts) > 1:
+            raise MessageError(f"{name}: expected one value, got {len(texts)}")
+        if form == "value" or is_binary:
+            return convert(texts[0])
+        return checked_json(texts[0].encode(), name)
+
+    return read
+
+
+def _is_one_json_value(texts: list[str]) -> bool:
+    return len(texts) == 1 and (texts[0].startswith(("[", "{", '"')) or texts[0] == "null")
+
+
+def _choices(declared: object) -> list[Choice]:
+    """Return the enums and Literals among the members of a type."""
+    return [member for member in json_members(node_of(declared)) if isinstance(member, Choice)]
+
+
+def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
+    """Return a function that parses text as a number or boolean if the type calls for one, and keeps it otherwise."""
+    members = members_of(declared)
+    choices = [value for choice in _choices(declared) for value in choice.values]
+    is_literal = any(choice.is_literal for choice in _choices(declared))  # pydantic does not parse these
+    if (is_raw and not is_literal) or validates_input(declared):
+        return str
+    classes = {*members, *map(type, choices)}
+
+    def convert(text: str) -> Any:
+        if str in members or text in choices:
+            return text
+        if int in classes and _INTEGER.fullmatch(text):
+            return int(text)
+        if float in classes and _NUMBER.fullmatch(text):
+            return float(text) if math.isfinite(float(text)) else text
+        return _BOOLEANS.get(text.lower(), text) if bool in classes else text
+
+    return convert

@@ -1,0 +1,163 @@
+"""`Route`, the marker that gives a method a REST route, and the operations that follow from a method's markers."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final
+
+from rpcfw._core.interface import Marker, MethodSpec, Schema
+from rpcfw._core.interface.http_mapping import PARAMETER
+from rpcfw._core.method_codec import codec_of
+from rpcfw._protocols.http.encodings import parse_content_type
+from rpcfw._protocols.http.fastapi_parameters import check_parameters, with_default
+from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.parts.body import RequestBody
+from rpcfw._protocols.http.parts.path import PathTemplate
+from rpcfw._protocols.http.parts.query import QueryParameters
+from rpcfw._protocols.http.parts.result import ResultFormat
+from rpcfw._protocols.http.placement import Placement, aliases_of, renamed
+from rpcfw.errors import InterfaceError
+
+SKIPPED_ROUTES: Final = "_rpcfw_skipped_routes"
+"""The attribute of a ``_pb2`` service's method that explains its unsupported routes. They only matter to `Http`."""
+_MEDIA_TYPE: Final = re.compile(r"([\w.+-]+/[\w.+-]+( *;[ -~]*[!-~])?)?", re.ASCII)
+
+
+class Route(Marker):
+    """The REST route of a method. Create one with `get`, `post`, `put`, `patch` or `delete`.
+
+    Attributes:
+        verb: The HTTP method.
+        path: The path template, such as ``/orders/{order_id}``.
+        status: The status of a successful response.
+        body: The parameter that the request body holds, ``"*"`` for an object with all parameters that are not in the
+            path, ``""`` for no body, or None to decide by the parameter types.
+        form: Whether the body is an HTML form.
+        other_statuses: The statuses that the method can pass to `set_response`, for the OpenAPI document.
+        media_type: The type of the response, such as ``text/csv``. The method's `str` or `bytes` are the raw body.
+        event_id: The field of a stream's items that is the ID of their server-sent events, or a function of the item.
+        event_name: The field that is the name of those events, or a function of the item.
+    """
+
+    verb: str
+    path: str
+    status: int = 200
+    body: str | None = None
+    form: bool = False
+    other_statuses: Sequence[int] = ()
+    media_type: str = ""
+    event_id: str | Callable[[Any], object] = ""
+    event_name: str | Callable[[Any], object] = ""
+    _is_enforced = True
+
+    def __post_init__(self) -> None:
+        _check_path(f"@rpcfw.http.{self.verb.lower()}", self.path)
+        if not isinstance(self.status, int) or not 200 <= self.status <= 399:
+            raise InterfaceError(f"{self!r}: status must be from 200 to 399, got {self.status!r}")
+        others = self.other_statuses
+        if not isinstance(others, Sequence) or not all(each in range(200, 600) for each in others):
+            raise InterfaceError(
+                f"{self!r}: other_statuses must list statuses from 200 to 599, got {others!r}"
+            )
+        self.other_statuses = tuple(map(int, others))
+        if not _MEDIA_TYPE.fullmatch(str(self.media_type)):
+            raise InterfaceError(
+                f"{self!r}: expected a media_type such as 'text/csv', got {self.media_type!r}"
+            )
+        if self.media_type.startswith("text/") and not parse_content_type(self.media_type)[1]:
+            self.media_type += "; charset=utf-8"
+
+    def __repr__(self) -> str:
+        return f"@rpcfw.http.{self.verb.lower()}({self.path!r})"
+
+    def _operation(self, method: MethodSpec, proto_json: bool) -> Operation:
+        """Return the operation that this route declares. Raises InterfaceError if it does not fit the method."""
+        aliases = aliases_of(method)
+        placement = Placement(method, repr(self))
+        path = placement.take_path(self.path)
+        if self.form or placement.implies_form(self.body):
+            form, body = placement.take_form(self.body, takes_all=self.form), RequestBody()
+        else:
+            form, body = None, placement.take_body(self.body)
+        query = placement.take_query()
+        stream = method.stream_parameter and renamed(method.stream_parameter)
+
+        events = [each for each in (("id", self.event_id), ("event", self.event_name)) if each[1]]
+        result = ResultFormat(self.status, self.other_statuses, self.media_type, events)
+        result.check(method)
+        return Operation(method, self.verb, path, query, body, form, stream, result, aliases, is_rest=True)
+
+    def _contract(self, method: MethodSpec) -> Schema:
+        """Return the schema entry for all routes of a method."""
+        try:
+            operations = [] if codec_of(method).has_references else [*operations_of(method)]
+        except InterfaceError:  # a server without HTTP accepts invalid routes
+            return {}
+        return {"routes": [_schema_entry(each) for each in operations if each.is_rest]}
+
+
+def _check_path(decorator: str, path: object) -> None:
+    if not isinstance(path, str):
+        raise InterfaceError(f'{decorator} requires a path, as in {decorator}("/orders")')
+    if not path.startswith("/") or re.search(r"[{}?#%\s]", PARAMETER.sub("", path)):
+        raise InterfaceError(
+            f"invalid path in {decorator}({path!r}); it must start with '/', must not have a query string, "
+            "and can contain parameters of the form {name} or {name:path}"
+        )
+
+
+def routes_of(method: MethodSpec) -> list[Route]:
+    """Return the REST routes of a method."""
+    return [each for each in method.markers if isinstance(each, Route)]
+
+
+def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Operation]:
+    """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
+    routes = routes_of(method)
+    check_parameters(method, has_body=any(route.body != "" for route in routes))
+    for route in routes:
+        try:
+            yield route._operation(method, proto_json)
+        except InterfaceError as error:
+            raise InterfaceError(f"{method.path}: invalid route {route!r}: {error}") from None
+    path, stream = PathTemplate(f"/{method.path}"), method.stream_parameter
+    given = tuple(with_default(each) for each in method.parameters if not each.is_stream)
+    if stream is None:
+        yield Operation(method, "POST", path, body=RequestBody(given))
+    else:
+        yield Operation(method, "POST", path, QueryParameters(given), stream=stream)
+
+
+def _schema_entry(operation: Operation) -> Schema:
+    """Describe a route for schema files, which `rpcfw check` compares."""
+    sources = {}
+    for name, source in _sources(operation).items():
+        if name in operation.aliases and source in ("the query string", "a key of the body", "a form field"):
+            source += f" as {name!r}"  # the name is a part of the request only in these places
+        sources[operation.aliases.get(name, name)] = source
+    result = operation.result
+    entry = {
+        "verb": operation.verb,
+        "path": operation.path.template,
+        "status": int(result.status),
+        "sources": sources,
+    }
+    if result.media_type:
+        entry["media_type"] = result.media_type
+    return entry
+
+
+def _sources(operation: Operation) -> dict[str, str]:
+    """Return the location of each parameter, in the words that schema files store."""
+    sources = {each.name: f"path parameter {n}" for n, each in enumerate(operation.path.parameters, 1)}
+    sources |= {each.name: "the query string" for each in operation.query.parameters}
+    if operation.query.model is not None:
+        sources[operation.query.model.name] = "a query parameter per field"
+    if operation.form is None:
+        in_body = "the whole body" if operation.body.is_whole else "a key of the body"
+    else:
+        in_body = "a form field" if operation.form.model is None else "a form field per field"
+        if operation.stream is not None:
+            sources[operation.stream.name] = in_body
+    return sources | {each.name: in_body for each in operation.in_body}
