@@ -11,9 +11,10 @@ from rpcfw._imports import _keeper
 from rpcfw._protocols.http.context import File, Query, Request, current_request, set_response
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.failures.error_format import Failure, fastapi_errors
-from rpcfw._protocols.http.markers import Route, delete, get, patch, post, put
+from rpcfw._protocols.http.markers import Route, delete, get, patch, post, prefix, put
 from rpcfw._protocols.http.openapi import openapi
 from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.http.schemas.document import fastapi_operation_id
 from rpcfw._server.asgi_app import AsgiApp, asgi
 
 __all__ = [
@@ -30,10 +31,12 @@ __all__ = [
     "current_request",
     "delete",
     "fastapi_errors",
+    "fastapi_operation_id",
     "get",
     "openapi",
     "patch",
     "post",
+    "prefix",
     "put",
     "set_response",
 ]

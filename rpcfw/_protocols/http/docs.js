@@ -11,24 +11,28 @@ const plainText = () => ({
 
 async function load(token) {
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
-  const response = await fetch("openapi.json", { headers });
+  const response = await fetch(element("viewer").dataset.document, { headers });
   const spec = await response.json();
   if (response.status === 401 && !token) throw new Error("This server requires authentication.");
-  if (!response.ok) throw new Error(spec.message);
+  if (!response.ok) throw new Error(spec.message ?? spec.detail ?? response.statusText);
   element("login").hidden = true;
   document.title = spec.info.title;
   spec.servers = [{ url: new URL(".", location.href).href.slice(0, -1) }]; // a proxy may add a prefix
+  const hasBearerScheme = "bearer" in (spec.components.securitySchemes ?? {});
   const viewer = SwaggerUIBundle({
     spec,
     domNode: element("viewer"),
     validatorUrl: null,
+    oauth2RedirectUrl: new URL("docs/oauth2-redirect", location.href).href,
     plugins: [plainText],
-    onComplete: () => token && spec.security && viewer.preauthorizeApiKey("bearer", token),
+    onComplete: () => token && hasBearerScheme && viewer.preauthorizeApiKey("bearer", token),
     requestInterceptor(request) {
-      if (token && !spec.security) Object.assign(request.headers, headers);
+      const isOwn = new URL(request.url, location.href).origin === location.origin;
+      if (isOwn && !hasBearerScheme) request.headers = { ...headers, ...request.headers };
       return request;
     },
   });
+  viewer.initOAuth({ usePkceWithAuthorizationCodeGrant: true });
 }
 
 function showProblem(error) {

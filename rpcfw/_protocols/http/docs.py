@@ -1,4 +1,4 @@
-"""Serves the OpenAPI document at /openapi.json, and Swagger UI at /docs."""
+"""Serves the OpenAPI document, and Swagger UI at /docs."""
 
 # pyright: reportGeneralTypeIssues=false
 # Pyright puts the base's keyword-only fields before those of _DocumentCall, but msgspec puts them last.
@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import html
 import importlib.util
-from collections.abc import Awaitable, Callable
+import re
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
 from rpcfw._core.budget import LARGE_BYTES
@@ -23,26 +25,70 @@ from rpcfw._protocols.http.calls import ExchangeContext
 from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import headers_of
+from rpcfw._protocols.http.schemas.security import provider_origins
 
-_FILES: Final = {
-    "/docs": ("docs.html", "text/html"),
-    "/docs/docs.js": ("docs.js", "text/javascript"),
-    "/docs/swagger-ui-bundle.js": ("swagger-ui-bundle.js", "text/javascript"),
-    "/docs/swagger-ui.css": ("swagger-ui.css", "text/css"),
-}
-DOCS_PATHS: Final = frozenset(["/openapi.json", "/docs/", *_FILES])
 _POLICY: Final = (
     "default-src 'self'; img-src 'self' data: blob:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'"
 )
 """The content security policy of the viewer, which prevents requests to other hosts."""
 
 
-class Docs:
-    """Serves the API documentation of a server."""
+class _File(NamedTuple):
+    name: str
+    media_type: str
+    policy: str = _POLICY
 
-    def __init__(self, host: Host, build: Callable[[], object]) -> None:
+
+_PAGE: Final = "docs.html"
+_FILES: Final = {
+    "/docs": _File(_PAGE, "text/html"),
+    "/docs/docs.js": _File("docs.js", "text/javascript"),
+    "/docs/swagger-ui-bundle.js": _File("swagger-ui-bundle.js", "text/javascript"),
+    "/docs/swagger-ui.css": _File("swagger-ui.css", "text/css"),
+}
+_REDIRECT_PATH: Final = "/docs/oauth2-redirect"
+"""Where an identity provider returns the user. FastAPI has the same path, so a registered redirect URI still works."""
+_REDIRECT_PAGE: Final = _File(
+    "oauth2-redirect.html",
+    "text/html",
+    "default-src 'none'; script-src 'unsafe-inline'; frame-ancestors 'none'",
+)
+
+
+def check_document_url(url: object) -> None:
+    """Raise ValueError unless the OpenAPI document can be served at a path."""
+    if not (isinstance(url, str) and re.fullmatch(r"(/[A-Za-z0-9._~-]+)+", url)) or url in _FILES:
+        raise ValueError(
+            f"openapi_url must be a path such as '/api/openapi.json', got {url!r}; to serve none, pass docs=False"
+        )
+
+
+class Docs:
+    """Serves the API documentation of a server.
+
+    Args:
+        host: The server.
+        build: Returns the OpenAPI document.
+        url: The path of the document.
+        schemes: The security schemes that the application has declared.
+
+    Attributes:
+        paths: The paths that `serve` responds to.
+    """
+
+    def __init__(
+        self, host: Host, build: Callable[[], object], url: str, schemes: Mapping[str, dict[str, Any]]
+    ) -> None:
         self._host = host
         self._build = build
+        self._url = url
+        self._files = dict(_FILES)
+        if schemes:
+            self._files[_REDIRECT_PATH] = _REDIRECT_PAGE
+        if origins := provider_origins(schemes):
+            policy = f"{_POLICY}; connect-src 'self' {' '.join(origins)}"
+            self._files["/docs"] = _FILES["/docs"]._replace(policy=policy)
+        self.paths = frozenset([url, "/docs/", *self._files])
         self._encoded = b""
         self._building = asyncio.Lock()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -53,19 +99,19 @@ class Docs:
         Raises:
             HttpError: The request does not use GET or HEAD.
         """
-        if exchange.path not in DOCS_PATHS:
+        if exchange.path not in self.paths:
             return False
         if exchange.method not in ("GET", "HEAD"):
             raise HttpError(
                 405, f"{exchange.method} is not allowed for this path; use GET", [("allow", "GET, HEAD")]
             )
-        if exchange.path == "/openapi.json":  # it reveals as much as reflection, so it needs the same access
+        if exchange.path == self._url:  # it reveals as much as reflection, so it needs the same access
             call = _DocumentCall(exchange, self._host.dispatcher, metadata, document=self._document)
             self._host.dispatcher.dispatch(call, f"{REFLECTION}/list", lambda _: (), metadata=metadata)
         elif exchange.path == "/docs/":
             exchange.respond(307, [("location", "../docs")], b"")
         else:
-            task = asyncio.create_task(_send_file(exchange, *_FILES[exchange.path]))
+            task = asyncio.create_task(_send_file(exchange, self._files[exchange.path], self._url))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return True
@@ -97,14 +143,16 @@ class _DocumentCall(ExchangeContext, eq=False, kw_only=True):
         self.exchange.respond(200, JSON_HEADERS, body)
 
 
-async def _send_file(exchange: Exchange, name: str, media_type: str) -> None:
+async def _send_file(exchange: Exchange, file: _File, document_url: str) -> None:
     """Send a file of the viewer in pieces, so that a slow client does not hold a copy of it in memory."""
     try:
-        data = await asyncio.to_thread(_read, name)
+        data = await asyncio.to_thread(_read, file.name)
     except OSError:
         send_error(exchange, HttpError(501, "/docs requires Swagger UI; run: pip install 'rpcfw[http]'"))
         return
-    headers = {"content-type": f"{media_type}; charset=utf-8", "content-security-policy": _POLICY}
+    if file.name == _PAGE:  # the URL is relative, because a proxy may add a prefix
+        data = data.replace(b"DOCUMENT_URL", html.escape(f".{document_url}").encode())
+    headers = {"content-type": f"{file.media_type}; charset=utf-8", "content-security-policy": file.policy}
     exchange.start(200, [*headers.items(), ("cache-control", "max-age=600")])
     for start in range(0, len(data) if exchange.method == "GET" else 0, LARGE_BYTES):
         exchange.write(data[start : start + LARGE_BYTES])
@@ -118,5 +166,6 @@ def _read(name: str) -> bytes:
     package = importlib.util.find_spec("swagger_ui")  # importing it would load Jinja and PyYAML
     if package is None or package.origin is None:
         raise FileNotFoundError("swagger_ui")
-    folder = Path(package.origin).parent / "static" if name.startswith("swagger") else Path(__file__).parent
-    return (folder / name).read_bytes()
+    if name.startswith("docs."):
+        return Path(__file__).with_name(name).read_bytes()
+    return (Path(package.origin).parent / "static" / name).read_bytes()

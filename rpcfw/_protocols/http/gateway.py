@@ -14,7 +14,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.calls import ExchangeContext, HttpCall, body_too_large
 from rpcfw._protocols.http.codec import OperationCodec
-from rpcfw._protocols.http.docs import DOCS_PATHS, Docs
+from rpcfw._protocols.http.docs import Docs
 from rpcfw._protocols.http.encodings import (
     BINARY,
     EVENT_STREAM,
@@ -64,6 +64,7 @@ class Gateway:
         self._dispatcher = host.dispatcher
         self._limits = host.dispatcher.settings
         self._docs = docs
+        self._docs_paths = frozenset[str]() if docs is None else docs.paths
         self._formats = functools.lru_cache(maxsize=512)(self._select_formats)
         by_type = {encoding.media_type.lower(): encoding for encoding in encodings}
         self._media_types = (JSON, *MSGPACK, *by_type)
@@ -108,7 +109,7 @@ class Gateway:
                     if found[0] and self._proto_calls.has_whole_names(*found, exchange.path)
                     else (None, ())
                 )
-            if values and exchange.path in DOCS_PATHS and self._docs and exchange.method in ("GET", "HEAD"):
+            if values and exchange.path in self._docs_paths and exchange.method in ("GET", "HEAD"):
                 operation = None  # a literal path takes precedence over a parameter
             if operation is not None:
                 exchange.spec = operation.method

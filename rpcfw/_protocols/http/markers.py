@@ -5,29 +5,61 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypedDict, Unpack
 
-from rpcfw._protocols.http.routes import Route
+from rpcfw._protocols.http.routes import Prefix, Route
 from rpcfw._protocols.http.transcoding.rules import VARIABLE, HttpRule, bindings_of, rule_of
 
-__all__ = ["VARIABLE", "HttpRule", "Route", "bindings_of", "delete", "get", "patch", "post", "put", "rule_of"]
+__all__ = [
+    "VARIABLE",
+    "HttpRule",
+    "Route",
+    "bindings_of",
+    "delete",
+    "get",
+    "patch",
+    "post",
+    "prefix",
+    "put",
+    "rule_of",
+]
 
 
-class ResponseOptions(TypedDict, total=False):
-    """The options of a route that describe its response. See `Route` for their meaning."""
+class RouteOptions(TypedDict, total=False):
+    """The options of a route for its response and for the OpenAPI document. See `Route` for their meaning."""
 
     other_statuses: Sequence[int]
     media_type: str
     event_id: str | Callable[[Any], object]
     event_name: str | Callable[[Any], object]
+    operation_id: str
+    tags: Sequence[str]
+    summary: str
+    deprecated: bool
+    include_in_schema: bool
 
 
-def get(path: str, *, status: int = 200, **options: Unpack[ResponseOptions]) -> Route:
+def prefix(path: str, *, tags: Sequence[str] = ()) -> Prefix:
+    """Put a path before the routes of a service, and give them tags. Several prefixes are joined from top to bottom.
+
+    Example:
+        ```python
+        @rpcfw.service
+        @rpcfw.http.prefix("/api/orders", tags=["orders"])
+        class Orders:
+            @rpcfw.http.get("/{order_id}")
+            async def get(self, order_id: int) -> Order: ...
+        ```
+    """
+    return Prefix(path, tags)
+
+
+def get(path: str, *, status: int = 200, **options: Unpack[RouteOptions]) -> Route:
     """Serve a method at a path for GET and HEAD requests. The method must not modify any data.
 
     Args:
         path: The path. ``{name}`` passes one path segment to the parameter `name`, and ``{name:path}`` also matches
             slashes. All other parameters are read from the query string.
         status: The status of a successful response.
-        **options: `other_statuses`, `media_type`, `event_id` and `event_name`, as described for `Route`.
+        **options: Options for the response and the OpenAPI document, as described for `Route`.
 
     Example:
         ```python
@@ -44,7 +76,7 @@ def post(
     status: int = 200,
     body: str | None = None,
     form: bool = False,
-    **options: Unpack[ResponseOptions],
+    **options: Unpack[RouteOptions],
 ) -> Route:
     """Serve a method at a path for POST requests.
 
@@ -58,7 +90,7 @@ def post(
             from an object in the body.
         form: Whether the body is an HTML form, with a field for each parameter that is not in the path or marked with
             `Query`.
-        **options: `other_statuses`, `media_type`, `event_id` and `event_name`, as described for `Route`.
+        **options: Options for the response and the OpenAPI document, as described for `Route`.
     """
     return Route("POST", path, status, body, form, **options)
 
@@ -69,7 +101,7 @@ def put(
     status: int = 200,
     body: str | None = None,
     form: bool = False,
-    **options: Unpack[ResponseOptions],
+    **options: Unpack[RouteOptions],
 ) -> Route:
     """Serve a method at a path for PUT requests. See `post` for the arguments."""
     return Route("PUT", path, status, body, form, **options)
@@ -81,7 +113,7 @@ def patch(
     status: int = 200,
     body: str | None = None,
     form: bool = False,
-    **options: Unpack[ResponseOptions],
+    **options: Unpack[RouteOptions],
 ) -> Route:
     """Serve a method at a path for PATCH requests. See `post` for the arguments."""
     return Route("PATCH", path, status, body, form, **options)
@@ -93,7 +125,7 @@ def delete(
     status: int = 200,
     body: str | None = None,
     form: bool = False,
-    **options: Unpack[ResponseOptions],
+    **options: Unpack[RouteOptions],
 ) -> Route:
     """Serve a method at a path for DELETE requests. See `post` for the arguments."""
     return Route("DELETE", path, status, body, form, **options)

@@ -20,7 +20,7 @@ def openapi(
         title: The title of the document. Defaults to the names of the services.
         middleware: The server's middleware. Its `Login` determines the security schemes. Without one, the document
             specifies bearer tokens if any method is marked with ``@public`` or ``@requires``.
-        http: The server's HTTP settings, which determine the exposed routes and the error responses.
+        http: The server's HTTP settings, which determine the exposed routes, their IDs and the error responses.
 
     Raises:
         InterfaceError: An argument is not a service, or a route is invalid.

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rpcfw._core.checks.arguments import check_objects
+from rpcfw._core.checks.arguments import check_function, check_objects
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._protocols.dispatcher.host import Host
-from rpcfw._protocols.http.docs import Docs
+from rpcfw._protocols.http.docs import Docs, check_document_url
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.failures.error_format import ErrorFormat, ErrorHook
@@ -22,7 +23,8 @@ from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.policies.exposure import exposed_specs
 from rpcfw._protocols.http.routes import SKIPPED_ROUTES, operations_of
-from rpcfw._protocols.http.schemas.document import document_of
+from rpcfw._protocols.http.schemas.document import DocumentOptions, OperationNamer, chosen_ids, document_of
+from rpcfw._protocols.http.schemas.security import checked_schemes
 from rpcfw.errors import InterfaceError
 
 
@@ -40,16 +42,23 @@ class Http(HttpProtocol):
         allowed_hosts: The names to accept in the Host header, in addition to ``localhost`` and IP addresses. If this is
             empty, only listeners on a loopback address check the header.
         encodings: Body formats to support in addition to JSON and msgpack.
-        docs: Whether to serve ``/openapi.json`` and ``/docs``.
+        docs: Whether to serve the OpenAPI document, and Swagger UI at ``/docs``.
         title: The title of the OpenAPI document. Defaults to the names of the services.
         expose: The services and methods to serve, as classes or names such as ``"shop.Orders/get"``. Defaults to all.
         errors: A function that returns the status and body for a `Failure`, or None to keep the default response.
         rest_only: Whether to serve only REST routes, without ``POST /Service/method``.
         trusted_proxies: The addresses or networks whose ``X-Forwarded-For`` and ``X-Forwarded-Proto`` headers apply.
         proto_json: Whether ``google.api.http`` routes use protobuf's JSON and grpc-gateway's conventions.
+        openapi_url: The path of the OpenAPI document.
+        version: The version in the document. Defaults to the versions of the services.
+        description: The text at the top of the document.
+        operation_id: A function that takes a `MethodSpec` and a `Route`, and returns the ID for each route that does
+            not set its own. `fastapi_operation_id` returns those of FastAPI.
+        security_schemes: The document's security schemes by name, as OpenAPI writes them. They replace those that
+            follow from `Login`, and only describe the API.
 
     Raises:
-        ValueError: `listen`, an origin or a host is invalid.
+        ValueError: `listen`, an origin, a host, `openapi_url` or a security scheme is invalid.
 
     Example:
         ```python
@@ -72,6 +81,11 @@ class Http(HttpProtocol):
         expose: Sequence[str | type] | None = None,
         trusted_proxies: Sequence[str] = (),
         proto_json: bool = False,
+        openapi_url: str = "/openapi.json",
+        version: str | None = None,
+        description: str = "",
+        operation_id: OperationNamer | None = None,
+        security_schemes: Mapping[str, Mapping[str, Any]] | None = None,
     ) -> None:
         super().__init__(listen, expose, trusted_proxies)
         self._proto_json = proto_json
@@ -80,7 +94,20 @@ class Http(HttpProtocol):
             check_objects(encodings, "encodings", attribute, "Cbor()")
         self.policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials)
         self._encodings = tuple(encodings)
-        self.has_docs, self._title = docs, title
+        check_document_url(openapi_url)
+        self.has_docs, self._openapi_url = docs, openapi_url
+        if operation_id is not None:
+            check_function(operation_id, "operation_id", "a method and a route", "fastapi_operation_id")
+        self._document_options = DocumentOptions(
+            title=title,
+            version=version,
+            description=description,
+            operation_id=operation_id,
+            security_schemes=checked_schemes(security_schemes or {}),
+            errors=self._errors,
+            rest_only=rest_only,
+            proto_json=proto_json,
+        )
         self._gateway: Gateway
 
     def attach(self, host: Host) -> None:
@@ -94,8 +121,17 @@ class Http(HttpProtocol):
                 "proto_json applies to google.api.http routes, but no exposed method has one"
             )
         self._report_skipped_routes()
-        docs = Docs(host, functools.partial(self._document, host.specs, host.middleware))
-        self._gateway = Gateway(host, self._encodings, docs if self.has_docs else None, self._operations)
+        docs = self._docs(host) if self.has_docs else None
+        self._gateway = Gateway(host, self._encodings, docs, self._operations)
+
+    def _docs(self, host: Host) -> Docs:
+        options = self._document_options
+        methods = (method for spec in self._specs for method in spec.methods.values())
+        chosen_ids(
+            methods, options.operation_id
+        )  # the document is built later, but its errors belong at startup
+        build = functools.partial(self._document, host.specs, host.middleware)
+        return Docs(host, build, self._openapi_url, options.security_schemes)
 
     def _report_skipped_routes(self) -> None:
         for spec in self._specs:
@@ -111,10 +147,8 @@ class Http(HttpProtocol):
     def _document(
         self, specs: Sequence[ServiceSpec], middleware: Sequence[Any], title: str | None = None
     ) -> dict[str, Any]:
-        specs = exposed_specs(specs, self._expose)
-        return document_of(
-            specs, title or self._title, middleware, self._errors, self.rest_only, self._proto_json
-        )
+        options = dataclasses.replace(self._document_options, title=title or self._document_options.title)
+        return document_of(exposed_specs(specs, self._expose), middleware, options)
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection if HTTP shares the server's ports and `first` starts a request."""

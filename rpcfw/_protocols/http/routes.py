@@ -1,7 +1,9 @@
-"""`Route`, the marker that gives a method a REST route, and the operations that follow from a method's markers."""
+"""`Route` and `Prefix`, the markers that give a method REST routes, and the operations that follow from them."""
 
 from __future__ import annotations
 
+import dataclasses
+import enum
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
@@ -29,7 +31,7 @@ class Route(Marker):
 
     Attributes:
         verb: The HTTP method.
-        path: The path template, such as ``/orders/{order_id}``.
+        path: The path template, such as ``/orders/{order_id}``. It can be empty if the service has a `prefix`.
         status: The status of a successful response.
         body: The parameter that the request body holds, ``"*"`` for an object with all parameters that are not in the
             path, ``""`` for no body, or None to decide by the parameter types.
@@ -38,6 +40,11 @@ class Route(Marker):
         media_type: The type of the response, such as ``text/csv``. The method's `str` or `bytes` are the raw body.
         event_id: The field of a stream's items that is the ID of their server-sent events, or a function of the item.
         event_name: The field that is the name of those events, or a function of the item.
+        operation_id: The ID in the OpenAPI document, after which generated clients name their function.
+        tags: The groups in which the document lists the route. Defaults to the name of the service.
+        summary: The title in the document. Defaults to the first paragraph of the method's docstring.
+        deprecated: Whether the document marks the route as deprecated.
+        include_in_schema: Whether the document lists the route.
     """
 
     verb: str
@@ -49,6 +56,11 @@ class Route(Marker):
     media_type: str = ""
     event_id: str | Callable[[Any], object] = ""
     event_name: str | Callable[[Any], object] = ""
+    operation_id: str = dataclasses.field(default="", kw_only=True)
+    tags: Sequence[str] = dataclasses.field(default=(), kw_only=True)
+    summary: str = dataclasses.field(default="", kw_only=True)
+    deprecated: bool = dataclasses.field(default=False, kw_only=True)
+    include_in_schema: bool = dataclasses.field(default=True, kw_only=True)
     _is_enforced = True
 
     def __post_init__(self) -> None:
@@ -60,19 +72,25 @@ class Route(Marker):
             raise InterfaceError(
                 f"{self!r}: other_statuses must list statuses from 200 to 599, got {others!r}"
             )
-        self.other_statuses = tuple(map(int, others))
+        object.__setattr__(self, "other_statuses", tuple(map(int, others)))
         if not _MEDIA_TYPE.fullmatch(str(self.media_type)):
             raise InterfaceError(
                 f"{self!r}: expected a media_type such as 'text/csv', got {self.media_type!r}"
             )
         if self.media_type.startswith("text/") and not parse_content_type(self.media_type)[1]:
-            self.media_type += "; charset=utf-8"
+            object.__setattr__(self, "media_type", f"{self.media_type}; charset=utf-8")
+        for name in ("operation_id", "summary"):
+            if not isinstance(getattr(self, name), str):
+                raise InterfaceError(f"{self!r}: {name} must be a string, got {getattr(self, name)!r}")
+        object.__setattr__(self, "tags", _checked_tags(self, self.tags))
 
     def __repr__(self) -> str:
         return f"@rpcfw.http.{self.verb.lower()}({self.path!r})"
 
     def _operation(self, method: MethodSpec, proto_json: bool) -> Operation:
         """Return the operation that this route declares. Raises InterfaceError if it does not fit the method."""
+        if not self.path:
+            raise InterfaceError("an empty path requires @rpcfw.http.prefix(...) on the service; or use '/'")
         aliases = aliases_of(method)
         placement = Placement(method, repr(self))
         path = placement.take_path(self.path)
@@ -89,27 +107,57 @@ class Route(Marker):
         return Operation(method, self.verb, path, query, body, form, stream, result, aliases, is_rest=True)
 
     def _contract(self, method: MethodSpec) -> Schema:
-        """Return the schema entry for all routes of a method."""
-        try:
-            operations = [] if codec_of(method).has_references else [*operations_of(method)]
-        except InterfaceError:  # a server without HTTP accepts invalid routes
-            return {}
-        return {"routes": [_schema_entry(each) for each in operations if each.is_rest]}
+        return _routes_schema(method)
+
+
+class Prefix(Marker):
+    """The start of the paths of a service's routes, and the tags that they share. Create one with `prefix`."""
+
+    path: str
+    tags: Sequence[str] = ()
+    _is_enforced = True
+
+    def __post_init__(self) -> None:
+        _check_path("@rpcfw.http.prefix", self.path)
+        if self.path.endswith("/"):
+            raise InterfaceError(f"{self!r}: a prefix must not end with '/'; use {self.path.rstrip('/')!r}")
+        object.__setattr__(self, "tags", _checked_tags(self, self.tags))
+
+    def __repr__(self) -> str:
+        return f"@rpcfw.http.prefix({self.path!r})"
+
+    def _contract(self, method: MethodSpec) -> Schema:
+        return _routes_schema(method) if method.marker(Route) else {}
 
 
 def _check_path(decorator: str, path: object) -> None:
     if not isinstance(path, str):
         raise InterfaceError(f'{decorator} requires a path, as in {decorator}("/orders")')
-    if not path.startswith("/") or re.search(r"[{}?#%\s]", PARAMETER.sub("", path)):
+    if path[:1] not in ("", "/") or re.search(r"[{}?#%\s]", PARAMETER.sub("", path)):
         raise InterfaceError(
             f"invalid path in {decorator}({path!r}); it must start with '/', must not have a query string, "
             "and can contain parameters of the form {name} or {name:path}"
         )
 
 
+def _checked_tags(marker: Marker, tags: object) -> tuple[str, ...]:
+    """Return tags as strings. As in FastAPI, a tag can be a member of an enum."""
+    if isinstance(tags, Sequence) and not isinstance(tags, str):
+        values = [each.value if isinstance(each, enum.Enum) else each for each in tags]
+        if all(isinstance(each, str) for each in values):
+            return tuple(map(str, values))
+    raise InterfaceError(f"{marker!r}: tags must be a list of strings, such as ['orders'], got {tags!r}")
+
+
 def routes_of(method: MethodSpec) -> list[Route]:
-    """Return the REST routes of a method."""
-    return [each for each in method.markers if isinstance(each, Route)]
+    """Return the REST routes of a method, with the paths and tags of its prefixes applied."""
+    routes = [each for each in method.markers if isinstance(each, Route)]
+    prefixes = [each for each in method.markers if isinstance(each, Prefix)]
+    if not prefixes:
+        return routes
+    start = "".join(each.path for each in prefixes)
+    tags = [tag for each in prefixes for tag in each.tags]
+    return [dataclasses.replace(each, path=start + each.path, tags=(*tags, *each.tags)) for each in routes]
 
 
 def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Operation]:
@@ -127,6 +175,15 @@ def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Oper
         yield Operation(method, "POST", path, body=RequestBody(given))
     else:
         yield Operation(method, "POST", path, QueryParameters(given), stream=stream)
+
+
+def _routes_schema(method: MethodSpec) -> Schema:
+    """Return the schema entry for all routes of a method."""
+    try:
+        operations = [] if codec_of(method).has_references else [*operations_of(method)]
+    except InterfaceError:  # a server without HTTP accepts invalid routes
+        return {}
+    return {"routes": [_schema_entry(each) for each in operations if each.is_rest]}
 
 
 def _schema_entry(operation: Operation) -> Schema:

@@ -2,103 +2,129 @@
 
 from __future__ import annotations
 
+import dataclasses
+import itertools
 import re
-from collections.abc import Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from rpcfw._core.codec import json_encoder, plan_of
 from rpcfw._core.codec.send.json import check_representable
-from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter, ServiceSpec
-from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
+from rpcfw._core.interface import MethodSpec, ServiceSpec
+from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.tree import Record, node_of
-from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
-from rpcfw._protocols.http.fastapi_parameters import marker_of
-from rpcfw._protocols.http.json_types import (
-    accepts_array,
-    file_type,
-    form_of,
-    is_bytes,
-    item_type,
-    members_of,
-)
 from rpcfw._protocols.http.operations import Operation
-from rpcfw._protocols.http.parts.query import QueryParameters
-from rpcfw._protocols.http.parts.result import WITHOUT_BODY
 from rpcfw._protocols.http.router import Router
-from rpcfw._protocols.http.routes import operations_of
-from rpcfw._protocols.http.schemas.json_schema import (
-    Json,
-    Schemas,
-    any_of,
-    description_of,
-    object_of,
-    unique_name,
-)
-from rpcfw.auth import ClientCertificates
-from rpcfw.auth.login import Login
-from rpcfw.auth.rules import AccessRule
-from rpcfw.errors import Code, RpcError, error_info
+from rpcfw._protocols.http.routes import Route, operations_of, routes_of
+from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, unique_name
+from rpcfw._protocols.http.schemas.operation_schema import operation_schema
+from rpcfw._protocols.http.schemas.security import Security
+from rpcfw.errors import InterfaceError
 
-_SCHEMES: Final = {"bearer": {"type": "http", "scheme": "bearer"}, "mutualTLS": {"type": "mutualTLS"}}
-_RAW: Final = {"schema": {"type": "string", "format": "binary"}}
+OperationNamer = Callable[[MethodSpec, Route], str]
+"""A function that returns the operation ID for a route. The route includes the path and the tags of its prefixes."""
 
 
-def document_of(
-    specs: Sequence[ServiceSpec],
-    title: str | None,
-    middleware: Sequence[Any],
-    errors: ErrorFormat | None,
-    rest_only: bool,
-    proto_json: bool,
-) -> Json:
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class DocumentOptions:
+    """The arguments of `Http` that affect the document."""
+
+    title: str | None
+    version: str | None
+    description: str
+    operation_id: OperationNamer | None
+    security_schemes: Mapping[str, Json]
+    errors: ErrorFormat | None
+    rest_only: bool
+    proto_json: bool
+
+
+class _Entry(NamedTuple):
+    """An operation in the document. `route` is None for ``POST /Service/method``."""
+
+    operation: Operation
+    route: Route | None
+
+    @property
+    def tags(self) -> list[str]:
+        own = [*dict.fromkeys(self.route.tags)] if self.route else []
+        return own or [self.operation.method.service]
+
+
+def fastapi_operation_id(method: MethodSpec, route: Route) -> str:
+    """Name an operation as FastAPI does, as in ``read_item_items__id__get``. Pass this as ``Http(operation_id=...)``."""
+    path = PARAMETER.sub(r"{\1}", route.path)
+    return re.sub(r"\W", "_", f"{method.attribute}{path}_{route.verb.lower()}")
+
+
+def chosen_ids(methods: Iterable[MethodSpec], namer: OperationNamer | None) -> dict[tuple[str, str], str]:
+    """Return the operation IDs that the application has chosen, by verb and path.
+
+    Raises:
+        InterfaceError: An ID is not a string, or two routes have the same one.
+    """
+    routes: dict[str, tuple[str, str]] = {}
+    for method in methods:
+        for route in routes_of(method):
+            if not route.include_in_schema:
+                continue
+            if route.operation_id:
+                name = route.operation_id
+            elif namer is not None:
+                name = namer(method, route)
+            else:
+                continue
+            if not (isinstance(name, str) and name):
+                raise InterfaceError(
+                    f"{method.path}: operation_id must return a non-empty string, got {name!r}"
+                )
+            key = route.verb, route.path
+            if routes.setdefault(name, key) != key:
+                raise InterfaceError(
+                    f"{' '.join(routes[name])} and {' '.join(key)} both have the operation ID {name!r}; "
+                    "pass another operation_id= or include_in_schema=False to one of the routes"
+                )
+    return {key: name for name, key in routes.items()}
+
+
+def document_of(specs: Sequence[ServiceSpec], middleware: Sequence[Any], options: DocumentOptions) -> Json:
     """Return the OpenAPI document for the services of a server. Raises InterfaceError if a route is invalid."""
     methods = [method for spec in specs for method in spec.methods.values()]
-    operations = [
-        operation
-        for method in filter(_is_available, methods)
-        for operation in operations_of(method, proto_json)
-    ]
-    if rest_only:
-        operations = [each for each in operations if each.is_rest]
-        specs = [spec for spec in specs if any(each.method.service == spec.name for each in operations)]
-    Router(operations)  # rejects conflicting routes
-    logins = [layer for layer in middleware if isinstance(layer, Login)]
-    schemes = {
-        "mutualTLS" if isinstance(authenticator, ClientCertificates) else "bearer"
-        for login in logins
-        for authenticator in login.authenticators
-    } or {"bearer" for method in methods if method.marker(AccessRule)}
-    schemas, paths, templates, taken = Schemas(), dict[str, Json](), dict[str, str](), set[str]()
-    for operation in operations:
-        method, verb = operation.method, operation.verb.lower()
-        # OpenAPI forbids paths that differ only in the names of their parameters.
-        path = templates.setdefault(PARAMETER.sub("{}", operation.path.template), operation.path.documented)
-        if verb not in paths.setdefault(path, {}):
-            name = re.sub(r"\W", "_", method.path) + (f"_{verb}" if operation.is_rest else "")
-            described = {
-                "operationId": unique_name(name, taken),
-                **_operation(operation, path, schemas, errors),
-            }
-            paths[path][verb] = described | (
-                {"security": []} if schemes and _is_public(method, logins) else {}
-            )
-    paths, definitions = schemas.resolve(paths)
+    entries = _entries(methods, options)
+    if options.rest_only:
+        listed = {each.operation.method.service for each in entries}
+        specs = [spec for spec in specs if spec.name in listed]
+    security = Security(methods, middleware, options.security_schemes)
+    schemas = Schemas()
+    ids = chosen_ids(methods, options.operation_id)
+    paths, definitions = schemas.resolve(_paths(entries, ids, schemas, security, options.errors))
     document: Json = {
         "openapi": "3.1.0",
-        "info": {
-            "title": title or ", ".join(spec.name for spec in specs),
-            "version": ", ".join(dict.fromkeys(spec.version for spec in specs if spec.version)) or "0",
-        },
-        "tags": [{"name": spec.name} | ({"description": spec.doc} if spec.doc else {}) for spec in specs],
+        "info": _info(specs, options),
+        "tags": _tags(specs, entries),
         "paths": paths,
         "components": {"schemas": definitions},
     }
-    if schemes:
-        document["components"]["securitySchemes"] = {name: dict(_SCHEMES[name]) for name in sorted(schemes)}
-        document["security"] = [{name: []} for name in sorted(schemes)]
+    if security.schemes:
+        document["components"]["securitySchemes"] = security.schemes
+        document["security"] = [{name: []} for name in security.schemes]
     return document
+
+
+def _entries(methods: Sequence[MethodSpec], options: DocumentOptions) -> list[_Entry]:
+    """Return the operations that the document lists."""
+    entries = [
+        _Entry(operation, route)
+        for method in filter(_is_available, methods)
+        for operation, route in itertools.zip_longest(
+            operations_of(method, options.proto_json), routes_of(method)
+        )
+        if route is not None or not options.rest_only
+    ]
+    Router(each.operation for each in entries)  # rejects conflicting routes
+    return [each for each in entries if each.route is None or each.route.include_in_schema]
 
 
 def _is_available(method: MethodSpec) -> bool:
@@ -113,186 +139,71 @@ def _is_available(method: MethodSpec) -> bool:
     return not codec_of(method).has_references
 
 
-def _is_public(method: MethodSpec, logins: Sequence[Login]) -> bool:
-    if logins:
-        return all(login.is_public(method) for login in logins)
-    rules = [marker for marker in method.markers if isinstance(marker, AccessRule)]
-    return bool(rules) and all(rule.is_public for rule in rules)
-
-
-def _operation(operation: Operation, path: str, schemas: Schemas, hook: ErrorFormat | None) -> Json:
-    method = operation.method
-    summary, _, description = method.doc.partition("\n\n")
-    in_path = zip(operation.path.parameters, PARAMETER.findall(path), strict=True)
-    listed = [
-        each for each in operation.query.parameters if getattr(marker_of(each)[1], "include_in_schema", True)
-    ]
-    in_query = QueryParameters(tuple(listed)).fields if operation.query.model in listed else listed
-    parts: Json = {
-        "tags": [method.service],
-        "summary": " ".join(summary.split()),
-        "description": description,
-        "parameters": [
-            *(_parameter(parameter, name, "path", schemas) for parameter, (name, _) in in_path),
-            *(_parameter(parameter, parameter.name, "query", schemas) for parameter in in_query),
-        ],
-    }
-    if operation.is_proto:
-        from rpcfw._protocols.http.transcoding.schemas import proto_operation
-
-        parts |= proto_operation(operation, path, schemas, hook)
-    else:
-        parts["requestBody"] = _request_body(operation, schemas)
-        parts["responses"] = _responses(operation, schemas, hook)
-    return {key: value for key, value in parts.items() if value}
-
-
-def _parameter(parameter: Parameter, name: str, place: str, schemas: Schemas) -> Json:
-    described = {"name": name, "in": place, "required": place == "path" or parameter.default is REQUIRED}
-    schema = schemas.field(parameter.type, parameter.default, "validation")
-    if getattr(marker_of(parameter)[1], "deprecated", None):
-        described["deprecated"] = True
-    if "description" in schema:
-        described["description"] = schema["description"]
-    if form_of(parameter.type) == "json" and members_of(parameter.type) != [bytes]:
-        return {**described, "content": {JSON: {"schema": schema}}}
-    schema = _without_null(schema)
-    if "items" in schema:  # a URL cannot express an empty list
-        schema["items"] = _without_null(schema["items"])
-        if described["required"]:
-            schema.setdefault("minItems", 1)
-    return {**described, "schema": schema}
-
-
-def _without_null(schema: Json) -> Json:
-    """Remove null from a union, because a URL can express None only by omitting the parameter."""
-    members = [member for member in schema.get("anyOf", ()) if member != {"type": "null"}]
-    rest = {key: value for key, value in schema.items() if key != "anyOf"}
-    return any_of(members) | rest if members else schema
-
-
-def _form_body(fields: Sequence[Parameter], schemas: Schemas) -> Json:
-    properties, encoding = dict[str, Json](), dict[str, Json]()
-    for each in fields:
-        if file_type(each.type):
-            properties[each.name] = (
-                {"type": "array", "items": _RAW["schema"]} if item_type(each.type) else _RAW["schema"]
-            )
-        else:
-            properties[each.name] = _without_null(schemas.field(each.type, each.default, "validation"))
-            encoding |= {each.name: {"contentType": JSON}} if form_of(each.type) == "json" else {}
-    required = [each.name for each in fields if each.default is REQUIRED]
-    if fields and fields[-1].is_stream and len(required) < len(fields):
-        required.pop()  # generators send required fields first, but the streamed file must be last
-    content = {"schema": object_of(properties, required)} | ({"encoding": encoding} if encoding else {})
-    media_type = FORMS[1] if encoding or any(file_type(each.type) for each in fields) else FORMS[0]
-    return {"required": any(each.default is REQUIRED for each in fields), "content": {media_type: content}}
-
-
-def _request_body(operation: Operation, schemas: Schemas) -> Json:
-    if operation.form:
-        return _form_body([*operation.form.fields, *filter(None, [operation.stream])], schemas)
-    if (stream := operation.method.stream_parameter) is not None:
-        if is_bytes(stream.type):
-            return {"content": {BINARY: _RAW}}
-        content = {NDJSON[0]: {"schema": schemas.of(stream.type, "validation")}}
-        if accepts_array(stream):  # most generators do not support newline-delimited JSON
-            content[JSON] = {"schema": {"type": "array", "items": content[NDJSON[0]]["schema"]}}
-        return {"description": "A stream with one item per line.", "content": content}
-    if not operation.in_body:
-        return {}
-    fields = {each.name: schemas.field(each.type, each.default, "validation") for each in operation.in_body}
-    required = [each.name for each in operation.in_body if each.default is REQUIRED]
-    schema = fields[operation.in_body[0].name] if operation.body.is_whole else object_of(fields, required)
-    return {"required": bool(required), "content": {JSON: {"schema": schema}}}
-
-
-def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None) -> Json:
-    statuses = (int(operation.result.status), *operation.result.other_statuses)
-    responses = {str(status): _result(operation, status, schemas, hook) for status in statuses}
-    errors = _errors(operation.method, schemas, hook)
-    for status, response in responses.items():
-        # An error can have this status too.
-        if error := errors.pop(status, None) or errors.get(f"{status[0]}XX"):
-            bodies = [
-                each["content"][JSON]["schema"] for each in (response, error) if JSON in each["content"]
-            ]
-            response["content"][JSON] = {"schema": any_of(bodies)}
-        elif status[0] == "3" and status != "304":
-            response["headers"] = {"Location": {"schema": {"type": "string"}}}
-    return responses | errors
-
-
-def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
-    method, results = operation.method, members_of(operation.method.result)
-    # A redirect has no body if the result can be None.
-    if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).inner not in results):
-        return {"description": "The call succeeded."}
-    if media_type := operation.result.media_type.partition(";")[0].strip():
-        if media_type.startswith("text/"):
-            return {"description": "The result.", "content": {media_type: {"schema": {"type": "string"}}}}
-        return {"description": "The result.", "content": {BINARY: _RAW, media_type: _RAW}}  # for generators
-    if method.kind.streams_out and is_bytes(method.result) and not operation.result.events:
-        return {"description": "A stream of bytes.", "content": {BINARY: _RAW, "*/*": _RAW}}
-    result = schemas.of(
-        operation.result.field.type if operation.result.field else method.result, "serialization"
-    )
-    if not method.kind.streams_out:
-        return {"description": "The result.", "content": {JSON: {"schema": result}}}
-    line = any_of(
-        [object_of({"result": result}), object_of({"error": _any_error(method.raises, schemas, hook)})]
-    )
-    formats: list[tuple[str, Json]] = [
-        (NDJSON[0], {"schema": line}),
-        (EVENT_STREAM, {"schema": {"type": "string"}}),
-    ]
-    return {
-        "description": "A stream with one item per line or event. The last event is named end or error.",
-        "content": dict(reversed(formats) if operation.result.events else formats),
-    }
-
-
-def _errors(method: MethodSpec, schemas: Schemas, hook: ErrorFormat | None) -> Json:
-    """Return the error responses of a method. An undeclared error can have the same status as a declared one."""
-    by_status: dict[str, list[type[Exception]]] = {"4XX": [], "5XX": []}
-    for error in method.raises:
-        by_status.setdefault(str(status_of_declared(error)), []).append(error)
-    for status in filter(None, hook.bodies) if hook else ():
-        by_status.setdefault(str(status), [])
-    return {
-        status: {
-            "description": ", ".join(error_info(error).reason for error in errors) or "The call failed.",
-            "content": {JSON: {"schema": _any_error(errors, schemas, hook, status)}},
-        }
-        for status, errors in sorted(by_status.items())
-    }
-
-
-def _any_error(
-    declared: Sequence[type[Exception]], schemas: Schemas, hook: ErrorFormat | None, status: str = ""
+def _paths(
+    entries: Sequence[_Entry],
+    ids: Mapping[tuple[str, str], str],
+    schemas: Schemas,
+    security: Security,
+    errors: ErrorFormat | None,
 ) -> Json:
-    """Return the schema of the errors that can have a status, or of all errors."""
-    by_status = hook.bodies.items() if hook else ()
-    bodies = [
-        body for at, every in by_status if not status or at is None or str(at) == status for body in every
-    ]
-    defaults = (*declared, RpcError) if hook is None or hook.keeps_default or not bodies else ()
-    own = [schemas.of(body, "serialization") for body in bodies]
-    return any_of([*own, *(_error(error, schemas) for error in defaults)])
+    paths: dict[str, Json] = {}
+    templates: dict[str, str] = {}
+    taken = {*ids.values()}
+    for entry in entries:
+        operation, route = entry
+        # OpenAPI forbids paths that differ only in the names of their parameters.
+        path = templates.setdefault(PARAMETER.sub("{}", operation.path.template), operation.path.documented)
+        by_verb, verb = paths.setdefault(path, {}), operation.verb.lower()
+        if verb in by_verb:
+            continue
+        chosen = ids.get((route.verb, route.path), "") if route else ""
+        described = {
+            "operationId": chosen or unique_name(_default_id(operation), taken),
+            "tags": entry.tags,
+            **_texts(entry),
+            "deprecated": bool(route and route.deprecated),
+            **operation_schema(operation, path, schemas, errors, f"Body_{chosen}" if chosen else ""),
+        }
+        by_verb[verb] = {key: value for key, value in described.items() if value}
+        if security.schemes and security.is_public(operation.method):
+            by_verb[verb]["security"] = []
+    return paths
 
 
-def _error(error: type[Exception], schemas: Schemas) -> Json:
-    def build() -> Json:
-        info, text = error_info(error), {"type": "string"}
-        code: Json = {**text, "const": info.code.name}
-        reason: Json = {**text, "const": info.reason}
-        details, described = object_of({"args": {"type": "array", "items": {}}}), description_of(error)
-        if error is RpcError:
-            code = reason = {**text, "enum": [each.name for each in Code]}
-            details = {"type": "object", "additionalProperties": True}
-            described = {"description": "An error that the method does not declare."}
-        elif isinstance(record := node_of(error), Record):
-            details = object_of({each.name: schemas.of(each.type, "serialization") for each in record.fields})
-        return described | object_of({"code": code, "reason": reason, "message": text, "details": details})
+def _default_id(operation: Operation) -> str:
+    name = re.sub(r"\W", "_", operation.method.path)
+    return f"{name}_{operation.verb.lower()}" if operation.is_rest else name
 
-    return schemas.define(error, "serialization", build)
+
+def _texts(entry: _Entry) -> Json:
+    """Return the summary and the description of an operation."""
+    docstring = entry.operation.method.doc
+    if entry.route and entry.route.summary:
+        return {"summary": entry.route.summary, "description": docstring}
+    summary, _, description = docstring.partition("\n\n")
+    return {"summary": " ".join(summary.split()), "description": description}
+
+
+def _info(specs: Sequence[ServiceSpec], options: DocumentOptions) -> Json:
+    versions = dict.fromkeys(spec.version for spec in specs if spec.version)
+    info = {
+        "title": options.title or ", ".join(spec.name for spec in specs),
+        "version": options.version or ", ".join(versions) or "0",
+    }
+    if options.description:
+        info["description"] = options.description
+    return info
+
+
+def _tags(specs: Sequence[ServiceSpec], entries: Sequence[_Entry]) -> list[Json]:
+    """Return the tags of the document. The docstring of a service describes the tag of its first operation."""
+    first_tags: dict[str, str] = {}
+    for entry in entries:
+        first_tags.setdefault(entry.operation.method.service, entry.tags[0])
+    tags: dict[str, Json] = {}
+    for spec in specs:
+        name = first_tags.get(spec.name, spec.name)
+        tag = tags.setdefault(name, {"name": name})
+        if spec.doc:
+            tag.setdefault("description", spec.doc)
+    return [*tags.values()]

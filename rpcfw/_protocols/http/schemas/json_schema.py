@@ -169,6 +169,12 @@ class Schemas:
             definition.schema = build()
         return {"$ref": self._references[key]}
 
+    def add(self, name: str, mode: Mode, schema: Json) -> Json:
+        """Define a schema that belongs to no type, and return a reference to it."""
+        reference = f"#/pending/added{next(self._numbers)}"
+        self._definitions[reference] = _Definition(_component_name(name), mode, {"title": name, **schema})
+        return {"$ref": reference}
+
     def define_proto(self, descriptor: Any, build: Callable[[], Json]) -> Json:
         """Return a reference to the definition of a protobuf message or enum. See `proto_schema`."""
         return self.define(descriptor, "serialization", build)
@@ -376,7 +382,11 @@ def _name_of(declared: object) -> str:
     """Return a valid component name for a type, such as ``Page_Order`` for ``Page[Order]``."""
     head, arguments = _parts_of(declared)
     own = getattr(head, "__name__", None) or getattr(declared, "full_name", "Value")
-    return "_".join([re.sub(r"[^A-Za-z0-9_.-]", "_", str(own)), *map(_name_of, arguments)])
+    return "_".join([_component_name(str(own)), *map(_name_of, arguments)])
+
+
+def _component_name(text: str) -> str:
+    return re.sub(r"[^A-Za-z0-9_.-]", "_", text)
 
 
 def _parts_of(declared: object) -> Subscript:
