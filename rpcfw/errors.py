@@ -82,6 +82,7 @@ class RpcError(CopiedError):
     """
 
     names_nodes = False
+    _public_form: Any = None  # see `rpcfw._core.public_errors`
 
     def __init__(
         self,

@@ -13,6 +13,7 @@ import secrets
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+from rpcfw._core.public_errors import FileTooLarge
 from rpcfw._core.runtime.disk import replace_file
 from rpcfw._imports import _keeper
 
@@ -53,7 +54,8 @@ async def write_file(
     cancelled, the temporary file is removed.
 
     Raises:
-        OSError: The file cannot be written, or the data exceeds `max_bytes`.
+        OSError: The file cannot be written, or the data exceeds `max_bytes`. If a method does not catch the latter,
+            the caller gets RESOURCE_EXHAUSTED, or status 413 over HTTP.
     """
     path, size = Path(path), 0
     part = path.with_name(f".{secrets.token_hex(8)}.part")
@@ -62,7 +64,9 @@ async def write_file(
         with file:
             async for piece in pieces:
                 if max_bytes is not None and size + len(piece) > max_bytes:
-                    raise OSError(errno.EFBIG, f"the file is larger than the limit of {max_bytes:,} bytes")
+                    raise FileTooLarge(
+                        errno.EFBIG, f"the file is larger than the limit of {max_bytes:,} bytes"
+                    )
                 size += await asyncio.to_thread(file.write, piece)
         await asyncio.to_thread(replace_file, part, path)
     except BaseException:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 from collections.abc import Awaitable, Callable
@@ -11,6 +12,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rpcfw._core.call import Call, outside_call
 from rpcfw._core.interface import is_async
+from rpcfw._core.public_errors import PublicForm, with_form
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
@@ -88,8 +90,8 @@ class Refreshed(Generic[T]):
             ) from None
         if failure is not None:
             failed = f"failed to fetch {self._what} after {ATTEMPTS} attempts"
-            message = f"{failed}: {failure.reason}"
-            raise RpcError(Code.UNAVAILABLE, message, executed=False) from failure.error
+            error = RpcError(Code.UNAVAILABLE, f"{failed}: {failure.reason}", executed=False)
+            raise with_form(error, PublicForm(failed, logging.INFO)) from failure.error
 
     async def _run(self) -> _Failure | None:
         _current.set(self)

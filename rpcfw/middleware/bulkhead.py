@@ -9,6 +9,7 @@ from typing import Any
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_mapping, check_number
 from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.public_errors import with_advice
 from rpcfw.health import WATCH
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.priority import Priority, priority_of
@@ -79,11 +80,12 @@ class Bulkhead:
                 slots = known[service] = Concurrency(math.ceil(self._max_running * share))
             priority = priority_of(call) if call.metadata_bytes else _NORMAL
             if not slots.enter(priority):
-                raise refusal(
-                    call,
+                why = (
                     f"too many concurrent calls to {service}: {slots.running:,} are in progress, and the service is "
-                    f"limited to {slots.limit:,} of {self._max_running:,} slots. Try again later, use another "
-                    "server, or increase the service's share in Bulkhead",
+                    f"limited to {slots.limit:,} of {self._max_running:,} slots. Try again later or use another server"
+                )
+                raise with_advice(
+                    refusal(call, why), "increase the service's share in Bulkhead", separator=", or "
                 )
             try:
                 result = await handler(call)

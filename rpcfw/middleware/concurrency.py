@@ -10,6 +10,7 @@ from typing import Any
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
 from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.public_errors import with_advice
 from rpcfw.errors import RpcError
 from rpcfw.health import HEALTH, WATCH
 from rpcfw.limiter.concurrency import Concurrency
@@ -137,5 +138,6 @@ class ConcurrencyLimit:
             share += f" ({priority.name.lower()} calls may use {slots.ceiling(priority):,})"
         queue = f", {slots.waiting:,} of {slots.queue:,} calls are queued" if slots.queue else ""
         late = f", the expected wait is {expected_s:.3g} s" if expected_s else ""
-        end = "; retry later or on another server, or increase max_running"
-        return refusal(call, f"{share}{queue}{late}{f'; {why}' if why else ''}{end}")
+        end = "; retry later or on another server"
+        error = refusal(call, f"{share}{queue}{late}{f'; {why}' if why else ''}{end}")
+        return with_advice(error, "increase max_running", separator=", or ")

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.items import WatchedItems, through
+from rpcfw._core.public_errors import PublicForm, with_form
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
@@ -32,7 +33,8 @@ class ErrorCodes:
 
     Args:
         codes: The code for each exception type.
-        expose: The keys of `codes` whose exception text is sent to the caller. Otherwise, only its type is named.
+        expose: The keys of `codes` whose exception text is sent to the caller. Otherwise, rpcfw's clients learn its
+            type, and other callers only the code.
     """
 
     _is_built_in = True
@@ -71,8 +73,10 @@ class ErrorCodes:
         code, summary = self._codes[kind], f"{call.method.path} failed with {type(cause).__name__}"
         level = logging.ERROR if code in _SERVER_FAULTS else logging.DEBUG
         counting_repeats(logger, call.method.path, error).log(level, "%s", summary, exc_info=error)
-        text = str(cause) if kind in self._exposed else ""
-        raise RpcError(code, text or summary, executed=True) from error
+        if kind in self._exposed and str(cause):
+            raise RpcError(code, str(cause), executed=True) from error
+        public = PublicForm(code.name.lower().replace("_", " "))
+        raise with_form(RpcError(code, summary, executed=True), public) from error
 
 
 def _check(codes: Any, expose: Any) -> None:

@@ -7,14 +7,16 @@ sent in dev mode. The protocol decides how errors are encoded.
 from __future__ import annotations
 
 import asyncio
+import logging
 import traceback
 from typing import TypeGuard
 
-from rpcfw._core.codec import MessageError
+from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
+from rpcfw._core.public_errors import PublicForm, internal, public_form, translated, with_form
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._core.tree import node_of
@@ -53,7 +55,7 @@ def caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exce
     This never raises. Details that are withheld from the caller are logged.
     """
     try:
-        return _caller_error(codec, error, dev=dev)
+        return _caller_error(codec, translated(error, codec.spec.raises), dev=dev)
     except Exception as problem:  # the error's __str__ may fail, and its fields may hold anything
         return unreadable_exception(codec, error, problem)
 
@@ -62,7 +64,7 @@ def unreadable_exception(codec: MethodCodec, error: BaseException, problem: Exce
     """Log that a handler's exception could not be serialized, and return an INTERNAL error to send instead."""
     what = f"{codec.path} failed with {type(error).__name__}, which cannot be serialized: {type(problem).__name__}"
     counting_repeats(logger, what, problem).error("%s", what, exc_info=problem)
-    return RpcError(Code.INTERNAL, what)
+    return internal(RpcError(Code.INTERNAL, what), is_logged=True)
 
 
 def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exception:
@@ -71,7 +73,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
     if isinstance(error, RpcError):  # the handler ran, even if the downstream call did not
         # Drop a downstream server's redirect: its target does not serve this service.
         details = {name: value for name, value in error.details.items() if name != REDIRECT_TO}
-        own = RpcError(error.code, error.message, details, executed=True)
+        own = with_form(RpcError(error.code, error.message, details, executed=True), public_form(error))
         return outward(codec.path, own, error, dev=dev)
     declared = declared_as(codec, error)
     if declared is not None and isinstance(error, Exception):
@@ -89,7 +91,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
     details = outage_details(error) if is_step else {}
     if not dev:
         message = f"{codec.path} failed with {type(error).__name__}{UNDECLARED}"
-        return RpcError(Code.UNKNOWN, message, details)
+        return internal(RpcError(Code.UNKNOWN, message, details), is_logged=True)
     failure = RpcError(Code.UNKNOWN, f"{codec.path} failed: {type(error).__name__}: {error}", details)
     failure.remote_traceback = "".join(traceback.format_exception(error))
     return failure
@@ -115,7 +117,8 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
     )
     message = f"{path}: a downstream call failed; see the server's log for details"
     details = {name: value for name, value in answer.details.items() if name in _FOR_RETRIES}
-    return RpcError(error.code, message, details, executed=answer.executed)
+    hidden = RpcError(error.code, message, details, executed=answer.executed)
+    return with_form(hidden, PublicForm(f"{path}: a downstream call failed"))
 
 
 def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) -> RpcError:
@@ -126,7 +129,16 @@ def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) 
     counting_repeats(logger, codec.path, error).error(
         "%s raised %s with an invalid field: %s", codec.path, type(error).__name__, problem
     )
-    return RpcError(Code.INTERNAL, f"{codec.path} raised {type(error).__name__}: {problem.summary}")
+    message = f"{codec.path} raised {type(error).__name__}: {problem.summary}"
+    return internal(RpcError(Code.INTERNAL, message), is_logged=True)
+
+
+def without_limit_advice(error: RpcError, cause: Exception) -> RpcError:
+    """Return the error for a request that cannot be decoded. If it is too large, hide how to raise the limit."""
+    if not isinstance(cause, MessageTooLarge):
+        return error
+    message = "decoding the message would use too much memory; send less data at a time, or use a stream"
+    return with_form(error, PublicForm(message, logging.INFO))
 
 
 def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
@@ -143,9 +155,7 @@ def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:
 
 
 def how_to_declare(error: BaseException) -> str:
-    """Return a log hint for an undeclared `ServiceError` or `HTTPException`, or "" for any other exception."""
-    if type(error).__name__ == "HTTPException" and hasattr(error, "status_code"):
-        return "; to set the HTTP status, raise rpcfw.RpcError or a declared error instead"
+    """Return a log hint for an undeclared `ServiceError`, or "" for any other exception."""
     if not isinstance(error, ServiceError):
         return ""
     name = type(error).__name__

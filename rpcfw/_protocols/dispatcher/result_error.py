@@ -9,6 +9,7 @@ from rpcfw._core.call import Handler
 from rpcfw._core.codec import MessageError
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.public_errors import internal
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
@@ -34,7 +35,7 @@ def result_error(
     hint = "; is a `return` statement missing?" if result is None else ""
     _log(codec, handler, f"{problem}{hint}", declared)
     message = f"{codec.path}: the result does not match the declared type {declared}: {problem.summary}{hint}"
-    return RpcError(Code.INTERNAL, message)
+    return internal(RpcError(Code.INTERNAL, message), is_logged=True)
 
 
 def no_stream_error(codec: MethodCodec, handler: Handler, result: Any) -> RpcError:
@@ -43,7 +44,7 @@ def no_stream_error(codec: MethodCodec, handler: Handler, result: Any) -> RpcErr
         f"the result must be an async iterator, not {type(result).__name__}; use `async def` with `yield`"
     )
     _log(codec, handler, problem, "a stream")
-    return RpcError(Code.INTERNAL, f"{codec.path}: {problem}")
+    return internal(RpcError(Code.INTERNAL, f"{codec.path}: {problem}"), is_logged=True)
 
 
 def _log(codec: MethodCodec, handler: Handler | None, problem: str, declared: str) -> None:

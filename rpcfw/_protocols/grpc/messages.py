@@ -8,6 +8,7 @@ import zlib
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
 from typing import Any, Final
 
+from rpcfw._core.public_errors import with_advice
 from rpcfw._core.runtime.clock import clock_of
 from rpcfw._protocols.http.encodings import compress
 from rpcfw.errors import Code, RpcError
@@ -35,10 +36,10 @@ def frame(message: bytes, use_gzip: bool = False) -> bytes:
 
 def too_large(limit: int) -> RpcError:
     """Return the error for a message that exceeds `max_message_bytes`."""
-    return RpcError(
-        Code.RESOURCE_EXHAUSTED,
-        f"the message exceeds the limit of {limit:,} bytes; use a stream, or increase max_message_bytes",
+    error = RpcError(
+        Code.RESOURCE_EXHAUSTED, f"the message exceeds the limit of {limit:,} bytes; use a stream"
     )
+    return with_advice(error, "increase max_message_bytes", separator=", or ")
 
 
 def decompress(data: bytes, limit: int) -> bytes:

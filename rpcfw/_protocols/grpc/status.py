@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
 from rpcfw._core.codec import MessageError
+from rpcfw._core.public_errors import public_message
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
 from rpcfw._protocols.http.errors import EXECUTED, UnsafeToRetry
@@ -72,8 +73,13 @@ def encode_base64(data: bytes) -> str:
     return base64.b64encode(data).decode().rstrip("=")
 
 
-def status_of(error: Exception, method: ServedMethod | None, codec: ProtoMethod | None) -> Status:
-    """Return the status for an `RpcError`, or for an error that the method declares."""
+def status_of(
+    error: Exception, method: ServedMethod | None, codec: ProtoMethod | None, *, is_public: bool = True
+) -> Status:
+    """Return the status for an `RpcError`, or for an error that the method declares.
+
+    Unless `is_public` is false, the message is the one for callers other than rpcfw's own clients.
+    """
     if not isinstance(error, RpcError):
         assert method is not None
         assert codec is not None
@@ -90,6 +96,7 @@ def status_of(error: Exception, method: ServedMethod | None, codec: ProtoMethod 
         except Exception as problem:
             error = unreadable_exception(method.codec, error, problem)
     code = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else error.code
+    message = public_message(error) if is_public else error.message
     plain = {name: value for name, value in error.details.items() if name not in (DETAILS, REDIRECT_TO)}
     if error.remote_traceback:
         plain["traceback"] = error.remote_traceback[-_MAX_MESSAGE_BYTES:]
@@ -105,8 +112,8 @@ def status_of(error: Exception, method: ServedMethod | None, codec: ProtoMethod 
                 _packed(error_details_pb2.ErrorInfo(reason=error.code.name, domain=_DOMAIN, metadata=values))
             )
     except (TypeError, ValueError, OverflowError, RecursionError):
-        return Status(code, f"{error.message} (the details cannot be serialized)")
-    return Status(code, str(error.message), details, DETAILS in error.details)
+        return Status(code, f"{message} (the details cannot be serialized)")
+    return Status(code, str(message), details, DETAILS in error.details)
 
 
 def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
+from rpcfw._core.public_errors import with_advice
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.dispatcher.host import TimeLimits
 from rpcfw._protocols.http.connection import MIN_BODY_RATE
@@ -22,8 +23,8 @@ Send = Callable[[Message], Awaitable[None]]
 
 _SLASH: Final = re.compile("/|%2[Ff]")
 _ENCODED_SEGMENTS: Final = re.compile("/[^/]*%2F(.*%2F)?[^/]*", re.IGNORECASE)
-_TRUNCATED: Final = (
-    "the request body is incomplete; uvicorn drops the body of a request with an Upgrade header, "
+_UPGRADE_ADVICE: Final = (
+    "uvicorn drops the body of a request with an Upgrade header, "
     "so use HTTP/1.1 in the client or start the server with `uvicorn --http h11`"
 )
 
@@ -121,7 +122,8 @@ class AsgiExchange(Exchange):
                 read_by = latest if self.is_upload else min(latest, read_by + len(body) / MIN_BODY_RATE)
                 received += len(body)
                 if not message.get("more_body") and self._is_truncated(received):
-                    fail_request(self, HttpError(400, _TRUNCATED))
+                    error = HttpError(400, "the request body is incomplete")
+                    fail_request(self, with_advice(error, _UPGRADE_ADVICE))
                     break
                 if body and self.listener is not None:
                     self.listener.on_body(body)

@@ -18,6 +18,7 @@ from rpcfw._core.interface import REQUIRED
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.traits import serializers_of
 from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.dispatcher.outcomes import without_limit_advice
 from rpcfw._protocols.dispatcher.result_error import result_error
 from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding
 from rpcfw._protocols.http.errors import InvalidRequest
@@ -235,7 +236,8 @@ class OperationCodec:
         for parameter in self.operation.parameters:
             message = message.replace(identifier(parameter), parameter.name)
             field = field.replace(identifier(parameter), parameter.name)
-        return RpcError(Code.INVALID_ARGUMENT, message, {"field": field} if field else None)
+        invalid = RpcError(Code.INVALID_ARGUMENT, message, {"field": field} if field else None)
+        return without_limit_advice(invalid, error)
 
     def invalid_request(
         self, error: MessageError, path_values: Sequence[str], query: str, body: bytes | FormParts | None

@@ -18,6 +18,7 @@ from urllib.parse import quote
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import encode_json
 from rpcfw._core.metadata import Metadata
+from rpcfw._core.public_errors import with_advice
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.host import Host
@@ -148,7 +149,8 @@ async def _send_file(exchange: Exchange, file: _File, document_url: str) -> None
     try:
         data = await asyncio.to_thread(_read, file.name)
     except OSError:
-        send_error(exchange, HttpError(501, "/docs requires Swagger UI; run: pip install 'rpcfw[http]'"))
+        error = HttpError(501, "/docs requires Swagger UI")
+        send_error(exchange, with_advice(error, "run: pip install 'rpcfw[http]'"))
         return
     if file.name == _PAGE:  # the URL is relative, because a proxy may add a prefix
         data = data.replace(b"DOCUMENT_URL", html.escape(f".{document_url}").encode())

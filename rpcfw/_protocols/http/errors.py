@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -13,10 +13,11 @@ from rpcfw._core.codec import MessageError, encode_json, json_encoder
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.interface.http_mapping import STATUS_OF, status_of_declared
 from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.public_errors import INTERNAL_ERROR, public_form, public_message, with_form
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
-from rpcfw._protocols.http.exchange import Exchange, Headers
+from rpcfw._protocols.http.exchange import CHALLENGE, Exchange, Headers, header_value, is_settable
 from rpcfw.errors import Code, RpcError, error_info
 
 _CODE_OF: Final = {
@@ -49,6 +50,7 @@ class InvalidRequest(HttpError):
     def __init__(self, error: RpcError, fields: Callable[[], Sequence[Any]]) -> None:
         super().__init__(400, error.message)
         self.details, self.fields = error.details, fields
+        with_form(self, public_form(error))
 
 
 class UnsafeToRetry(HttpError):
@@ -58,6 +60,7 @@ class UnsafeToRetry(HttpError):
         super().__init__(500, error.message)
         self.code, self.executed, self.details = error.code, None, {**error.details, "outcome": "unknown"}
         self.details.pop("retry_after_s", None)
+        with_form(self, public_form(error))
 
 
 def error_response(
@@ -73,26 +76,41 @@ def error_response(
             error = unsendable(codec, error, problem)
         except Exception as problem:
             error = unreadable_exception(codec, error, problem)
-    headers: list[tuple[str, str]] = [*JSON_HEADERS]
-    message, details = error.message, error.details
-    if error.code is Code.UNKNOWN and not dev:  # the message names the exception's class
-        message, details = "internal server error", {}
+    message, details = (error.message if dev else public_message(error)), error.details
+    if error.code is Code.UNKNOWN and not dev:  # the message may name an exception of another server
+        message, details = INTERNAL_ERROR, {}
     elif dev and error.remote_traceback:
         details = {**details, "traceback": error.remote_traceback}
+    try:
+        body = _body(error.code, error.code.name, message, details)
+    except Exception:
+        body = _body(error.code, error.code.name, f"{message} (the details cannot be serialized)", {})
+    status, own = _status_and_headers(error)
+    defaults = [pair for pair in _default_headers(error, details) if pair[0] not in dict(own)]
+    return status, [*defaults, *own], body
+
+
+def _status_and_headers(error: RpcError) -> tuple[int, Headers]:
+    if isinstance(error, HttpError):
+        return error.status, error.headers
+    form = public_form(error)
+    if form is None or form.status is None:
+        return STATUS_OF[error.code], ()
+    # The server describes the body itself. A header that cannot be sent must not hide the error.
+    sendable = [(name, value) for name, value in form.headers if is_settable(name) and name != "content-type"]
+    return form.status, [(name, header_value(value)) for name, value in sendable]
+
+
+def _default_headers(error: RpcError, details: Mapping[str, Any]) -> Headers:
+    headers = [*JSON_HEADERS]
     if error.code is Code.UNAUTHENTICATED:
-        headers.append(("www-authenticate", "Bearer"))
+        headers.append(CHALLENGE)
     if error.executed is False:
         headers.append((EXECUTED, "false"))
     wait_s = details.get("retry_after_s")
     if isinstance(wait_s, int | float) and 0 <= wait_s < math.inf:
         headers.append(("retry-after", str(math.ceil(wait_s))))
-    try:
-        body = _body(error.code, error.code.name, message, details)
-    except Exception:
-        body = _body(error.code, error.code.name, f"{message} (the details cannot be serialized)", {})
-    if isinstance(error, HttpError):
-        return error.status, [*headers, *error.headers], body
-    return STATUS_OF[error.code], headers, body
+    return headers
 
 
 def send_error(exchange: Exchange, error: RpcError) -> None:

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import abc
 import itertools
+import re
+import string
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol
+from urllib.parse import quote
 
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import grouped
@@ -14,6 +17,25 @@ from rpcfw.errors import RpcError
 _KEPT_HEADERS: Final = 32
 _KEPT_HEADER_BYTES: Final = 2048
 _NOT_IN_MEMO: Final = frozenset([":path", "content-length", "grpc-timeout"])
+_NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
+_PRINTABLE: Final = string.punctuation + " "
+FRAMING: Final = frozenset(
+    [
+        "connection",
+        "content-encoding",
+        "content-length",
+        "expect",
+        "keep-alive",
+        "proxy-connection",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+    ]
+)
+"""The headers that describe the connection or the transfer of a body, which only the server sets."""
+CHALLENGE: Final = ("www-authenticate", "Bearer")
+WITHOUT_BODY: Final = (204, 205, 304)
 
 Headers = Sequence[tuple[str, str]]
 """Response headers. Names are lowercase, and values contain no control characters."""
@@ -104,7 +126,10 @@ class Exchange(abc.ABC):
 
     def format_error(self, default: Response, error: Exception) -> Response:
         """Return the response for an error, after the error hook has run."""
-        return default if self.error_format is None else self.error_format(default, error, self.spec)
+        status, headers, body = default
+        if self.error_format is not None and status not in WITHOUT_BODY:
+            status, headers, body = self.error_format(default, error, self.spec)
+        return status, with_challenge(status, headers), body
 
     def with_extra(self, headers: Headers) -> tuple[tuple[str, str], ...]:
         """Return the headers of a response, followed by `extra_headers`."""
@@ -150,6 +175,23 @@ class Exchange(abc.ABC):
 
 Application = Callable[[Exchange], None]
 """Handles a request. It is called once the request headers have been received."""
+
+
+def is_settable(name: str) -> bool:
+    """Return whether an application may set a response header of this name."""
+    return bool(_NAME.fullmatch(name)) and name not in FRAMING
+
+
+def header_value(text: str) -> str:
+    """Percent-encode all characters except printable ASCII, so that a value can never start a new header line."""
+    return quote(text, _PRINTABLE, errors="replace").strip()
+
+
+def with_challenge(status: int | None, headers: Headers) -> Headers:
+    """Return the headers of a response, with the WWW-Authenticate header that status 401 requires (RFC 9110)."""
+    if status != 401 or CHALLENGE[0] in dict(headers):
+        return headers
+    return [*headers, CHALLENGE]
 
 
 def header_text(value: bytes) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import parse_qs
 
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.public_errors import PublicForm, with_advice, with_form
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.calls import ExchangeContext, HttpCall, body_too_large
@@ -139,10 +140,8 @@ class Gateway:
             return operation, values
         if operation is None and exchange.path.startswith(exchange.raw_path.rpartition("/")[0]):
             return meant  # only the last segment differs
-        raise HttpError(
-            400,
-            "the parent application reads %2F as a separator; declare the parameter as {name:path} to allow it",
-        )
+        error = HttpError(400, "the parent application reads %2F as a separator")
+        raise with_advice(error, "declare the parameter as {name:path} to allow it")
 
     def _call(
         self, exchange: Exchange, operation: Operation, values: Sequence[str], metadata: bytes
@@ -186,7 +185,8 @@ class Gateway:
         """Return the codec, the request's type and charset, the response's type, and whether the request is gzipped."""
         codec, stream = self._codecs[operation], operation.method.stream_parameter
         if isinstance(codec, str):
-            raise RpcError(Code.UNIMPLEMENTED, codec)
+            public = PublicForm(f"{operation.method.path} is not available over HTTP")
+            raise with_form(RpcError(Code.UNIMPLEMENTED, codec), public)  # the reason was logged at startup
         media_type, charset = parse_content_type(content_type)
         coding = coding or "identity"
         if operation.form:

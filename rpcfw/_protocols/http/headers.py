@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import base64
-import re
-import string
 from collections.abc import Iterator, Mapping
 from typing import Final
-from urllib.parse import quote
 
 import msgspec
 
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
 from rpcfw._core.metadata import Metadata, merge_headers, pack_metadata, parts_of, repeated
+from rpcfw._core.public_errors import internal
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.exchange import Exchange, Headers
+from rpcfw._protocols.http.exchange import FRAMING, Exchange, Headers, header_value, is_settable
 from rpcfw.errors import Code, RpcError
 from rpcfw.limiter import PRIORITY
 
@@ -25,21 +23,7 @@ RESERVED_METADATA: Final = {"idempotency-key": KEY, "rpcfw-priority": PRIORITY}
 """The headers that stand for reserved metadata keys, which are not valid header names."""
 
 _RESERVED: Final = frozenset(RESERVED_METADATA)
-_FRAMING: Final = frozenset(
-    [
-        "connection",
-        "content-encoding",
-        "content-length",
-        "expect",
-        "keep-alive",
-        "proxy-connection",
-        "te",
-        "trailer",
-        "transfer-encoding",
-        "upgrade",
-    ]
-)
-_SPECIAL: Final = _FRAMING | {
+_SPECIAL: Final = FRAMING | {
     *RESERVED_METADATA,
     "accept-encoding",
     "content-type",
@@ -54,8 +38,6 @@ _SPECIAL: Final = _FRAMING | {
 _FRAMING_FIX: Final = (
     "the server controls this header, and sends downloads in chunks unless set_response() sets their length"
 )
-_NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
-_PRINTABLE: Final = string.punctuation + " "
 _MAX_VALUES: Final = 1000
 _pack = msgspec.msgpack.Encoder().encode
 
@@ -122,23 +104,21 @@ def timeout_of(header: str) -> float:
 def headers_of(metadata: Metadata) -> Iterator[tuple[str, str]]:
     """Yield the response headers for reply metadata.
 
-    Bytes are sent as base64, with ``-bin`` appended to the name. Characters other than printable ASCII are
-    percent-encoded, so a value can never start a new header line.
+    Bytes are sent as base64, with ``-bin`` appended to the name.
 
     Raises:
         RpcError: INTERNAL if a key cannot be used as a header name.
     """
     for name, value in [(name, part) for name, whole in metadata.items() for part in parts_of(whole)]:
-        if not _NAME.fullmatch(name) or name in _FRAMING:
-            fix = _FRAMING_FIX if name in _FRAMING else "use lowercase letters, digits and hyphens"
-            raise RpcError(
-                Code.INTERNAL, f"the reply metadata key {name!r} is not allowed as an HTTP header name; {fix}"
-            )
+        if not is_settable(name):
+            fix = _FRAMING_FIX if name in FRAMING else "use lowercase letters, digits and hyphens"
+            message = f"the reply metadata key {name!r} is not allowed as an HTTP header name; {fix}"
+            raise internal(RpcError(Code.INTERNAL, message))
         if isinstance(value, bytes) or name.endswith("-bin"):
             data = value if isinstance(value, bytes) else value.encode()
             yield f"{name.removesuffix('-bin')}-bin", base64.b64encode(data).decode()
         else:
-            yield name, quote(value, _PRINTABLE, errors="replace").strip()
+            yield name, header_value(value)
 
 
 def with_defaults(defaults: Headers, own: Headers) -> Headers:

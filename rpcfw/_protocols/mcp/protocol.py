@@ -13,6 +13,7 @@ from rpcfw._core.checks.arguments import check_instance
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.markers import markers_of
+from rpcfw._core.public_errors import with_advice
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.host import Host
@@ -170,8 +171,8 @@ class Mcp(HttpProtocol):
         if exchange.path in self._resource.paths:
             self._resource.serve(exchange)
         elif exchange.path.removesuffix("/") != self.path:
-            problem = f"no route for {exchange.path!r:.200}; the MCP endpoint is {self.path}, and --http serves JSON"
-            send_error(exchange, HttpError(404, problem))
+            problem = f"no route for {exchange.path!r:.200}; the MCP endpoint is {self.path}"
+            send_error(exchange, with_advice(HttpError(404, problem), "--http serves JSON"))
         elif exchange.method == "POST":
             self._call(exchange)
         else:  # earlier clients try to open a stream with GET

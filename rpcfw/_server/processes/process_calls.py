@@ -23,6 +23,7 @@ from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, implemented_spec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import Principal, acting_for
+from rpcfw._core.public_errors import PublicForm, internal, public_form, translated, with_form
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
@@ -62,19 +63,19 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
             return outcome.result
         if outcome.changed:
             counting_repeats(logger, method.path).error("%s: %s", method.path, outcome.text)
-            raise RpcError(Code.UNAVAILABLE, f"{method.path}: {outcome.text}")
+            raise internal(RpcError(Code.UNAVAILABLE, f"{method.path}: {outcome.text}"), is_logged=True)
         if outcome.hook:
             what = f"{method.path}: {cls.__qualname__}.{outcome.hook} failed in a worker process"
             counting_repeats(logger, what).error(
                 "%s: %s: %s", what, outcome.name, outcome.text, exc_info=outcome.failure()
             )
-            raise RpcError(
-                Code.UNAVAILABLE, f"{what} with {outcome.name}; see the server's log for the traceback"
-            )
+            message = f"{what} with {outcome.name}; see the server's log for the traceback"
+            raise internal(RpcError(Code.UNAVAILABLE, message), is_logged=True)
         if outcome.error is not None:
             error = unpack_failure(codec, outcome.error, refused=False)
             if isinstance(error, RpcError):
                 error.origin = Origin.LOCAL  # the other process is a part of this server
+                with_form(error, outcome.public_form)
             raise error
         raise outcome.failure()
 
@@ -154,13 +155,12 @@ async def _in_process(
     try:
         return cast(_Outcome, await executors.run_in_process(next_work, deadline))
     except BrokenExecutor as error:
-        raise RpcError(
-            Code.UNAVAILABLE,
+        message = (
             f"{path}: a worker process terminated unexpectedly. It may have been killed, run out of memory or "
             "called os._exit(). Also check that the main script has an `if __name__ == '__main__':` guard. The "
-            "next call starts a new process pool",
-            {"outcome": "unknown"},
-        ) from error
+            "next call starts a new process pool"
+        )
+        raise internal(RpcError(Code.UNAVAILABLE, message, {"outcome": "unknown"})) from error
 
 
 class _Where(NamedTuple):
@@ -182,13 +182,16 @@ class _Where(NamedTuple):
 class _Outcome(NamedTuple):
     """The outcome of a call in another process.
 
-    It holds an encoded result, an encoded error for the caller, or the name, text and traceback of another exception.
+    It holds an encoded result, an encoded error for the caller with its public form, or the name, text and traceback of
+    another exception.
+
     `hook` names the `on_process_start` method that raised the exception, if any. `changed` means that the service's
     source differs from the server's. `needs` requests a copy of the service that includes these large attributes.
     """
 
     result: bytes | None = None
     error: bytes | None = None
+    public_form: PublicForm | None = None
     name: str = ""
     text: str = ""
     trace: str = ""
@@ -287,8 +290,10 @@ def _run_in_process(
             result = asyncio.run(_awaited(result))
         return _Outcome(result=_encoded(codec, result))
     except BaseException as error:  # even SystemExit, which would otherwise be pickled
-        if codec is not None and (isinstance(error, RpcError) or declared_as(codec, error) is not None):
-            return _Outcome(error=pack_failure(codec, error, dev=False))
+        if codec is not None:
+            sent = translated(error, codec.spec.raises)
+            if isinstance(sent, RpcError) or declared_as(codec, sent) is not None:
+                return _Outcome(error=pack_failure(codec, sent, dev=False), public_form=public_form(sent))
         trace = "".join(traceback.format_exception(error))
         return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)
     finally:
@@ -322,9 +327,8 @@ def _decoded(codec: MethodCodec, data: bytes) -> Any:
 
 
 def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
-    return RpcError(
-        Code.INTERNAL, f"{codec.path}: the result does not match the declared return type: {problem.summary}"
-    )
+    message = f"{codec.path}: the result does not match the declared return type: {problem.summary}"
+    return internal(RpcError(Code.INTERNAL, message))
 
 
 def _text(error: BaseException) -> str:

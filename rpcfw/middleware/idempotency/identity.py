@@ -12,6 +12,7 @@ import msgspec
 from rpcfw._core.call import Call
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.principal import NOBODY
+from rpcfw._core.public_errors import with_advice
 from rpcfw._core.references import REFERENCE_KEY
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError
@@ -80,9 +81,11 @@ def reused_key(call: Call) -> RpcError:
     error = RpcError(
         Code.INVALID_ARGUMENT,
         f"{call.method.path}: the key {key!r} was already used with other arguments{or_object}, so this call "
-        "was not run; use a unique idempotency key for each call. If this is a retry, the first attempt may have run: "
-        "a value from a default_factory or a hook differs each time, so always send it",
+        "was not run; use a unique idempotency key for each call. If this is a retry, the first attempt may have run",
         executed=False,
+    )
+    with_advice(
+        error, "a value from a default_factory or a hook differs each time, so always send it", separator=": "
     )
     if call.method.oneway:  # the caller gets no reply
         get_logger("rpcfw").warning("%s", error.message)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.public_errors import internal, translated
 from rpcfw._core.snapshot import copy_error
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
@@ -54,7 +55,8 @@ def error_to_keep(method: MethodSpec, error: Exception) -> Exception:
 
     An `RpcError` or an exception that the method declares is copied. Any other exception becomes an `UNKNOWN` error.
     """
-    if isinstance(error, (RpcError, *method.raises)):
-        return copy_error(error)
+    sent = translated(error, method.raises)
+    if isinstance(sent, (RpcError, *method.raises)):
+        return copy_error(sent)
     message = f"{method.path} failed with {type(error).__name__}; the server's log has the traceback"
-    return RpcError(Code.UNKNOWN, message, executed=True)
+    return internal(RpcError(Code.UNKNOWN, message, executed=True), is_logged=True)

@@ -13,6 +13,7 @@ import msgspec
 from rpcfw._core.codec import encode_value
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.method_codec import codec_of
+from rpcfw._core.public_errors import PublicForm, internal, public_form, with_form
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.middleware.idempotency.outcome import Outcome
 
@@ -77,6 +78,8 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
         if isinstance(error, RpcError):
             flags = error.origin.value, error.executed, error.names_nodes
             fields["error"] = int(error.code), error.message, encode_value(error.details), *flags
+            if form := public_form(error):  # release 0.4.0 ignores this key
+                fields["public"] = form._asdict()
         elif error is not None:
             cls = next(cls for cls in type(error).__mro__ if cls in method.raises)
             codec = codec_of(method, stored=True).errors[cls.__name__]
@@ -89,7 +92,7 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
         if isinstance(error, RpcError) and error.details:
             error = RpcError(error.code, error.message, origin=error.origin, executed=error.executed)
         else:
-            error = RpcError(Code.INTERNAL, message, executed=True)
+            error = internal(RpcError(Code.INTERNAL, message, executed=True), is_logged=True)
         return encode_outcome(method, Outcome(error=error, digest=outcome.digest))
 
 
@@ -103,6 +106,8 @@ def decode_outcome(method: MethodSpec, data: bytes) -> Outcome:
         error = RpcError(Code(code), message, details, origin=Origin(origin), executed=executed)
         if names_nodes:
             error.names_nodes = True
+        if "public" in fields:
+            with_form(error, PublicForm(**fields["public"]))
     elif "declared" in fields:
         name, values = fields["declared"]
         error = codec_of(method, stored=True).errors[name].decode(values)

@@ -16,7 +16,7 @@ from rpcfw._protocols.grpc.messages import ENCODINGS, MIN_GZIP_BYTES, frame, pac
 from rpcfw._protocols.grpc.status import Status, encode_base64
 from rpcfw._protocols.http.encodings import JSON, compress, parse_content_type
 from rpcfw._protocols.http.errors import JSON_HEADERS
-from rpcfw._protocols.http.exchange import Exchange, Headers
+from rpcfw._protocols.http.exchange import Exchange, Headers, with_challenge
 from rpcfw.errors import Code, RpcError
 
 WEB_TEXT: Final = "application/grpc-web-text"
@@ -149,7 +149,8 @@ class ConnectUnary(Dialect):
 
 def send_connect_error(exchange: Exchange, http_status: int, headers: Headers, status: Status) -> None:
     """Send an error as the whole response."""
-    exchange.respond(http_status, [*JSON_HEADERS, *headers], json.dumps(_connect_error(status)).encode())
+    every = with_challenge(http_status, [*JSON_HEADERS, *headers])
+    exchange.respond(http_status, every, json.dumps(_connect_error(status)).encode())
 
 
 def _connect_error(status: Status) -> dict[str, Any]:

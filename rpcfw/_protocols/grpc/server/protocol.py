@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Collection, Sequence
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.public_errors import with_advice
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
@@ -176,8 +177,12 @@ class Grpc(HttpProtocol):
         if not (http.policy if http else self._policy).allows(exchange):
             return
         if dialect is None or not dialect.is_for_browsers:
-            fix = "use gRPC over HTTP/2, gRPC-Web or Connect, or enable plain HTTP with --http or rpcfw.http.Http()"
-            send_error(exchange, HttpError(415, f"unsupported request; {fix}"))
+            advice = "enable plain HTTP with --http or rpcfw.http.Http()"
+            error = HttpError(415, "unsupported request; use gRPC over HTTP/2, gRPC-Web or Connect")
+            send_error(
+                exchange,
+                with_advice(error, advice, separator=", or "),
+            )
         else:
             self._call(exchange, dialect, route)
 

@@ -15,6 +15,7 @@ import msgspec
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
+from rpcfw._core.public_errors import with_advice
 from rpcfw._protocols.grpc.messages import decompress
 from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 from rpcfw._protocols.grpc.server.standard import Route
@@ -55,10 +56,8 @@ class GetCall(GrpcCall, eq=False):
         if site not in ("same-origin", "none") and "access-control-allow-origin" not in dict(
             exchange.extra_headers
         ):
-            raise HttpError(
-                403,
-                f"the origin {headers.get('origin', 'null')!r:.100} is not allowed; add it to cors_origins",
-            )
+            error = HttpError(403, f"the origin {headers.get('origin', 'null')!r:.100} is not allowed")
+            raise with_advice(error, "add it to cors_origins")
         exchange.extra_headers = [*exchange.extra_headers, ("vary", "Accept-Encoding")]
         try:
             data = query["message"].encode("latin-1")

@@ -14,10 +14,11 @@ import msgspec
 from rpcfw._core.codec import json_encoder
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import function_behind, name_of, warn_once
+from rpcfw._core.public_errors import AUTHENTICATION_REQUIRED
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Choice, Node, Union, node_of
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry
-from rpcfw._protocols.http.exchange import Headers
+from rpcfw._protocols.http.exchange import WITHOUT_BODY, Headers
 from rpcfw.errors import Code
 
 _RETRIED: Final = (408, 409, 429, 502, 503, 504)
@@ -117,7 +118,7 @@ class ErrorFormat:
             if (answer := self._hook(Failure(default[0], *parts, error, method, fields))) is None:
                 return default
             status, body = answer
-            if not (isinstance(status, int) and 200 <= status <= 599) or status in (204, 205, 304):
+            if not (isinstance(status, int) and 200 <= status <= 599) or status in WITHOUT_BODY:
                 raise ValueError(f"expected a status that allows a body, got {status!r}")
             declared = self.bodies.get(status) or self.bodies.get(None, [])
             is_exact = len(declared) == 1 and (status not in self.bodies or None not in self.bodies)
@@ -154,4 +155,6 @@ def fastapi_errors(failure: Failure) -> tuple[Literal[422], HTTPValidationError]
         return 422, HTTPValidationError(detail=failure.fields)
     if isinstance(failure.error, HttpError) and failure.status in (404, 405):
         return failure.status, HTTPError(detail=http.HTTPStatus(failure.status).phrase)
+    if failure.message == AUTHENTICATION_REQUIRED:
+        return failure.status, HTTPError(detail="Not authenticated")
     return failure.status, HTTPError(detail=failure.details.get("detail", failure.message))

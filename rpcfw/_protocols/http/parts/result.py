@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._protocols.http.encodings import parse_content_type
+from rpcfw._protocols.http.exchange import WITHOUT_BODY
 from rpcfw._protocols.http.json_types import is_bytes, members_of, message_shapes
 from rpcfw.errors import InterfaceError
 
-WITHOUT_BODY: Final = (204, 205, 304)
 _RESERVED_EVENTS: Final = ("started", "end", "error")
 
 EventSource = str | Callable[[Any], object]

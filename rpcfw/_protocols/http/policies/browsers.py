@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from rpcfw._core.public_errors import with_advice
 from rpcfw._protocols.http.encodings import FORMS, parse_content_type
 from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
@@ -70,9 +71,8 @@ class BrowserPolicy:
                 headers.get("host", "localhost")
             ):
                 fix = f"add it to {self._owner}(allowed_hosts=[...]) or pass --allowed-host"
-                send_error(
-                    exchange, HttpError(403, f"the host {headers['host']!r:.100} is not allowed; {fix}")
-                )
+                error = HttpError(403, f"the host {headers['host']!r:.100} is not allowed")
+                send_error(exchange, with_advice(error, fix))
                 return False
             exchange.memo[self] = True
         if self._origins:
@@ -89,7 +89,9 @@ class BrowserPolicy:
             is_denied |= not (is_own or exchange.parent_allows(origin, has_credentials=True))  # no "*"
         if is_denied and not is_listed:
             fix = f"add it to {self._owner}(cors_origins=[...]) or pass --cors-origin"
-            send_error(exchange, HttpError(403, f"the origin {origin!r:.100} is not allowed; {fix}"))
+            send_error(
+                exchange, with_advice(HttpError(403, f"the origin {origin!r:.100} is not allowed"), fix)
+            )
             return False
         if is_open or is_listed:
             exchange.has_credentials = self._credentials

@@ -54,7 +54,7 @@ class _Entry(NamedTuple):
 
 
 def fastapi_operation_id(method: MethodSpec, route: Route) -> str:
-    """Name an operation as FastAPI does, as in ``read_item_items__id__get``. Pass this as ``Http(operation_id=...)``."""
+    """Name an operation as FastAPI does, as in ``read_item_items__id__get``. Use it as ``Http(operation_id=...)``."""
     path = PARAMETER.sub(r"{\1}", route.path)
     return re.sub(r"\W", "_", f"{method.attribute}{path}_{route.verb.lower()}")
 

@@ -9,6 +9,7 @@ from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
 from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
 from rpcfw._core.tree import Record, node_of
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
+from rpcfw._protocols.http.exchange import WITHOUT_BODY
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_types import (
@@ -23,7 +24,6 @@ from rpcfw._protocols.http.json_types import (
 from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.parts.form import FormFields
 from rpcfw._protocols.http.parts.query import QueryParameters
-from rpcfw._protocols.http.parts.result import WITHOUT_BODY
 from rpcfw._protocols.http.schemas.json_schema import (
     Json,
     Schemas,

@@ -19,6 +19,7 @@ from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import Metadata, merge_headers
+from rpcfw._core.public_errors import public_form
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import UNDECLARED
 from rpcfw._protocols.http.calls import HttpCall
@@ -111,7 +112,7 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
     if hook and (own := hook(default, error, spec)) is not default:
         return cast("Response", own)
     status, shown = default[0], msgspec.json.decode(default[2])
-    if type(error) is RpcError and error.code is Code.UNKNOWN and not error.message.endswith(UNDECLARED):
+    if type(error) is RpcError and error.code is Code.UNKNOWN and _is_deliberate(error):
         # Only undeclared exceptions are hidden.
         shown = msgspec.json.decode(error_response(error, dev=True)[2])
     code, plain = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]], shown["details"]
@@ -128,6 +129,11 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
         details.append(_detail(info.DESCRIPTOR.full_name, info.SerializeToString(), pool))
     body = {"code": code.value, "message": shown["message"], "details": details}
     return status, default[1], msgspec.json.encode(body)
+
+
+def _is_deliberate(error: RpcError) -> bool:
+    """Return whether this server's own code has chosen the message of an UNKNOWN error."""
+    return public_form(error) is None and not error.message.endswith(UNDECLARED)
 
 
 def _detail(name: str, data: bytes, pool: TypeFinder) -> Any:
