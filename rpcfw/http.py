@@ -9,6 +9,7 @@ Example:
 from rpcfw._core.interface.http_mapping import STATUS_OF
 from rpcfw._imports import _keeper
 from rpcfw._protocols.http.context import File, Query, Request, current_request, set_response
+from rpcfw._protocols.http.cookies import set_cookie
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.failures.error_format import Failure, fastapi_errors
 from rpcfw._protocols.http.markers import Route, delete, get, patch, post, prefix, put
@@ -38,6 +39,7 @@ __all__ = [
     "post",
     "prefix",
     "put",
+    "set_cookie",
     "set_response",
 ]
 
