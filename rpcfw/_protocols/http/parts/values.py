@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime
 import functools
 import math
 import re
@@ -31,6 +32,8 @@ TextReader = Callable[[list[Any]], Any]
 
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,30}")
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
+_WITHOUT_SECONDS: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2}T)?[0-9]{2}:[0-9]{2}")
+"""The value of HTML's ``time`` and ``datetime-local`` inputs, if their seconds are zero."""
 _BOOLEANS: Final = {
     **dict.fromkeys(("true", "1", "yes", "on"), True),
     **dict.fromkeys(("false", "0", "no", "off"), False),
@@ -120,13 +123,14 @@ def _choices(declared: object) -> list[Choice]:
 
 
 def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
-    """Return a function that parses text as a number or boolean if the type calls for one, and keeps it otherwise."""
+    """Return a function that converts text to the JSON value that a type expects, such as a number or a boolean."""
     members = members_of(declared)
     choices = [value for choice in _choices(declared) for value in choice.values]
     is_literal = any(choice.is_literal for choice in _choices(declared))  # pydantic does not parse these
     if (is_raw and not is_literal) or validates_input(declared):
         return str
     classes = {*members, *map(type, choices)}
+    has_time = datetime.time in classes or datetime.datetime in classes
 
     def convert(text: str) -> Any:
         if str in members or text in choices:
@@ -135,6 +139,8 @@ def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
             return int(text)
         if float in classes and _NUMBER.fullmatch(text):
             return float(text) if math.isfinite(float(text)) else text
+        if has_time and _WITHOUT_SECONDS.fullmatch(text):
+            return f"{text}:00"
         return _BOOLEANS.get(text.lower(), text) if bool in classes else text
 
     return convert
