@@ -42,10 +42,13 @@ def path_shape(path: str) -> str:
     return PARAMETER.sub(lambda found: "{*}" if found[2] else "{}", path)
 
 
-def path_pattern(shape: str) -> re.Pattern[str]:
-    """Return a regular expression for the paths of a shape, with a group for each parameter."""
-    escaped = re.escape(shape)
-    return re.compile(escaped.replace(r"\{\}", "([^/]+)").replace(r"\{\*\}", "(.+)"), re.DOTALL)
+def path_pattern(shape: str, *, allows_empty: bool = False) -> re.Pattern[str]:
+    """Return a regular expression for the paths of a shape, with a group for each parameter.
+
+    If `allows_empty` is true, ``{name:path}`` also matches no text at all.
+    """
+    escaped, rest = re.escape(shape), "(.*)" if allows_empty else "(.+)"
+    return re.compile(escaped.replace(r"\{\}", "([^/]+)").replace(r"\{\*\}", rest), re.DOTALL)
 
 
 def precedence(shape: str) -> list[tuple[bool, bool, int]]:

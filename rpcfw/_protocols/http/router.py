@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator
 from urllib.parse import unquote
 
-from rpcfw._core.interface.http_mapping import path_pattern, path_shape, precedence
+from rpcfw._core.interface.http_mapping import PARAMETER, path_pattern, path_shape, precedence
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.operations import Operation
 from rpcfw.errors import InterfaceError
@@ -37,7 +37,12 @@ class Router:
             has_verb = re.search(r":[^/{}]+$", shape) and any(each.rule for each in templates[shape].values())
             return not has_verb, precedence(shape)
 
-        self._templates = [(path_pattern(shape), templates[shape]) for shape in sorted(templates, key=rank)]
+        shapes = sorted(templates, key=rank)
+        self._templates = [(path_pattern(shape), templates[shape]) for shape in shapes]
+        # These come last, so that a request that any route matches without an empty value still goes there.
+        for shape in shapes:
+            if by_verb := {verb: each for verb, each in templates[shape].items() if _allows_empty(each)}:
+                self._templates.append((path_pattern(shape, allows_empty=True), by_verb))
 
     def find(self, verb: str, path: str) -> tuple[Operation | None, tuple[str, ...]]:
         """Return the operation for a request and the values of its path parameters, or None if there is none.
@@ -74,3 +79,15 @@ class Router:
         for pattern, by_verb in self._templates:
             if found := pattern.fullmatch(path):
                 yield by_verb, tuple(map(unquote, found.groups()))
+
+
+def _allows_empty(operation: Operation) -> bool:
+    """Return whether the ``{name:path}`` parameters of a route also match an empty path.
+
+    A route that changes data must ask for that with a default, or ``DELETE /files/`` would name the whole directory.
+    """
+    written = zip(operation.path.parameters, PARAMETER.findall(operation.path.template), strict=True)
+    paths = [parameter for parameter, (_, is_path) in written if is_path]
+    if not paths or operation.rule:
+        return False
+    return operation.verb == "GET" or all(each.default == "" for each in paths)
