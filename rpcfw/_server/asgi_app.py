@@ -7,12 +7,14 @@ import contextlib
 import contextvars
 import copy
 import traceback
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
+from rpcfw._core.checks.arguments import check_instance, check_objects
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.http.asgi import AsgiExchange, Message, Receive, Send, running_uvicorn
 from rpcfw._protocols.http.exchange import Application
+from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._server.server import Server, serve
 
@@ -128,12 +130,14 @@ def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> Asg
 
     Args:
         implementations: Instances of `@rpcfw.service` classes or of generated skeletons.
-        http: The HTTP settings, such as ``Http(cors_origins=[...])``.
+        http: The HTTP settings, such as ``Http(cors_origins=[...])``. An `Http` without an address in `protocols` has the
+            same effect.
         options: Arguments for `rpcfw.serve`, such as `middleware`, `limits` and `lifespan`. Pass `listen` to also serve
             the native protocol, and `transactions` to run a `Transactions` object and the steps of the services.
 
     Raises:
         InterfaceError: An implementation or one of its routes is invalid.
+        ValueError: There are two `Http` objects for the application, or a protocol could not receive any request.
 
     Example:
         ```python
@@ -141,4 +145,38 @@ def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> Asg
         app.mount("/rpc", rpcfw.http.asgi(Greeter()))
         ```
     """
-    return AsgiApp(implementations, http or Http(), options)
+    check_objects(protocols := options.get("protocols", ()), "protocols", "drain", "Http()")
+    http, others = _split_protocols(http, protocols)
+    if not options.get("listen"):
+        _check_reachable(http, others)
+    return AsgiApp(implementations, http, {**options, "protocols": others})
+
+
+def _split_protocols(http: Http | None, protocols: Sequence[Any]) -> tuple[Http, list[Any]]:
+    """Return the `Http` that serves the ASGI requests, and the other protocols."""
+    mounted = [each for each in protocols if isinstance(each, Http) and each.listen is None]
+    others = [each for each in protocols if each not in mounted]
+    if http is not None:
+        check_instance(http, "http", Http, "Http()")
+        mounted.append(http)
+    if len({*mounted}) > 1:
+        raise ValueError(
+            "asgi() got two Http objects for the same requests; put all settings into one, or give the other its own "
+            "address, as in Http('127.0.0.1:8080')"
+        )
+    return (mounted[0] if mounted else Http()), others
+
+
+def _check_reachable(http: Http, protocols: Sequence[Any]) -> None:
+    """Raise ValueError if a protocol would share the ports of a server that has none."""
+    for each in protocols:
+        if not isinstance(each, HttpProtocol) or each.listen is not None:
+            continue
+        if (
+            not each.paths or http.listen is not None
+        ):  # otherwise, `http` passes on the requests for its paths
+            name = type(each).__name__
+            raise ValueError(
+                f"{name}() cannot receive requests through this ASGI application; give it an address, as in "
+                f"{name}('127.0.0.1:50051'), or pass listen= to asgi()"
+            )
