@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from rpcfw._core.principal import Principal
     from rpcfw._core.references import Ref, Remote
     from rpcfw._core.reflection import Reflection
+    from rpcfw._core.typed_results import as_result
     from rpcfw._protocols.calls.stub import Stub, with_options
     from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
     from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -133,6 +134,7 @@ __all__ = [
     "TlsConfig",
     "aclosing",
     "after_reply",
+    "as_result",
     "batched",
     "connect",
     "current_call",
@@ -185,6 +187,7 @@ _SOURCES = {
     "rpcfw._core.principal": "Principal",
     "rpcfw._core.references": "Ref Remote",
     "rpcfw._core.reflection": "Reflection",
+    "rpcfw._core.typed_results": "as_result",
     "rpcfw._protocols.calls.stub": "Stub with_options",
     "rpcfw._protocols.dispatcher": "Dispatcher ServedMethod ServerContext ServerProtocol",
     "rpcfw._protocols.native.client.options": "ConnectionOptions",
