@@ -1,4 +1,4 @@
-"""Downloads a JSON Web Key Set (RFC 7517), and finds its URL with OpenID Connect Discovery 1.0. Requires aiohttp."""
+"""Downloads a JSON Web Key Set (RFC 7517), and finds its URL in the metadata of an issuer. Requires aiohttp."""
 
 from __future__ import annotations
 
@@ -28,13 +28,31 @@ _MAX_REDIRECTS: Final = 3
 _HEADERS: Final = {"accept": "application/json, application/jwk-set+json", "accept-encoding": "identity"}
 
 
+class _Unavailable(ValueError):
+    """Raised if a URL does not return a JSON object."""
+
+
 class KeyDownload:
-    """Fetches the signing keys of an identity provider. If `issuer` is set, `url` is its discovery document."""
+    """Fetches the signing keys of an identity provider.
+
+    Args:
+        url: The URL of the key set, or of the issuer.
+        ca: The certificates to trust instead of the system's.
+        is_issuer: Whether `url` is an issuer, whose metadata names the key set.
+        allow_http: Whether ``http://`` is allowed for any host, instead of only on loopback.
+    """
 
     def __init__(
-        self, url: str, ca: str | os.PathLike[str] | ssl.SSLContext | None, issuer: str = ""
+        self,
+        url: str,
+        ca: str | os.PathLike[str] | ssl.SSLContext | None,
+        *,
+        is_issuer: bool = False,
+        allow_http: bool = False,
     ) -> None:
-        self._url, self._issuer = _checked(URL(url)), issuer
+        self._allows_http = allow_http
+        self._url = self._checked(URL(url))
+        self._issuer = url if is_issuer else ""
         try:
             self._tls = ca if isinstance(ca, ssl.SSLContext) else ssl.create_default_context(cafile=ca)
         except OSError as error:
@@ -53,18 +71,32 @@ class KeyDownload:
             raise RpcError(Code.UNAVAILABLE, "the identity provider is unavailable") from error
 
     async def _keys(self) -> list[Any]:
-        url, document = await self._get(self._url)
-        if self._issuer:
-            if (issuer := document.get("issuer")) != self._issuer:
-                raise ValueError(f"its issuer is {issuer!r:.200}, which must be exactly {self._issuer!r}")
-            if not isinstance(location := document.get("jwks_uri"), str):
-                raise ValueError("the discovery document has no jwks_uri")
-            _, document = await self._get(_checked(URL(location), url))
+        _, document = await self._get(await self._discover() if self._issuer else self._url)
         if not isinstance(keys := document.get("keys"), list) or len(keys) > _MAX_KEYS:
             raise ValueError(f"expected a JSON Web Key Set with at most {_MAX_KEYS} keys")
         # Anyone can sign with a key whose private part, "d", is published.
         public = [key for key in keys if isinstance(key, dict) and "d" not in key]
         return [key for key in public if "verify" in str(key.get("key_ops") or "verify")]
+
+    async def _discover(self) -> URL:
+        """Return the URL of the issuer's key set, from its OpenID Connect metadata or else its OAuth metadata."""
+        path = self._url.raw_path.rstrip("/")
+        openid = self._url.with_path(f"{path}/.well-known/openid-configuration", encoded=True)
+        oauth = self._url.with_path(
+            f"/.well-known/oauth-authorization-server{path}", encoded=True
+        )  # RFC 8414
+        try:
+            url, metadata = await self._get(openid)
+        except _Unavailable as first:
+            try:
+                url, metadata = await self._get(oauth)
+            except _Unavailable as second:
+                raise ValueError(f"{first}, and {second}") from None
+        if (issuer := metadata.get("issuer")) != self._issuer:
+            raise ValueError(f"its issuer is {issuer!r:.200}, which must be exactly {self._issuer!r}")
+        if not isinstance(location := metadata.get("jwks_uri"), str):
+            raise ValueError("the discovery document has no jwks_uri")
+        return self._checked(URL(location), url)
 
     async def _get(self, url: URL) -> tuple[URL, dict[str, Any]]:
         """Return the URL after redirects, and the JSON object there."""
@@ -74,31 +106,37 @@ class KeyDownload:
                 session.get(url, headers=_HEADERS, ssl=self._tls, allow_redirects=False) as response,
             ):
                 if response.status in (301, 302, 303, 307, 308):
-                    url = _checked(url.join(URL(response.headers.get("location", ""))), url)
+                    url = self._checked(url.join(URL(response.headers.get("location", ""))), url)
                     continue
                 if response.status != 200:
-                    raise ValueError(f"{_shown(url)} answered with the status {response.status}")
+                    raise _Unavailable(f"{_shown(url)} answered with the status {response.status}")
                 body = bytearray()
                 async for chunk in response.content.iter_any():
                     if len(body) + len(chunk) > _MAX_BYTES:
                         raise ValueError(f"the response is larger than {_MAX_BYTES:,} bytes")
                     body += chunk
             if not (text := body.decode("utf-8-sig", "replace").lstrip()).startswith("{"):
-                raise ValueError(f"{_shown(url)} did not answer with a JSON object")
+                raise _Unavailable(f"{_shown(url)} did not answer with a JSON object")
             return url, json.loads(text)
         raise ValueError(f"more than {_MAX_REDIRECTS} redirects")
 
+    def _checked(self, url: URL, referrer: URL | None = None) -> URL:
+        """Return a URL if it uses HTTPS, or if plain HTTP is allowed for it and no HTTPS response has led to it."""
+        if url.host and url.scheme == "https":
+            return url
+        problem = f"keys must come from an https:// URL, got {_shown(url)!r}"
+        if not url.host or url.scheme != "http" or (referrer is not None and referrer.scheme == "https"):
+            raise ValueError(problem)
+        if not (self._allows_http or _is_loopback(url.host)):
+            raise ValueError(f"{problem}; if it is inside a private network, pass allow_http=True")
+        return url
 
-def _checked(url: URL, referrer: URL | None = None) -> URL:
-    """Return a URL if it uses HTTPS, or if it is on this host and no HTTPS response has led to it."""
+
+def _is_loopback(host: str) -> bool:
     try:
-        is_local = url.host == "localhost" or ipaddress.ip_address(url.host or "").is_loopback
+        return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
-        is_local = False
-    allows_http = is_local and (referrer is None or referrer.scheme == "http")
-    if not url.host or not (url.scheme == "https" or (url.scheme == "http" and allows_http)):
-        raise ValueError(f"keys must come from an https:// URL, got {_shown(url)!r}")
-    return url
+        return False
 
 
 def _shown(url: URL) -> str:

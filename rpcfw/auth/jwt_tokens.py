@@ -122,23 +122,25 @@ class JwtTokens(TokenVerifier):
         audience: str | Sequence[str] | None,
         ca: str | Path | ssl.SSLContext | None = None,
         keep_s: float = 3600.0,
+        allow_http: bool = False,
         **options: Any,
     ) -> Self:
         """Create an authenticator that downloads a JSON Web Key Set when it is first needed, and follows its changes.
 
         Args:
-            url: The URL of the key set. It must use HTTPS, except on loopback.
+            url: The URL of the key set. It must use HTTPS, except on loopback or with `allow_http`.
             issuer: The accepted issuer or issuers. None accepts any issuer.
             audience: The audience or audiences that identify this service.
             ca: A file with the certificates to trust instead of the system's, or an `ssl.SSLContext`.
             keep_s: How long keys are used if they cannot be refreshed. After that, calls fail with UNAVAILABLE.
+            allow_http: Whether to accept ``http://`` URLs. Anyone who can change that traffic can forge tokens, so only
+                use this inside a private network.
             **options: Further arguments for `JwtTokens`. `algorithms` defaults to all asymmetric ones.
         """
         from rpcfw.auth.jwks import KeyDownload
 
-        return cls._downloading(
-            KeyDownload(url, ca).fetch, keep_s, issuer=issuer, audience=audience, **options
-        )
+        download = KeyDownload(url, ca, allow_http=allow_http)
+        return cls._downloading(download.fetch, keep_s, issuer=issuer, audience=audience, **options)
 
     @classmethod
     def of_issuer(
@@ -148,9 +150,10 @@ class JwtTokens(TokenVerifier):
         audience: str | Sequence[str] | None,
         ca: str | Path | ssl.SSLContext | None = None,
         keep_s: float = 3600.0,
+        allow_http: bool = False,
         **options: Any,
     ) -> Self:
-        """Create an authenticator that discovers the keys of an OpenID Connect provider.
+        """Create an authenticator that discovers the keys of an OpenID Connect provider or an OAuth 2.0 server.
 
         `issuer` must equal the tokens' ``iss`` claim, including any trailing slash. See `of_jwks` for the options.
         """
@@ -158,7 +161,7 @@ class JwtTokens(TokenVerifier):
 
         if not isinstance(issuer, str) or re.search(r"[?#\s]|/\.well-known/", issuer):
             raise ValueError(f"issuer must be the URL in the tokens' 'iss' claim, got {issuer!r}")
-        download = KeyDownload(f"{issuer.rstrip('/')}/.well-known/openid-configuration", ca, issuer)
+        download = KeyDownload(issuer, ca, is_issuer=True, allow_http=allow_http)
         return cls._downloading(download.fetch, keep_s, issuer=issuer, audience=audience, **options)
 
     @classmethod
