@@ -73,6 +73,7 @@ nav:
       - guide/code-generation.md
       - Other protocols:
           - guide/http.md
+          - guide/openapi.md
           - guide/grpc.md
           - guide/grpc-clients.md
           - guide/grpc-gateway.md

@@ -130,8 +130,8 @@ def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> Asg
 
     Args:
         implementations: Instances of `@rpcfw.service` classes or of generated skeletons.
-        http: The HTTP settings, such as ``Http(cors_origins=[...])``. An `Http` without an address in `protocols` has the
-            same effect.
+        http: The HTTP settings, such as ``Http(cors_origins=[...])``. An `Http` without an address in `protocols`
+            has the same effect.
         options: Arguments for `rpcfw.serve`, such as `middleware`, `limits` and `lifespan`. Pass `listen` to also serve
             the native protocol, and `transactions` to run a `Transactions` object and the steps of the services.
 

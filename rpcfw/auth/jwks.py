@@ -28,8 +28,8 @@ _MAX_REDIRECTS: Final = 3
 _HEADERS: Final = {"accept": "application/json, application/jwk-set+json", "accept-encoding": "identity"}
 
 
-class _Unavailable(ValueError):
-    """Raised if a URL does not return a JSON object."""
+class _NoDocument(ValueError):
+    """Raised if a server works, but has no JSON object at a URL."""
 
 
 class KeyDownload:
@@ -87,10 +87,10 @@ class KeyDownload:
         )  # RFC 8414
         try:
             url, metadata = await self._get(openid)
-        except _Unavailable as first:
+        except _NoDocument as first:
             try:
                 url, metadata = await self._get(oauth)
-            except _Unavailable as second:
+            except _NoDocument as second:
                 raise ValueError(f"{first}, and {second}") from None
         if (issuer := metadata.get("issuer")) != self._issuer:
             raise ValueError(f"its issuer is {issuer!r:.200}, which must be exactly {self._issuer!r}")
@@ -109,14 +109,16 @@ class KeyDownload:
                     url = self._checked(url.join(URL(response.headers.get("location", ""))), url)
                     continue
                 if response.status != 200:
-                    raise _Unavailable(f"{_shown(url)} answered with the status {response.status}")
+                    is_outage = response.status == 429 or response.status >= 500
+                    error = ValueError if is_outage else _NoDocument
+                    raise error(f"{_shown(url)} answered with the status {response.status}")
                 body = bytearray()
                 async for chunk in response.content.iter_any():
                     if len(body) + len(chunk) > _MAX_BYTES:
                         raise ValueError(f"the response is larger than {_MAX_BYTES:,} bytes")
                     body += chunk
             if not (text := body.decode("utf-8-sig", "replace").lstrip()).startswith("{"):
-                raise _Unavailable(f"{_shown(url)} did not answer with a JSON object")
+                raise _NoDocument(f"{_shown(url)} did not answer with a JSON object")
             return url, json.loads(text)
         raise ValueError(f"more than {_MAX_REDIRECTS} redirects")
 
