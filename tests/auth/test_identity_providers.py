@@ -305,3 +305,44 @@ async def test_users_of_two_issuers_with_one_key_set_do_not_share_idempotency_ke
                 )
                 metadata = {"authorization": f"Bearer {token}", KEY: "same"}
                 assert await rpcfw.with_options(client.stub(Issuers), metadata=metadata).issuer() == issuer
+
+
+NOT_FOUND = [b"HTTP/1.1 404 Not Found\r\n\r\n"]
+
+
+@pytest.mark.parametrize("path", ["", "/tenants/shop", "/tenants/shop/"])
+@pytest.mark.parametrize("openid_page", [NOT_FOUND, [OK, b"<html>"]])
+async def test_discovery_reads_oauth_metadata_if_there_is_no_openid_document(path, openid_page):
+    async with Provider() as provider:
+        issuer, metadata = provider.url + path, "/.well-known/oauth-authorization-server" + path.rstrip("/")
+        provider.pages[path.rstrip("/") + DISCOVERY] = openid_page
+        provider.pages[metadata] = {"issuer": issuer, "jwks_uri": f"{provider.url}/keys"}
+        provider.tokens = JwtTokens.of_issuer(issuer, audience="api")
+        assert await provider.outcome(iss=issuer) == "ada"
+        assert provider.requests[1:] == [metadata, "/keys"]
+
+
+async def test_oauth_metadata_must_name_the_same_issuer(caplog):
+    async with Provider() as provider:
+        metadata = {**provider.pages[DISCOVERY], "issuer": "https://other.example"}
+        provider.pages |= {DISCOVERY: NOT_FOUND, "/.well-known/oauth-authorization-server": metadata}
+        assert await provider.outcome() == "UNAVAILABLE"
+    assert "other.example" in caplog.text
+
+
+async def test_plain_http_beyond_loopback_must_be_allowed(monkeypatch):
+    async with Provider() as provider:
+        monkeypatch.setattr(jwks, "_is_loopback", lambda host: False)
+        with pytest.raises(ValueError, match="pass allow_http=True"):
+            JwtTokens.of_jwks(f"{provider.url}/keys", issuer=None, audience="api")
+        provider.tokens = JwtTokens.of_issuer(provider.url, audience="api", allow_http=True)
+        assert await provider.outcome() == "ada"
+
+
+async def test_allow_http_does_not_let_https_lead_to_http(caplog):
+    async with Provider() as plain, Provider("127.0.0.1") as provider:
+        provider.pages[DISCOVERY]["jwks_uri"] = f"{plain.url}/keys"
+        provider.tokens = JwtTokens.of_issuer(provider.url, audience="api", ca=TRUST, allow_http=True)
+        assert await provider.outcome() == "UNAVAILABLE"
+        assert not plain.requests
+    assert "keys must come from an https:// URL" in caplog.text

@@ -27,6 +27,26 @@ from bazaar.stubs import MarketBlockingStub, MarketSkeleton, MarketStub, UsersSk
 from bazaar._shapes import Page
 
 
+class Row:
+    """An ORM row, which is not a subclass of the declared type."""
+
+
+@rpcfw.service
+class Rows:
+    async def one(self) -> Item | None:
+        return rpcfw.as_result(Row())
+
+    def many(self) -> list[Item]:
+        return rpcfw.as_result([Row()])
+
+    async def stream(self) -> AsyncIterator[Item]:
+        yield rpcfw.as_result(Row())
+
+
+async def read_rows(client: rpcfw.Client) -> None:
+    assert_type(await client.stub(Rows).one(), Item | None)
+
+
 async def documents() -> AsyncIterator[bytes]:
     yield b"one"
 

@@ -175,6 +175,7 @@ ROWS = {
         for verb in ("get", "post", "put", "patch", "delete")
     },
     "Route": Row(Method("@rpcfw.http.Route('PUT', '/amounts/{amount}')"), is_routed("put")),
+    "prefix": Row(Method("@rpcfw.http.prefix('/amounts')\n@rpcfw.http.get('/{amount}')"), is_routed("get")),
     "tool": Row(Method("@rpcfw.mcp.tool(name='marked')"), is_tool),
     "Marker": needs("@Audited()", r"pass middleware=\[Audit"),
     "step": Row(Method("@tx.step(external=True)"), is_enlisted, warnings=HIDDEN - BASE),

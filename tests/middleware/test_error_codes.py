@@ -82,7 +82,7 @@ async def test_http_and_grpc_callers_get_the_code_without_the_text(protocol, met
         CALLERS[protocol](rpcfw.Endpoint.parse("mem://failing"), TRANSPORTS) as caller,
     ):
         error = await error_of(caller.call((Failing, method), {"name": "KeyError"}))
-    assert (error.code, error.message) == (Code.NOT_FOUND, f"Failing/{method} failed with KeyError")
+    assert (error.code, error.message) == (Code.NOT_FOUND, "not found")
     assert error.executed
 
 

@@ -117,7 +117,8 @@ def test_the_lifespan_of_the_services_must_be_started_by_the_parent():
 
 
 @pytest.mark.parametrize("parser", ["h11", "httptools"])
-async def test_services_run_under_uvicorn(parser):
+async def test_services_run_under_uvicorn(parser, caplog):
+    caplog.set_level("INFO", "rpcfw")
     service, listener = Service(), socket.create_server(("127.0.0.1", 0))
     config = uvicorn.Config(
         rpcfw.http.asgi(service, Pages()),
@@ -145,7 +146,7 @@ async def test_services_run_under_uvicorn(parser):
             if response.status == 200 or parser == "h11":
                 assert response.json() == 3
             else:
-                assert (response.status, b"uvicorn --http h11" in response.body) == (400, True)
+                assert (response.status, "uvicorn --http h11" in caplog.text) == (400, True)
         second.write(request("/T/wait"))
         await service.started.wait()
         second.close()

@@ -67,9 +67,6 @@ class Search:
     async def check(self, f: Filter) -> None:
         raise TooBroad([f])
 
-    async def missing(self) -> None:
-        raise fastapi.HTTPException(404)
-
 
 async def test_a_field_of_a_message_is_not_a_query_parameter():
     async with serving(Search()) as site:
@@ -84,12 +81,6 @@ async def test_a_declared_error_includes_the_defaults_of_its_dataclasses():
     async with serving(Search()) as site:
         response = await site.ask("/Search/check", {"f": {"page": 2}})
     assert response.json()["details"] == {"filters": [{"limit": 10, "page": 2}], "maximum": 5}
-
-
-async def test_the_log_explains_how_to_replace_an_http_exception(caplog):
-    async with serving(Search()) as site:
-        assert (await site.ask("/Search/missing")).status == 500
-    assert "raise rpcfw.RpcError or a declared error instead" in caplog.text
 
 
 async def test_a_request_without_a_token_is_told_which_header_to_send():

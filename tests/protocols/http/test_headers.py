@@ -25,7 +25,7 @@ async def test_headers_become_metadata():
     assert response.json() == {"host": "'localhost'", "x-a": "'é, 2'", "b-bin": repr(b"\xff\xff")}
 
 
-async def test_reply_metadata_cannot_add_a_header_line_or_change_the_framing():
+async def test_reply_metadata_cannot_add_a_header_line_or_change_the_framing(caplog):
     async with serving(Service()) as site:
         response = await site.ask(
             "/T/metadata", {"reply": {"a": "é\r\nset-cookie: x", "content-type": "text/html"}}
@@ -35,7 +35,7 @@ async def test_reply_metadata_cannot_add_a_header_line_or_change_the_framing():
         for name in ("a\r\nset-cookie", "content-length", "transfer-encoding"):
             response = await site.ask("/T/metadata", {"reply": {name: "1"}})
             assert response.json()["code"] == "INTERNAL"
-            assert ("lowercase" if "\n" in name else "in chunks") in response.json()["message"]
+            assert ("lowercase" if "\n" in name else "in chunks") in caplog.messages[-1]
 
 
 @virtual_time

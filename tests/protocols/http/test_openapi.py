@@ -182,13 +182,14 @@ async def test_the_documentation_can_be_disabled():
         assert [(await web.get(path)).status_code for path in ("/docs", "/openapi.json")] == [404, 404]
 
 
-async def test_without_swagger_ui_the_page_says_what_to_install(monkeypatch):
+async def test_without_swagger_ui_the_log_says_what_to_install(monkeypatch, caplog):
+    caplog.set_level("INFO", "rpcfw")
     monkeypatch.setitem(sys.modules, "swagger_ui", None)
     docs._read.cache_clear()
     async with serving(Catalog()) as web:
         response = await web.get("/docs")
     assert response.status_code == 501
-    assert "pip install 'rpcfw[http]'" in response.text
+    assert "pip install 'rpcfw[http]'" in caplog.text
 
 
 async def test_the_mount_point_is_the_server_url():

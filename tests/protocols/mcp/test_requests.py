@@ -245,16 +245,15 @@ async def test_its_own_origins_do_not_turn_off_the_host_check_of_http():
     ("listen", "hosts", "origins"),
     [(None, "*", "*"), ("127.0.0.1:0", "shop.example", "https://shop.example")],
 )
-async def test_it_inherits_no_wildcards_and_nothing_from_another_port(listen, hosts, origins):
+async def test_it_inherits_no_wildcards_and_nothing_from_another_port(listen, hosts, origins, caplog):
+    caplog.set_level("INFO", "rpcfw")
     mcp = Mcp(listen)
     protocols = [Http(allowed_hosts=[hosts], cors_origins=[origins]), mcp]
     async with serving(Jobs(), listen="tcp://127.0.0.1:0", protocols=protocols) as site:
         connection = await site.connect(mcp.endpoints[0].replace("http", "tcp"))
         for headers in ({"host": "shop.example"}, {"origin": "https://shop.example"}):
-            assert (
-                "add it to Mcp("
-                in (await connection.ask(*tool_call("metadata", {}, headers))).json()["message"]
-            )
+            assert (await connection.ask(*tool_call("metadata", {}, headers))).status == 403
+            assert "add it to Mcp(" in caplog.messages[-1]
 
 
 async def test_the_query_string_is_not_an_argument():
