@@ -16,6 +16,7 @@ from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
 
 E = TypeVar("E", bound=RpcError)
+X = TypeVar("X", bound=BaseException)
 
 INTERNAL_ERROR: Final = "internal server error"
 AUTHENTICATION_REQUIRED: Final = "authentication required; send the header 'Authorization: Bearer TOKEN'"
@@ -101,7 +102,7 @@ def public_message(error: RpcError) -> str:
     return form.message
 
 
-def translated(error: BaseException, declared: tuple[type[Exception], ...] = ()) -> BaseException:
+def translated(error: X, declared: tuple[type[Exception], ...] = ()) -> X | RpcError:
     """Return the `RpcError` for an undeclared exception that stands for an HTTP status, or else the same exception."""
     if isinstance(error, (RpcError, *declared)):
         return error
