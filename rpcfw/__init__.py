@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from rpcfw._core.codec.limits.bounds import set_message_limits
     from rpcfw._core.custom_types import register_type
     from rpcfw._core.endpoint import Endpoint
+    from rpcfw._core.hints.typed_results import as_result
     from rpcfw._core.interface import (
         CallKind,
         Marker,
@@ -59,7 +60,6 @@ if TYPE_CHECKING:
     from rpcfw._core.principal import Principal
     from rpcfw._core.references import Ref, Remote
     from rpcfw._core.reflection import Reflection
-    from rpcfw._core.typed_results import as_result
     from rpcfw._protocols.calls.stub import Stub, with_options
     from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod, ServerContext, ServerProtocol
     from rpcfw._protocols.native.client.options import ConnectionOptions
@@ -187,7 +187,7 @@ _SOURCES = {
     "rpcfw._core.principal": "Principal",
     "rpcfw._core.references": "Ref Remote",
     "rpcfw._core.reflection": "Reflection",
-    "rpcfw._core.typed_results": "as_result",
+    "rpcfw._core.hints.typed_results": "as_result",
     "rpcfw._protocols.calls.stub": "Stub with_options",
     "rpcfw._protocols.dispatcher": "Dispatcher ServedMethod ServerContext ServerProtocol",
     "rpcfw._protocols.native.client.options": "ConnectionOptions",

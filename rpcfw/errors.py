@@ -82,7 +82,7 @@ class RpcError(CopiedError):
     """
 
     names_nodes = False
-    _public_form: Any = None  # see `rpcfw._core.public_errors`
+    _public_view: Any = None  # see `rpcfw._core.failures.public`
 
     def __init__(
         self,

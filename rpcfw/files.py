@@ -13,7 +13,7 @@ import secrets
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from rpcfw._core.public_errors import FileTooLarge
+from rpcfw._core.failures.statuses import FileTooLarge
 from rpcfw._core.runtime.disk import replace_file
 from rpcfw._imports import _keeper
 

@@ -12,7 +12,7 @@ from rpcfw._protocols.grpc.existing import interface_of
 from rpcfw._protocols.grpc.server.metadata import add_trailers, send_headers
 from rpcfw._protocols.grpc.server.protocol import Grpc
 from rpcfw._protocols.grpc.status import details_of, error_with_details
-from rpcfw._protocols.http.markers import HttpRule
+from rpcfw._protocols.http.routing.markers import HttpRule
 from rpcfw._protocols.protobuf.messages import AnyMessage, Empty, FieldMask, ProtoDescriptors, ProtoEnum
 from rpcfw._protocols.protobuf.packing import pack, parse, serialize, unpack
 from rpcfw._server.servicers.adapter import from_servicer

@@ -12,9 +12,9 @@ from rpcfw._protocols.http.context import File, Query, Request, current_request,
 from rpcfw._protocols.http.cookies import set_cookie
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.failures.error_format import Failure, fastapi_errors
-from rpcfw._protocols.http.markers import Route, delete, get, patch, post, prefix, put
 from rpcfw._protocols.http.openapi import openapi
 from rpcfw._protocols.http.protocol import Http
+from rpcfw._protocols.http.routing.markers import Route, delete, get, patch, post, prefix, put
 from rpcfw._protocols.http.schemas.document import fastapi_operation_id
 from rpcfw._server.asgi_app import AsgiApp, asgi
 

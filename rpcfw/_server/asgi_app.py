@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
 from rpcfw._core.checks.arguments import check_instance, check_objects
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._protocols.http.asgi import AsgiExchange, Message, Receive, Send, running_uvicorn
 from rpcfw._protocols.http.exchange import Application
@@ -164,7 +165,14 @@ def _split_protocols(http: Http | None, protocols: Sequence[Any]) -> tuple[Http,
             "asgi() got two Http objects for the same requests; put all settings into one, or give the other its own "
             "address, as in Http('127.0.0.1:8080')"
         )
-    return (mounted[0] if mounted else Http()), others
+    if mounted:
+        return mounted[0], others
+    if any(isinstance(each, Http) and (each.rest_only or not each.serves_all) for each in others):
+        warn_once(
+            "the ASGI application serves every method, because an Http with an address only applies to that address; "
+            "remove the address, or pass http=Http(...) to asgi()"
+        )
+    return Http(), others
 
 
 def _check_reachable(http: Http, protocols: Sequence[Any]) -> None:
@@ -172,9 +180,8 @@ def _check_reachable(http: Http, protocols: Sequence[Any]) -> None:
     for each in protocols:
         if not isinstance(each, HttpProtocol) or each.listen is not None:
             continue
-        if (
-            not each.paths or http.listen is not None
-        ):  # otherwise, `http` passes on the requests for its paths
+        is_passed_on = each.paths and http.listen is None  # `http` hands over the requests for those paths
+        if not is_passed_on:
             name = type(each).__name__
             raise ValueError(
                 f"{name}() cannot receive requests through this ASGI application; give it an address, as in "

@@ -82,9 +82,8 @@ class KeyDownload:
         """Return the URL of the issuer's key set, from its OpenID Connect metadata or else its OAuth metadata."""
         path = self._url.raw_path.rstrip("/")
         openid = self._url.with_path(f"{path}/.well-known/openid-configuration", encoded=True)
-        oauth = self._url.with_path(
-            f"/.well-known/oauth-authorization-server{path}", encoded=True
-        )  # RFC 8414
+        # RFC 8414 puts the issuer's path last.
+        oauth = self._url.with_path(f"/.well-known/oauth-authorization-server{path}", encoded=True)
         try:
             url, metadata = await self._get(openid)
         except _NoDocument as first:

@@ -11,8 +11,8 @@ from contextvars import ContextVar
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rpcfw._core.call import Call, outside_call
+from rpcfw._core.failures.public import PublicView, with_view
 from rpcfw._core.interface import is_async
-from rpcfw._core.public_errors import PublicForm, with_form
 from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
@@ -91,7 +91,7 @@ class Refreshed(Generic[T]):
         if failure is not None:
             failed = f"failed to fetch {self._what} after {ATTEMPTS} attempts"
             error = RpcError(Code.UNAVAILABLE, f"{failed}: {failure.reason}", executed=False)
-            raise with_form(error, PublicForm(failed, logging.INFO)) from failure.error
+            raise with_view(error, PublicView(failed, logging.INFO)) from failure.error
 
     async def _run(self) -> _Failure | None:
         _current.set(self)

@@ -11,6 +11,7 @@ from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_instance, check_number
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.interface import CallKind
 from rpcfw.errors import Code, RpcError
 from rpcfw.limiter import Concurrency
@@ -20,6 +21,7 @@ from rpcfw.limiter.priority import Priority, priority_of
 from rpcfw.limiter.refusal import has_run_out, refusal
 from rpcfw.limiter.turns import Turns
 
+_OFFLOAD_ADVICE = "move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')"
 _OVERLOAD_CODES = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 """Error codes that indicate overload, in this server or in a downstream service."""
 _LAG_TOLERANCE = (2.0, 1.0, 0.5)
@@ -146,18 +148,13 @@ class AdaptiveLimit:
 
     def _lag_error(self, call: Call, now: float) -> RpcError:
         lag_s = self._lag.overdue_s(now)
-        return refusal(
-            call,
-            f"the event loop is lagging by {lag_s:.3g} s (max_lag_s={self._max_lag_s:g}); retry later or on another "
-            "server, or move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')",
-        )
+        error = refusal(call, f"the event loop is lagging by {lag_s:.3g} s; retry later or on another server")
+        return with_advice(error, f"the limit is max_lag_s={self._max_lag_s:g}, so {_OFFLOAD_ADVICE}")
 
     def _busy_error(self, call: Call, late_s: float) -> RpcError:
-        return refusal(
-            call,
-            f"the event loop is overloaded and this call has waited for {late_s:.3g} s; retry later or on "
-            "another server, or move CPU-bound handlers to a thread with @rpcfw.method(offload='thread')",
-        )
+        why = f"the event loop is overloaded and this call has waited for {late_s:.3g} s"
+        error = refusal(call, f"{why}; retry later or on another server")
+        return with_advice(error, _OFFLOAD_ADVICE, separator=", or ")
 
     def _limit_error(self, call: Call, priority: Priority) -> RpcError:
         slots = self._slots

@@ -8,8 +8,8 @@ from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_mapping, check_number
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.items import WatchedItems, through
-from rpcfw._core.public_errors import with_advice
 from rpcfw.health import WATCH
 from rpcfw.limiter.concurrency import Concurrency
 from rpcfw.limiter.priority import Priority, priority_of

@@ -9,8 +9,8 @@ from typing import Any
 
 from rpcfw._core.call import Call, Handler
 from rpcfw._core.checks.arguments import check_number
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.items import WatchedItems, through
-from rpcfw._core.public_errors import with_advice
 from rpcfw.errors import RpcError
 from rpcfw.health import HEALTH, WATCH
 from rpcfw.limiter.concurrency import Concurrency

@@ -8,8 +8,9 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from rpcfw._core.call import Call, Handler
+from rpcfw._core.failures.public import PublicView, with_view
+from rpcfw._core.failures.statuses import translated
 from rpcfw._core.items import WatchedItems, through
-from rpcfw._core.public_errors import PublicForm, with_form
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError
@@ -24,7 +25,8 @@ class ErrorCodes:
     """Server middleware that reports exceptions of the given types with a status code other than UNKNOWN.
 
     It covers methods, their streams and dependencies, and later middleware. If several base classes of an exception are
-    mapped, the nearest one applies. Declared errors and `RpcError` are never changed.
+    mapped, the nearest one applies. Declared errors and `RpcError` are never changed, and an entry for `Exception`
+    does not cover Starlette's ``HTTPException``.
 
     Example:
         ```python
@@ -68,15 +70,15 @@ class ErrorCodes:
         if not isinstance(cause, Exception) or isinstance(cause, (RpcError, *call.method.raises)):
             return
         kind = next((cls for cls in type(cause).__mro__ if cls in self._codes), None)
-        if kind is None:
+        if kind is None or (kind is Exception and translated(cause) is not cause):
             return
         code, summary = self._codes[kind], f"{call.method.path} failed with {type(cause).__name__}"
         level = logging.ERROR if code in _SERVER_FAULTS else logging.DEBUG
         counting_repeats(logger, call.method.path, error).log(level, "%s", summary, exc_info=error)
         if kind in self._exposed and str(cause):
             raise RpcError(code, str(cause), executed=True) from error
-        public = PublicForm(code.name.lower().replace("_", " "))
-        raise with_form(RpcError(code, summary, executed=True), public) from error
+        public = PublicView(code.name.lower().replace("_", " "))
+        raise with_view(RpcError(code, summary, executed=True), public) from error
 
 
 def _check(codes: Any, expose: Any) -> None:

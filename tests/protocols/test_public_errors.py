@@ -81,6 +81,23 @@ async def test_the_public_gets_no_internal_cause(protocol, name, cause, shown, c
     assert cause in caplog.text
 
 
+@pytest.mark.parametrize(("name", "cause", "shown"), CASES)
+async def test_an_error_from_another_service_has_no_internal_cause(name, cause, shown, caplog):
+    caplog.set_level(logging.INFO, "rpcfw")
+    async with serve() as back, rpcfw.connect(back.endpoint, middleware=[BearerToken("secret")]) as client:
+
+        @rpcfw.service("Api")
+        class Front:
+            async def forward(self) -> None:
+                await getattr(client.stub(Api), name)()
+
+        async with rpcfw.serve(Front(), protocols=[Grpc()]) as front:
+            text = await public_text(front, "connect", "forward", headers={"user-agent": "rpcfw"})
+    assert shown in text
+    assert cause not in text
+    assert cause in caplog.text
+
+
 async def test_a_replay_has_no_internal_cause_either(caplog):
     async with serve() as server:
         for _ in range(2):

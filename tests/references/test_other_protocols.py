@@ -74,7 +74,7 @@ async def test_http_omits_methods_with_references(caplog):
         assert (await web.post("/Desk/hello", json={})).json() == "hello"
         for response in (await web.get("/tickets"), await web.post("/Desk/show", json={})):
             assert response.status_code == 501
-            assert "passes objects by reference" in response.text
+            assert "is not available over HTTP" in response.text
         assert list((await web.get("/openapi.json")).json()["paths"]) == ["/Desk/hello"]
     assert omitted_in(caplog, logging.INFO) == ["Desk/drop", "Desk/show"]
     assert omitted_in(caplog, logging.WARNING) == ["Desk/take_one"]  # its route has no effect

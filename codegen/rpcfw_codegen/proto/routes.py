@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from rpcfw._protocols.http.markers import VARIABLE, bindings_of, rule_of
+from rpcfw._protocols.http.routing.markers import VARIABLE, bindings_of, rule_of
 from rpcfw.errors import InterfaceError
 from rpcfw_codegen.proto.names import attribute_names
 

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 from rpcfw._cli.samples import Sampler, callable_methods, simplest_method
 from rpcfw._core.interface import CallKind, Schema, ServiceSpec, service_schema
-from rpcfw._protocols.http.routes import operations_of
+from rpcfw._protocols.http.routing.routes import operations_of
 from rpcfw.http import Http
 
 _TOKEN = '-H "Authorization: Bearer $TOKEN" '

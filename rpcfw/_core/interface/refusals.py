@@ -90,6 +90,10 @@ def fix_for(node: Node) -> str:
         return "functions cannot be sent; send data instead, or expose the function as a service method"
     if issubclass(target, BaseException):
         return "declare the exception in raises=[...], or send its message as a str"
+    if target.__module__ == "starlette.requests":
+        return "remove the parameter, and call rpcfw.http.current_request()"
+    if target.__module__ == "starlette.responses":
+        return "return the body, and call rpcfw.http.set_response() for the status and headers"
     root = str(target.__module__).partition(".")[0]
     if root == "pydantic":
         return "use str or another built-in type, and check the format with a validator"

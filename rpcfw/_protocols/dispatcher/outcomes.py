@@ -14,9 +14,10 @@ from typing import TypeGuard
 from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
+from rpcfw._core.failures.public import PublicView, internal, public_view, with_view
+from rpcfw._core.failures.statuses import translated
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
-from rpcfw._core.public_errors import PublicForm, internal, public_form, translated, with_form
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._core.tree import node_of
@@ -73,7 +74,9 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
     if isinstance(error, RpcError):  # the handler ran, even if the downstream call did not
         # Drop a downstream server's redirect: its target does not serve this service.
         details = {name: value for name, value in error.details.items() if name != REDIRECT_TO}
-        own = with_form(RpcError(error.code, error.message, details, executed=True), public_form(error))
+        own = with_view(RpcError(error.code, error.message, details, executed=True), public_view(error))
+        if public_view(error) is not None:  # an error hook finds the application's `HTTPException` there
+            own.__cause__ = error.__cause__
         return outward(codec.path, own, error, dev=dev)
     declared = declared_as(codec, error)
     if declared is not None and isinstance(error, Exception):
@@ -118,7 +121,7 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
     message = f"{path}: a downstream call failed; see the server's log for details"
     details = {name: value for name, value in answer.details.items() if name in _FOR_RETRIES}
     hidden = RpcError(error.code, message, details, executed=answer.executed)
-    return with_form(hidden, PublicForm(f"{path}: a downstream call failed"))
+    return with_view(hidden, PublicView(f"{path}: a downstream call failed"))
 
 
 def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) -> RpcError:
@@ -133,12 +136,20 @@ def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) 
     return internal(RpcError(Code.INTERNAL, message), is_logged=True)
 
 
-def without_limit_advice(error: RpcError, cause: Exception) -> RpcError:
-    """Return the error for a request that cannot be decoded. If it is too large, hide how to raise the limit."""
-    if not isinstance(cause, MessageTooLarge):
+def decoding_error(error: RpcError, cause: Exception) -> RpcError:
+    """Return the error for a request that cannot be decoded, given the default error and the decoder's exception.
+
+    The public is not told how to raise a limit, or why a validator has crashed. An ``HTTPException`` gives its status.
+    """
+    if isinstance(cause, MessageTooLarge):
+        message = "decoding the message would use too much memory; send less data at a time, or use a stream"
+        return with_view(error, PublicView(message, logging.INFO))
+    if not isinstance(cause, MessageError) or cause.failure is None:
         return error
-    message = "decoding the message would use too much memory; send less data at a time, or use a stream"
-    return with_form(error, PublicForm(message, logging.INFO))
+    chosen = translated(cause.failure)
+    if isinstance(chosen, RpcError) and chosen is not cause.failure:
+        return chosen
+    return with_view(error, PublicView("the message could not be validated", logging.ERROR))
 
 
 def declared_as(codec: MethodCodec, error: BaseException) -> ErrorCodec | None:

@@ -7,9 +7,9 @@ from typing import Any
 
 from rpcfw._core.call import Handler
 from rpcfw._core.codec import MessageError
+from rpcfw._core.failures.public import internal
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.method_codec import MethodCodec
-from rpcfw._core.public_errors import internal
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.errors import Code, RpcError

@@ -13,7 +13,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from rpcfw._core.custom_types.messages import files_of
 from rpcfw._core.interface import declare
-from rpcfw._protocols.http.routes import SKIPPED_ROUTES
+from rpcfw._protocols.http.routing.routes import SKIPPED_ROUTES
 from rpcfw._protocols.http.transcoding.rules import bindings_of, rule_of
 from rpcfw._protocols.protobuf.descriptors import BUILT_IN
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors

@@ -8,7 +8,7 @@ import zlib
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
 from typing import Any, Final
 
-from rpcfw._core.public_errors import with_advice
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.runtime.clock import clock_of
 from rpcfw._protocols.http.encodings import compress
 from rpcfw.errors import Code, RpcError

@@ -17,10 +17,9 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc import error_details_pb2, status_pb2
 
 from rpcfw._core.codec import MessageError
-from rpcfw._core.public_errors import public_message
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
-from rpcfw._protocols.http.errors import EXECUTED, UnsafeToRetry
+from rpcfw._protocols.http.errors import EXECUTED, UnsafeToRetry, public_message
 from rpcfw._protocols.protobuf.messages import AnyMessage
 from rpcfw._protocols.protobuf.method import ProtoMethod
 from rpcfw._protocols.protobuf.packing import TYPE_PREFIX, pack

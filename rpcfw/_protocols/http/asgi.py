@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from rpcfw._core.public_errors import with_advice
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._protocols.dispatcher.host import TimeLimits
 from rpcfw._protocols.http.connection import MIN_BODY_RATE

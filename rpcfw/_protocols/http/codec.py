@@ -14,11 +14,12 @@ from rpcfw._core.codec.common.functions import same
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.json import check_representable
 from rpcfw._core.codec.send.serializers import serializer_of
+from rpcfw._core.failures.public import public_view
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.traits import serializers_of
 from rpcfw._protocols.dispatcher import ServedMethod
-from rpcfw._protocols.dispatcher.outcomes import without_limit_advice
+from rpcfw._protocols.dispatcher.outcomes import decoding_error
 from rpcfw._protocols.dispatcher.result_error import result_error
 from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding
 from rpcfw._protocols.http.errors import InvalidRequest
@@ -93,6 +94,7 @@ class OperationCodec:
         self._keys = MisplacedKeys(operation)
         has_aliases = any(each.name in operation.aliases for each in operation.body.parameters)
         self._body = BodyReader(operation.body, self._encodings, self._names.renamed, has_aliases=has_aliases)
+        self._has_body = bool(operation.body.parameters)
         self._url = UrlReader(operation) if operation.in_url else None
         self._form = None
         if operation.form is not None:
@@ -112,7 +114,6 @@ class OperationCodec:
         has_path_only = not (operation.query.parameters or operation.in_body or operation.form)
         self._is_path_only = self._is_in_order and has_path_only and operation.path.is_plain
         self._is_body_only = self._is_in_order and not operation.in_url and not self._keys.is_needed
-        self._plain_path = operation.path.plain_values
 
     def _create_encoders(self) -> None:
         declared = self.method.spec.result
@@ -151,16 +152,19 @@ class OperationCodec:
             if not query:  # the most common requests, in which nothing can be misplaced
                 if self._is_body_only and content_type == _PLAIN_JSON and body[:1] == b"{":
                     return self._body.from_json(body)
-                if self._is_path_only and not body and (values := self._plain_path(path_values)):
-                    return values
+                if self._is_path_only and not body:
+                    values = self.operation.path.plain_values(path_values) if path_values else ()
+                    if len(values) == len(path_values):
+                        return values
             texts = parse_query(query) if query else {}
             if body and (content_type != _PLAIN_JSON or body[:1] != b"{"):
                 body = self._body.normalized(body, *content_type)
             values = self._values(path_values, texts, body, content_type[0] in MSGPACK, parts)
         except MessageError as error:
-            is_repeatable = not isinstance(error, MessageTooLarge) and content_type[0] not in MSGPACK
-            given = body if parts is None else parts
-            raise self.invalid_request(error, path_values, query, given if is_repeatable else None) from None
+            given: bytes | FormParts | None = body if parts is None else parts
+            if isinstance(error, MessageTooLarge) or content_type[0] in MSGPACK:
+                given = None  # pydantic cannot validate it again to list all errors
+            raise self.invalid_request(error, path_values, query, given) from None
         if self._is_in_order:
             return values
         if self.operation.bind is not None:
@@ -172,7 +176,9 @@ class OperationCodec:
     ) -> tuple[Any, ...]:
         """Return the value of each of the operation's parameters, and check that none is misplaced."""
         names = self._names
-        if body and self._is_omitted(body, is_msgpack):
+        if body == b"null" and not self._has_body:  # axios sends this for a POST without data
+            body = b""
+        if self._empty_is_omitted and object_members(body, is_msgpack) == {}:
             body = b""
         if query and names.checks_names:
             names.check_query_names(query)
@@ -180,33 +186,29 @@ class OperationCodec:
         values: tuple[Any, ...] = ()
         if parts is not None:
             values = self._from_form(parts, path_values, query)
-        elif body or self.operation.body.parameters:
-            values = self._from_body(body, is_msgpack)
+        elif is_msgpack and body:
+            values = self._body.from_msgpack(body)
+        elif self._has_body:
+            values = self._body.from_json(body)
+        elif body not in _EMPTY_BODIES:
+            self._check_undeclared(body)
         if self._url is not None:
             values += self._url.arguments(path_values, query)
 
         if query and names.checks_values:
             names.check_query_values(query, values, has_body=bool(parts) or body not in _EMPTY_BODIES)
         if body and self._keys.is_needed:
-            in_query = query.keys() - names.not_in_query.keys()
-            self._keys.check(body, values, ignored=in_query, is_msgpack=is_msgpack)
+            in_query = query.keys() - names.not_in_query.keys() if query else ()
+            self._keys.check(body, values, in_query, is_msgpack)
         return values
 
-    def _is_omitted(self, body: bytes, is_msgpack: bool) -> bool:
-        """Return whether a body stands for no body."""
-        if body == b"null":  # axios sends this for a POST without data
-            return not self.operation.body.parameters
-        return self._empty_is_omitted and object_members(body, is_msgpack) == {}
-
-    def _from_body(self, body: bytes, is_msgpack: bool) -> tuple[Any, ...]:
-        if body and is_msgpack:
-            return self._body.from_msgpack(body)
-        in_query = self.operation.query.parameters
-        if in_query and not self.operation.body.parameters and body not in _EMPTY_BODIES:
+    def _check_undeclared(self, body: bytes) -> None:
+        """Raise MessageError if a JSON body, which the operation does not read, is invalid or may hold arguments."""
+        if in_query := self.operation.query.parameters:
             raise MessageError(
                 f"this route has no request body; pass the arguments in the URL, as in ?{in_query[0].name}=..."
             )
-        return self._body.from_json(body)
+        self._body.from_json(body)
 
     def _from_form(self, parts: FormParts, path_values: Sequence[str], query: Texts) -> tuple[Any, ...]:
         assert self._form is not None
@@ -237,13 +239,15 @@ class OperationCodec:
             message = message.replace(identifier(parameter), parameter.name)
             field = field.replace(identifier(parameter), parameter.name)
         invalid = RpcError(Code.INVALID_ARGUMENT, message, {"field": field} if field else None)
-        return without_limit_advice(invalid, error)
+        return decoding_error(invalid, error)
 
     def invalid_request(
         self, error: MessageError, path_values: Sequence[str], query: str, body: bytes | FormParts | None
-    ) -> InvalidRequest:
+    ) -> RpcError:
         """Return the error for invalid arguments. Pass `body` only if it may be validated again to list all errors."""
         invalid = self.invalid(error)
+        if (view := public_view(invalid)) and view.status:  # a validator has chosen the response
+            return invalid
 
         def fields() -> list[Any]:
             from rpcfw._protocols.http.failures.invalid_fields import invalid_fields

@@ -8,6 +8,7 @@ import http.cookies
 import re
 from typing import Final, Literal
 
+from rpcfw._core.runtime.clock import wall_clock
 from rpcfw._protocols.http.context import set_response
 
 _NAME: Final = re.compile(r"[0-9A-Za-z!#$%&'*+.^_`|~-]+")
@@ -22,7 +23,7 @@ def set_cookie(  # noqa: PLR0913  # one parameter per attribute
     value: str = "",
     *,
     max_age: int | None = None,
-    expires: datetime.datetime | None = None,
+    expires: datetime.datetime | int | None = None,
     path: str | None = "/",
     domain: str | None = None,
     secure: bool = False,
@@ -31,14 +32,14 @@ def set_cookie(  # noqa: PLR0913  # one parameter per attribute
 ) -> None:
     """Set a cookie in the response to the current call. If the call fails, the cookie is not sent.
 
-    The value is quoted if necessary, and `Request.cookies` returns it unchanged. The arguments and their defaults are
-    those of Starlette.
+    The value is quoted if necessary, and `Request.cookies` returns it unchanged. The names and defaults of the
+    arguments are those of Starlette.
 
     Args:
         key: The name of the cookie.
         value: Printable Latin-1 text. Encode any other text with `urllib.parse.quote`.
         max_age: The lifetime in seconds. Pass 0 to delete the cookie.
-        expires: The end of the lifetime, with a time zone.
+        expires: The end of the lifetime, with a time zone, or as a number of seconds from now.
         path: The paths for which the browser sends the cookie.
         domain: The domain whose hosts receive the cookie. Defaults to the requested host only.
         secure: Whether the browser only sends the cookie over HTTPS.
@@ -56,6 +57,7 @@ def set_cookie(  # noqa: PLR0913  # one parameter per attribute
     """
     if not _NAME.fullmatch(key):
         raise ValueError(f"invalid cookie name {key!r}; use letters, digits, '-' and '_'")
+    value = str(value)
     if not _VALUE.fullmatch(value):  # the value may be a secret, so the message omits it
         raise ValueError(
             f"the cookie {key!r} has a control character or one outside Latin-1; encode it with urllib.parse.quote()"
@@ -82,9 +84,11 @@ def set_cookie(  # noqa: PLR0913  # one parameter per attribute
     set_response(headers={"set-cookie": "; ".join(parts)})
 
 
-def _http_date(moment: datetime.datetime) -> str:
+def _http_date(moment: datetime.datetime | int) -> str:
+    if isinstance(moment, int):
+        return email.utils.formatdate(wall_clock() + moment, usegmt=True)
     if not isinstance(moment, datetime.datetime) or moment.utcoffset() is None:
         raise ValueError(
-            f"expires must be a datetime with a time zone, got {moment!r}; for seconds, use max_age="
+            f"expires must be a datetime with a time zone, or a number of seconds, got {moment!r}"
         )
-    return email.utils.format_datetime(moment.astimezone(datetime.UTC), usegmt=True)
+    return email.utils.formatdate(moment.timestamp(), usegmt=True)

@@ -17,8 +17,8 @@ from urllib.parse import quote
 
 from rpcfw._core.budget import LARGE_BYTES
 from rpcfw._core.codec import encode_json
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.metadata import Metadata
-from rpcfw._core.public_errors import with_advice
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.host import Host

@@ -11,9 +11,11 @@ import msgspec
 import rpcfw._protocols.dispatcher  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw._core.codec import MessageError, encode_json, json_encoder
 from rpcfw._core.codec.send.conform import instance_maker
+from rpcfw._core.failures.public import INTERNAL_ERROR, public_view, with_view
 from rpcfw._core.interface.http_mapping import STATUS_OF, status_of_declared
 from rpcfw._core.method_codec import MethodCodec
-from rpcfw._core.public_errors import INTERNAL_ERROR, public_form, public_message, with_form
+from rpcfw._core.text.logs import get_logger
+from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.dispatcher.outcomes import unreadable_exception, unsendable
@@ -50,7 +52,7 @@ class InvalidRequest(HttpError):
     def __init__(self, error: RpcError, fields: Callable[[], Sequence[Any]]) -> None:
         super().__init__(400, error.message)
         self.details, self.fields = error.details, fields
-        with_form(self, public_form(error))
+        with_view(self, public_view(error))
 
 
 class UnsafeToRetry(HttpError):
@@ -60,7 +62,7 @@ class UnsafeToRetry(HttpError):
         super().__init__(500, error.message)
         self.code, self.executed, self.details = error.code, None, {**error.details, "outcome": "unknown"}
         self.details.pop("retry_after_s", None)
-        with_form(self, public_form(error))
+        with_view(self, public_view(error))
 
 
 def error_response(
@@ -90,15 +92,25 @@ def error_response(
     return status, [*defaults, *own], body
 
 
+def public_message(error: RpcError) -> str:
+    """Return the message to send to a caller that is not an rpcfw client, and log the message that it replaces."""
+    view = public_view(error)
+    if view is None:
+        return error.message
+    if view.log_level:
+        counting_repeats(get_logger("rpcfw"), error.code).log(view.log_level, "%s", error.message)
+    return view.message
+
+
 def _status_and_headers(error: RpcError) -> tuple[int, Headers]:
     if isinstance(error, HttpError):
         return error.status, error.headers
-    form = public_form(error)
-    if form is None or form.status is None:
+    view = public_view(error)
+    if view is None or view.status is None:
         return STATUS_OF[error.code], ()
     # The server describes the body itself. A header that cannot be sent must not hide the error.
-    sendable = [(name, value) for name, value in form.headers if is_settable(name) and name != "content-type"]
-    return form.status, [(name, header_value(value)) for name, value in sendable]
+    sendable = [(name, value) for name, value in view.headers if is_settable(name) and name != "content-type"]
+    return view.status, [(name, header_value(value)) for name, value in sendable]
 
 
 def _default_headers(error: RpcError, details: Mapping[str, Any]) -> Headers:

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import parse_qs
 
+from rpcfw._core.failures.public import PublicView, with_advice, with_view
 from rpcfw._core.interface import MethodSpec
-from rpcfw._core.public_errors import PublicForm, with_advice, with_form
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.calls import ExchangeContext, HttpCall, body_too_large
@@ -33,7 +33,7 @@ from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, timeout_of, with_forwarded
 from rpcfw._protocols.http.json_types import is_bytes
 from rpcfw._protocols.http.operations import Operation
-from rpcfw._protocols.http.router import Router
+from rpcfw._protocols.http.routing.router import Router
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 
@@ -185,8 +185,8 @@ class Gateway:
         """Return the codec, the request's type and charset, the response's type, and whether the request is gzipped."""
         codec, stream = self._codecs[operation], operation.method.stream_parameter
         if isinstance(codec, str):
-            public = PublicForm(f"{operation.method.path} is not available over HTTP")
-            raise with_form(RpcError(Code.UNIMPLEMENTED, codec), public)  # the reason was logged at startup
+            public = PublicView(f"{operation.method.path} is not available over HTTP")
+            raise with_view(RpcError(Code.UNIMPLEMENTED, codec), public)  # the reason was logged at startup
         media_type, charset = parse_content_type(content_type)
         coding = coding or "identity"
         if operation.form:

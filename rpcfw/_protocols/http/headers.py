@@ -9,9 +9,9 @@ from typing import Final
 import msgspec
 
 from rpcfw._core.call import MAX_TIMEOUT_S
+from rpcfw._core.failures.public import internal
 from rpcfw._core.idempotency_keys import KEY, KeyedMetadata
 from rpcfw._core.metadata import Metadata, merge_headers, pack_metadata, parts_of, repeated
-from rpcfw._core.public_errors import internal
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import FRAMING, Exchange, Headers, header_value, is_settable
 from rpcfw.errors import Code, RpcError

@@ -104,26 +104,32 @@ class MisplacedKeys:
     def __init__(self, operation: Operation) -> None:
         self._operation = operation
         body, query = operation.body, operation.query.parameters
+        self._embedded = body.embedded
+        # Callers of 0.3.0 send the parameters that a `Query` marker has moved in the body.
         self._has_moved = bool(moved_to_query(operation))
         self._rejects_body = not operation.in_body and any(form_of(each.type) != "value" for each in query)
+        # If the body is one parameter's value, these are its keys, and whether it can have any other key too.
         self._own_keys: set[str] = set()
-        self._is_open = False  # whether any key can be a part of the whole body's value
-        self._wrapper = (
-            ""  # the name of the whole body, if a value under that name would be accepted as empty
-        )
-        in_url = [each.name for each in query]
+        self._is_open = False
+        # The name of that parameter, if a value that is wrapped in this name would be accepted as an empty one.
+        self._wrapper = ""
         if body.whole is not None:
             self._describe_whole(body.whole.name, body.whole.type)
-            if self._is_open:
-                in_url = moved_to_query(operation)
-        elif operation.in_body:
-            in_url += [each.name for each in operation.path.parameters]
-        self._declared = {*in_url, *(each.name for each in operation.in_body)}
-        self._in_url = [name for name in in_url if name not in self._own_keys]
+        from_url = self._names_from_url()
+        self._declared = {*from_url, *(each.name for each in operation.in_body)}
+        self._misplaced_names = [name for name in from_url if name not in self._own_keys]
         self._embedded_keys: set[str] = set()
         if body.embedded is not None and not validates_input(body.embedded.type):
             self._embedded_keys = message_keys(body.embedded.type) or set()
-        self.is_needed = operation.is_rest and bool(self._in_url or self._wrapper or body.embedded)
+        self.is_needed = operation.is_rest and bool(self._misplaced_names or self._wrapper or body.embedded)
+
+    def _names_from_url(self) -> list[str]:
+        """Return the parameters in the URL that a caller might put into the body instead."""
+        operation = self._operation
+        if self._is_open:
+            return moved_to_query(operation)
+        has_named_keys = operation.in_body and not operation.body.is_whole
+        return [each.name for each in (operation.in_url if has_named_keys else operation.query.parameters)]
 
     def _describe_whole(self, name: str, declared: object) -> None:
         fields, keys = message_fields(declared), message_keys(declared)
@@ -133,9 +139,7 @@ class MisplacedKeys:
         if is_optional and (self._has_moved or not (self._is_open or validates_input(declared))):
             self._wrapper = name
 
-    def check(
-        self, body: bytes, values: Sequence[Any], ignored: Collection[str], *, is_msgpack: bool
-    ) -> None:
+    def check(self, body: bytes, values: Sequence[Any], ignored: Collection[str], is_msgpack: bool) -> None:
         """Raise MessageError if a body has the wrong layout, or an argument that differs from the one in the URL.
 
         Args:
@@ -148,18 +152,18 @@ class MisplacedKeys:
         unknown = found.keys() - self._declared
         if unknown and self._rejects_body:
             raise MessageError("this route has no request body; remove it, and pass any arguments in the URL")
-        if self._wrapper and self._is_wrapped(found, unknown, is_msgpack):
+        if self._wrapper and self._wrapper in found and self._is_wrapped(found, unknown, is_msgpack):
             raise _misplaced(self._operation, self._wrapper)
-        if (embedded := self._operation.body.embedded) and self._is_unwrapped(embedded.name, found, unknown):
-            name = embedded.name
+        if self._embedded and self._is_unwrapped(self._embedded.name, found, unknown):
+            name = self._embedded.name
             raise MessageError(f'{name}: pass this parameter under its name, as in {{"{name}": ...}}')
-        for name in self._in_url:
+        for name in self._misplaced_names:
             if name in found and name not in ignored:
                 _check_repeated(self._operation, name, bytes(found[name]), values, is_msgpack=is_msgpack)
 
     def _is_wrapped(self, found: dict[str, msgspec.Raw], unknown: set[str], is_msgpack: bool) -> bool:
         """Return whether the value that must be the whole body was sent under its parameter's name."""
-        if self._wrapper not in found or self._wrapper in self._own_keys:
+        if self._wrapper in self._own_keys:
             return False
         has_own_keys = unknown if self._is_open else self._own_keys & unknown
         if has_own_keys:

@@ -22,7 +22,7 @@ from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.operations import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.policies.exposure import exposed_specs
-from rpcfw._protocols.http.routes import SKIPPED_ROUTES, operations_of
+from rpcfw._protocols.http.routing.routes import SKIPPED_ROUTES, operations_of
 from rpcfw._protocols.http.schemas.document import DocumentOptions, OperationNamer, chosen_ids, document_of
 from rpcfw._protocols.http.schemas.security import checked_schemes
 from rpcfw.errors import InterfaceError
@@ -127,9 +127,8 @@ class Http(HttpProtocol):
     def _docs(self, host: Host) -> Docs:
         options = self._document_options
         methods = (method for spec in self._specs for method in spec.methods.values())
-        chosen_ids(
-            methods, options.operation_id
-        )  # the document is built later, but its errors belong at startup
+        # The document is built on request, but invalid IDs must be reported at startup.
+        chosen_ids(methods, options.operation_id)
         build = functools.partial(self._document, host.specs, host.middleware)
         return Docs(host, build, self._openapi_url, options.security_schemes)
 

@@ -11,9 +11,9 @@ from typing import Self
 
 from rpcfw._core.checks.arguments import check_instance
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.markers import markers_of
-from rpcfw._core.public_errors import with_advice
 from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.host import Host
@@ -26,7 +26,7 @@ from rpcfw._protocols.http.headers import metadata_of
 from rpcfw._protocols.http.listening import HttpProtocol
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
-from rpcfw._protocols.http.routes import operations_of, routes_of
+from rpcfw._protocols.http.routing.routes import operations_of, routes_of
 from rpcfw._protocols.mcp.authorization import ProtectedResource
 from rpcfw._protocols.mcp.calls import Catalog, McpCall
 from rpcfw._protocols.mcp.markers import ToolMarker

@@ -12,7 +12,7 @@ from rpcfw._core.interface import REQUIRED, MethodSpec
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.http.gateway import codec_class
 from rpcfw._protocols.http.parts.values import raw_struct
-from rpcfw._protocols.http.routes import Route, operations_of
+from rpcfw._protocols.http.routing.routes import Route, operations_of
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, object_of
 from rpcfw._protocols.mcp.markers import NAME, NAME_RULE, ToolMarker
 from rpcfw.errors import InterfaceError

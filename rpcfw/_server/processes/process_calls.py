@@ -19,11 +19,12 @@ from rpcfw._core.call import Call, Handler
 from rpcfw._core.codec import MessageError
 from rpcfw._core.codec.common.arrays import receiving_arrays
 from rpcfw._core.codec.limits.bounds import LIMITS
+from rpcfw._core.failures.public import PublicView, internal, public_view, with_view
+from rpcfw._core.failures.statuses import translated
 from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import MethodSpec, implemented_spec, specs_of
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import Principal, acting_for
-from rpcfw._core.public_errors import PublicForm, internal, public_form, translated, with_form
 from rpcfw._core.result_copy import decode_copy, encode_copy
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
@@ -75,7 +76,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
             error = unpack_failure(codec, outcome.error, refused=False)
             if isinstance(error, RpcError):
                 error.origin = Origin.LOCAL  # the other process is a part of this server
-                with_form(error, outcome.public_form)
+                with_view(error, outcome.public_view)
             raise error
         raise outcome.failure()
 
@@ -182,7 +183,7 @@ class _Where(NamedTuple):
 class _Outcome(NamedTuple):
     """The outcome of a call in another process.
 
-    It holds an encoded result, an encoded error for the caller with its public form, or the name, text and traceback of
+    It holds an encoded result, an encoded error for the caller with its public view, or the name, text and traceback of
     another exception.
 
     `hook` names the `on_process_start` method that raised the exception, if any. `changed` means that the service's
@@ -191,7 +192,7 @@ class _Outcome(NamedTuple):
 
     result: bytes | None = None
     error: bytes | None = None
-    public_form: PublicForm | None = None
+    public_view: PublicView | None = None
     name: str = ""
     text: str = ""
     trace: str = ""
@@ -293,7 +294,7 @@ def _run_in_process(
         if codec is not None:
             sent = translated(error, codec.spec.raises)
             if isinstance(sent, RpcError) or declared_as(codec, sent) is not None:
-                return _Outcome(error=pack_failure(codec, sent, dev=False), public_form=public_form(sent))
+                return _Outcome(error=pack_failure(codec, sent, dev=False), public_view=public_view(sent))
         trace = "".join(traceback.format_exception(error))
         return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)
     finally:

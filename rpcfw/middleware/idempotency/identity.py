@@ -10,9 +10,9 @@ from uuid import UUID
 import msgspec
 
 from rpcfw._core.call import Call
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.principal import NOBODY
-from rpcfw._core.public_errors import with_advice
 from rpcfw._core.references import REFERENCE_KEY
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import Code, RpcError

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from rpcfw._core.failures.public import internal
+from rpcfw._core.failures.statuses import translated
 from rpcfw._core.interface import MethodSpec
-from rpcfw._core.public_errors import internal, translated
 from rpcfw._core.snapshot import copy_error
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec import encode_value
+from rpcfw._core.failures.public import PublicView, internal, public_view, with_view
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.method_codec import codec_of
-from rpcfw._core.public_errors import PublicForm, internal, public_form, with_form
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.middleware.idempotency.outcome import Outcome
 
@@ -78,8 +78,8 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
         if isinstance(error, RpcError):
             flags = error.origin.value, error.executed, error.names_nodes
             fields["error"] = int(error.code), error.message, encode_value(error.details), *flags
-            if form := public_form(error):  # release 0.4.0 ignores this key
-                fields["public"] = form._asdict()
+            if view := public_view(error):  # release 0.4.0 ignores this key
+                fields["public"] = view._asdict()
         elif error is not None:
             cls = next(cls for cls in type(error).__mro__ if cls in method.raises)
             codec = codec_of(method, stored=True).errors[cls.__name__]
@@ -107,7 +107,7 @@ def decode_outcome(method: MethodSpec, data: bytes) -> Outcome:
         if names_nodes:
             error.names_nodes = True
         if "public" in fields:
-            with_form(error, PublicForm(**fields["public"]))
+            with_view(error, PublicView(**fields["public"]))
     elif "declared" in fields:
         name, values = fields["declared"]
         error = codec_of(method, stored=True).errors[name].decode(values)

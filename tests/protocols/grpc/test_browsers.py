@@ -136,7 +136,8 @@ async def test_the_json_routes_work_beside_connect(ask):
 
 
 @virtual_time
-async def test_plain_http_requests_are_rejected_without_the_http_protocol(ask):
+async def test_plain_http_requests_are_rejected_without_the_http_protocol(ask, caplog):
+    caplog.set_level("INFO", "rpcfw")
     async with served() as setup:
         status, _, body = await ask(setup, "/", b"", {"content-type": None}, "GET")
-        assert (status, b"--http" in body) == (415, True)
+        assert (status, b"--http" in body, "--http" in caplog.text) == (415, False, True)

@@ -9,6 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, http
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
 from rpcfw.transport import default_transports
@@ -163,6 +164,14 @@ async def test_a_protocol_with_a_port_is_served_beside_the_application():
     async with running(protocols=[http.Http(rest_only=True), internal]) as web, httpx.AsyncClient() as direct:
         assert (await web.post("/Api/echo", json={"text": ""})).status_code == 404
         assert (await direct.post(f"{internal.endpoints[0]}/Api/echo", json={"text": ""})).status_code == 200
+
+
+def test_restrictions_that_only_apply_to_another_address_cause_a_warning(caplog):
+    warn_once.cache_clear()
+    http.asgi(Api(), http=http.Http(), protocols=[http.Http("127.0.0.1:0", rest_only=True)])
+    assert "serves every method" not in caplog.text
+    http.asgi(Api(), protocols=[http.Http("127.0.0.1:0", rest_only=True)])
+    assert "the ASGI application serves every method" in caplog.text
 
 
 @pytest.mark.parametrize(

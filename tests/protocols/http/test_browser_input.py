@@ -77,6 +77,18 @@ async def test_a_cookie_comes_back_unchanged_and_cannot_add_an_attribute(value):
     assert starlette.requests.cookie_parser(pair) == {"note": value}
 
 
+async def test_a_cookie_can_have_a_number_and_expire_after_some_seconds(monkeypatch):
+    @rpcfw.service
+    class Users:
+        async def log_in(self) -> None:
+            http.set_cookie("id", 7, expires=60)
+
+    monkeypatch.setattr("rpcfw._protocols.http.cookies.wall_clock", lambda: 0)
+    async with serving(Users()) as site:
+        header = (await site.ask("/Users/log_in", {})).headers["set-cookie"]
+    assert header.startswith("id=7; Expires=Thu, 01 Jan 1970 00:01:00 GMT")
+
+
 async def test_a_cookie_has_the_given_attributes():
     async with serving(Site()) as site:
         assert (await site.ask("/Site/log_in", {})).headers["set-cookie"] == (
@@ -93,7 +105,7 @@ async def test_a_cookie_has_the_given_attributes():
         ({"value": "茶"}, "urllib.parse.quote"),
         ({"path": "/; Secure"}, "path of a cookie"),
         ({"samesite": "loose"}, "got 'loose'"),
-        ({"expires": 60}, "use max_age="),
+        ({"expires": datetime.datetime(2027, 1, 2)}, "with a time zone"),
     ],
 )
 def test_an_invalid_cookie_is_rejected(arguments, message):

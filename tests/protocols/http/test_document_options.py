@@ -122,6 +122,23 @@ def test_texts_and_tags_describe_the_api():
     assert "properties" in put["requestBody"]["content"]["application/json"]["schema"]
 
 
+def test_a_route_and_the_fields_of_a_query_model_have_descriptions():
+    class Paging(pydantic.BaseModel):
+        page_size: int = pydantic.Field(10, alias="size", description="The number of items.")
+
+    @rpcfw.service
+    class Search:
+        @http.get("/search", description="Slow.")
+        async def search(self, paging: Annotated[Paging, http.Query()]) -> None:
+            """Find items."""
+
+    get = http.openapi(Search)["paths"]["/search"]["get"]
+    assert (get["summary"], get["description"]) == ("Find items.", "Slow.")
+    assert [(each["name"], each["description"]) for each in get["parameters"]] == [
+        ("size", "The number of items.")
+    ]
+
+
 async def test_prefixes_apply_to_requests_and_to_schema_files():
     async with serving(Items()) as site:
         for path in ("/api/items", "/api/items/"):

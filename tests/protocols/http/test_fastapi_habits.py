@@ -89,3 +89,12 @@ async def test_a_request_without_a_token_is_told_which_header_to_send():
     ) as site:
         response = await site.ask("GET /search")
     assert (response.status, b"Authorization: Bearer" in response.body) == (401, True)
+
+
+@pytest.mark.parametrize(
+    ("declared", "fix"),
+    [(fastapi.Request, "current_request"), (fastapi.responses.HTMLResponse, "set_response")],
+)
+def test_starlettes_request_and_response_are_rejected_with_their_replacement(declared, fix):
+    with pytest.raises(InterfaceError, match=fix):
+        service_with(declared)

@@ -5,15 +5,16 @@ import sys
 from collections.abc import AsyncIterator
 
 import fastapi
+import pydantic
 import pytest
 import starlette.exceptions
 
 import rpcfw
 from rpcfw import Code, http
-from rpcfw.auth import Login
+from rpcfw.auth import Login, public
 from rpcfw.files import write_file
 from rpcfw.grpc import Grpc
-from rpcfw.middleware import IdempotencyCache
+from rpcfw.middleware import ErrorCodes, IdempotencyCache
 from rpcfw.middleware.idempotency.outcome import Outcome, error_to_keep
 from rpcfw.middleware.idempotency.redis_records import decode_outcome, encode_outcome
 from tests.protocols.http.raw import serving
@@ -27,6 +28,17 @@ class Expired(rpcfw.ServiceError, http_status=401):
 
 def deny(status: int) -> None:
     raise fastapi.HTTPException(status, "no tea", HEADERS)
+
+
+class Order(pydantic.BaseModel):
+    status: int
+
+    @pydantic.field_validator("status")
+    @classmethod
+    def check(cls, status):
+        if not status:
+            raise ConnectionError("postgres://db.internal")
+        deny(status)
 
 
 @rpcfw.service
@@ -46,6 +58,9 @@ class Shop:
     async def fail_in_stream(self, status: int) -> AsyncIterator[int]:
         deny(status)
         yield 1
+
+    @http.post("/orders")
+    async def place(self, order: Order) -> None: ...
 
     async def structured(self) -> None:
         raise starlette.exceptions.HTTPException(402, {"owed": [7]})
@@ -138,14 +153,47 @@ async def test_a_replay_has_the_same_status_and_headers():
 def test_a_record_in_redis_keeps_the_status_and_headers():
     method = rpcfw.spec_of(Shop).methods["fail"]
     error = error_to_keep(method, fastapi.HTTPException(422, "no tea", {"X-Reason": "sold"}))
-    form = decode_outcome(method, encode_outcome(method, Outcome(error=error))).error._public_form
-    assert (form.status, form.headers) == (422, [["x-reason", "sold"]])
+    view = decode_outcome(method, encode_outcome(method, Outcome(error=error))).error._public_view
+    assert (view.status, view.headers) == (422, [["x-reason", "sold"]])
 
 
 async def test_an_authenticator_can_raise_it_for_valid_and_invalid_requests():
     async with serving(Shop(), http=fastapi_style(), middleware=[Login(lambda call: deny(403))]) as site:
         for target, body in ("/Shop/fail", {"status": 404}), ("/Shop/fail", {}), ("/Shop/unknown", {}):
             check_denied(await site.ask(target, body), 403)
+
+
+async def test_a_public_method_ignores_the_rejection_of_an_authenticator():
+    @rpcfw.service
+    class Lobby:
+        @public
+        async def enter(self) -> None: ...
+
+    async with serving(Lobby(), middleware=[Login(lambda call: deny(403))]) as site:
+        assert (await site.ask("/Lobby/enter", {})).status == 200
+
+
+async def test_a_validator_can_raise_it_and_other_exceptions_stay_private(caplog):
+    async with serving(Shop(), http=fastapi_style()) as site:
+        check_denied(await site.ask("/orders", {"status": 409}), 409)
+        check_denied(await site.ask("/Shop/place", {"order": {"status": 409}}), 409)
+        assert not caplog.records
+        response = await site.ask("/orders", {"status": 0})
+    assert response.json()["detail"][0]["msg"] == "the message could not be validated"
+    assert "db.internal" in caplog.text
+
+
+async def test_a_mapping_for_all_exceptions_leaves_it_alone():
+    async with serving(
+        Shop(), http=fastapi_style(), middleware=[ErrorCodes({Exception: Code.INTERNAL})]
+    ) as site:
+        check_denied(await site.ask("/Shop/fail", {"status": 404}), 404)
+
+
+async def test_an_error_hook_finds_the_exception():
+    api = http.Http(errors=lambda failure: (400, type(failure.error.__cause__).__name__))
+    async with serving(Shop(), http=api) as site:
+        assert (await site.ask("/Shop/fail", {"status": 404})).json() == "HTTPException"
 
 
 @pytest.mark.slow

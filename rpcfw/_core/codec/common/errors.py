@@ -12,7 +12,10 @@ class MessageError(ValueError):
 
     Attributes:
         summary: The error message without the value, for recipients that must not see it.
+        failure: The exception of a validator, if it is not of a kind that reports invalid input.
     """
+
+    failure: Exception | None = None
 
     def __init__(self, text: str, summary: str = "") -> None:
         super().__init__(text)

@@ -87,7 +87,10 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
         values = [shown(problem["input"]) for problem in problems]
         text = "; ".join(f"{place}, got {value}" for place, value in zip(places, values, strict=True))
         return MessageError(text, "; ".join(places))
-    return MessageError(f"failed to decode the message: {_without_path(error)}")
+    unexplained = MessageError(f"failed to decode the message: {_without_path(error)}")
+    if not isinstance(error, ValueError | ArithmeticError | msgspec.MsgspecError):
+        unexplained.failure = error
+    return unexplained
 
 
 def _explain_msgspec(error: Exception, data: Buffer, decode: Convert, node: Node) -> MessageError:

@@ -61,7 +61,11 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
     has_secrets = holds_secrets(node)
 
     def reported(problem: MessageError) -> MessageError:
-        return MessageError(problem.summary) if has_secrets else problem
+        if not has_secrets:
+            return problem
+        without_value = MessageError(problem.summary)
+        without_value.failure = problem.failure
+        return without_value
 
     def decode(data: bytes, is_first: bool = True) -> object:
         coarse = data.translate(COARSE)

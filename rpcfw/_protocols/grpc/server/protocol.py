@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Collection, Sequence
 
 from rpcfw._core.endpoint import Endpoint
-from rpcfw._core.public_errors import with_advice
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod

@@ -13,9 +13,9 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from rpcfw._core.budget import LARGE_BYTES
+from rpcfw._core.failures.public import with_advice
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
-from rpcfw._core.public_errors import with_advice
 from rpcfw._protocols.grpc.messages import decompress
 from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
 from rpcfw._protocols.grpc.server.standard import Route
@@ -24,7 +24,7 @@ from rpcfw._protocols.http.encodings import GzipReader
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Exchange, Headers
 from rpcfw._protocols.http.parts.values import raw_struct
-from rpcfw._protocols.http.routes import Route as RestRoute
+from rpcfw._protocols.http.routing.routes import Route as RestRoute
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 

@@ -12,9 +12,9 @@ from typing import Any, Final, Literal, NotRequired, TypedDict, get_type_hints
 import msgspec
 
 from rpcfw._core.codec import json_encoder
+from rpcfw._core.failures.public import AUTHENTICATION_REQUIRED, public_view
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.interface.dependencies import function_behind, name_of, warn_once
-from rpcfw._core.public_errors import AUTHENTICATION_REQUIRED
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Choice, Node, Union, node_of
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, UnsafeToRetry
@@ -45,7 +45,7 @@ class Failure:
         reason: The reason of a declared error, or else the name of the code.
         message: A message that is safe to send.
         details: The details of an `RpcError` or the fields of a declared error, as JSON values.
-        error: The `RpcError` or the declared error.
+        error: The `RpcError` or the declared error. If it stands for an ``HTTPException``, that is its ``__cause__``.
         method: The method that was called, or None if the request has no route.
         fields: The invalid fields of the request, as dicts with the keys ``type``, ``loc`` and ``msg``, as in FastAPI.
     """
@@ -155,6 +155,6 @@ def fastapi_errors(failure: Failure) -> tuple[Literal[422], HTTPValidationError]
         return 422, HTTPValidationError(detail=failure.fields)
     if isinstance(failure.error, HttpError) and failure.status in (404, 405):
         return failure.status, HTTPError(detail=http.HTTPStatus(failure.status).phrase)
-    if failure.message == AUTHENTICATION_REQUIRED:
+    if public_view(failure.error) == AUTHENTICATION_REQUIRED:
         return failure.status, HTTPError(detail="Not authenticated")
     return failure.status, HTTPError(detail=failure.details.get("detail", failure.message))

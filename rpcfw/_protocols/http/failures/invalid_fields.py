@@ -19,8 +19,8 @@ from urllib.parse import parse_qs
 import pydantic
 from pydantic_core import to_jsonable_python
 
+from rpcfw._core.failures.public import public_view
 from rpcfw._core.interface import REQUIRED, Parameter
-from rpcfw._core.public_errors import public_form
 from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.http.context import File
@@ -190,7 +190,7 @@ def _first_error(error: RpcError, operation: Operation) -> dict[str, Any]:
     places |= {each.name: "path" for each in operation.path.parameters}
     unnamed = [operation.query.model, operation.form and operation.form.model, operation.body.whole]
     first = str(location[0]) if location else ""
-    message = (public_form(error) or error).message.removeprefix(f"{operation.method.path}: ")
+    message = (public_view(error) or error).message.removeprefix(f"{operation.method.path}: ")
     return {
         "type": "missing" if "missing required" in message else "value_error",
         "loc": [

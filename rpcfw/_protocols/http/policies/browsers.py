@@ -8,7 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from rpcfw._core.public_errors import with_advice
+from rpcfw._core.failures.public import with_advice
 from rpcfw._protocols.http.encodings import FORMS, parse_content_type
 from rpcfw._protocols.http.errors import HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange

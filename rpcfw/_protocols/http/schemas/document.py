@@ -16,8 +16,8 @@ from rpcfw._core.method_codec import codec_of
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.operations import Operation
-from rpcfw._protocols.http.router import Router
-from rpcfw._protocols.http.routes import Route, operations_of, routes_of
+from rpcfw._protocols.http.routing.router import Router
+from rpcfw._protocols.http.routing.routes import Route, operations_of, routes_of
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, unique_name
 from rpcfw._protocols.http.schemas.operation_schema import operation_schema
 from rpcfw._protocols.http.schemas.security import Security
@@ -115,6 +115,7 @@ def document_of(specs: Sequence[ServiceSpec], middleware: Sequence[Any], options
 
 def _entries(methods: Sequence[MethodSpec], options: DocumentOptions) -> list[_Entry]:
     """Return the operations that the document lists."""
+    # `operations_of` yields one operation for each route, in the same order, and then one without a route.
     entries = [
         _Entry(operation, route)
         for method in filter(_is_available, methods)
@@ -177,10 +178,12 @@ def _default_id(operation: Operation) -> str:
 
 def _texts(entry: _Entry) -> Json:
     """Return the summary and the description of an operation."""
-    docstring = entry.operation.method.doc
-    if entry.route and entry.route.summary:
-        return {"summary": entry.route.summary, "description": docstring}
+    docstring, route = entry.operation.method.doc, entry.route
     summary, _, description = docstring.partition("\n\n")
+    if route and route.summary:
+        summary, description = route.summary, docstring
+    if route and route.description:
+        description = route.description
     return {"summary": " ".join(summary.split()), "description": description}
 
 

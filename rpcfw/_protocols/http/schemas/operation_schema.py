@@ -19,6 +19,7 @@ from rpcfw._protocols.http.json_types import (
     is_bytes,
     item_type,
     members_of,
+    message_fields,
     message_nodes,
 )
 from rpcfw._protocols.http.operations import Operation
@@ -56,21 +57,35 @@ def operation_schema(
     return {
         "parameters": [
             *(_parameter(each, name, "path", schemas) for each, (name, _) in in_path),
-            *(_parameter(each, each.name, "query", schemas) for each in _listed(operation.query)),
+            *_query_parameters(operation.query, schemas),
         ],
         "requestBody": _request_body(operation, schemas, body_name),
         "responses": _responses(operation, schemas, hook),
     }
 
 
-def _listed(query: QueryParameters) -> list[Parameter]:
-    """Return the query parameters as callers see them, except for those that a marker hides."""
+def _query_parameters(query: QueryParameters, schemas: Schemas) -> list[Json]:
+    """Describe the query parameters as callers see them, except for those that a marker hides."""
+    described: list[Json] = []
+    if query.model is not None and _is_listed(query.model):
+        descriptions = _field_descriptions(query.model)
+        for field in query.model_fields:
+            described.append(_parameter(field, field.name, "query", schemas))
+            if text := descriptions.get(field.name):
+                described[-1]["description"] = text
+    others = filter(_is_listed, query.others)
+    return [*described, *(_parameter(each, each.name, "query", schemas) for each in others)]
 
-    def is_listed(parameter: Parameter) -> bool:
-        return bool(getattr(marker_of(parameter)[1], "include_in_schema", True))
 
-    fields = query.model_fields if query.model and is_listed(query.model) else []
-    return [*fields, *filter(is_listed, query.others)]
+def _is_listed(parameter: Parameter) -> bool:
+    return bool(getattr(marker_of(parameter)[1], "include_in_schema", True))
+
+
+def _field_descriptions(model: Parameter) -> dict[str, str | None]:
+    """Return the descriptions that a pydantic model has for its fields, by each name of a field."""
+    infos = getattr(message_nodes(model.type)[0].cls, "__pydantic_fields__", {})
+    fields = message_fields(model.type).items()
+    return {name: infos[field.attribute].description for name, field in fields if field.attribute in infos}
 
 
 def _parameter(parameter: Parameter, name: str, place: str, schemas: Schemas) -> Json:

@@ -17,9 +17,9 @@ from google.rpc import error_details_pb2
 
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.custom_types.message_pools import TypeFinder
+from rpcfw._core.failures.public import public_view
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import Metadata, merge_headers
-from rpcfw._core.public_errors import public_form
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.outcomes import UNDECLARED
 from rpcfw._protocols.http.calls import HttpCall
@@ -133,7 +133,7 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
 
 def _is_deliberate(error: RpcError) -> bool:
     """Return whether this server's own code has chosen the message of an UNKNOWN error."""
-    return public_form(error) is None and not error.message.endswith(UNDECLARED)
+    return public_view(error) is None and not error.message.endswith(UNDECLARED)
 
 
 def _detail(name: str, data: bytes, pool: TypeFinder) -> Any:

@@ -16,7 +16,7 @@ from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.path import PathTemplate
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw._protocols.http.parts.result import ResultFormat
-from rpcfw._protocols.http.routes import Route
+from rpcfw._protocols.http.routing.routes import Route
 from rpcfw.errors import InterfaceError
 
 VARIABLE: Final = re.compile(r"\{([\w.]+)(?:=([^{}?#%\s]+))?\}|\*\*?")

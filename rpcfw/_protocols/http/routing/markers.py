@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypedDict, Unpack
 
-from rpcfw._protocols.http.routes import Prefix, Route
+from rpcfw._protocols.http.routing.routes import Prefix, Route
 from rpcfw._protocols.http.transcoding.rules import VARIABLE, HttpRule, bindings_of, rule_of
 
 __all__ = [
@@ -33,6 +33,7 @@ class RouteOptions(TypedDict, total=False):
     operation_id: str
     tags: Sequence[str]
     summary: str
+    description: str
     deprecated: bool
     include_in_schema: bool
 

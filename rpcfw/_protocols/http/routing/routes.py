@@ -18,7 +18,7 @@ from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.path import PathTemplate
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw._protocols.http.parts.result import ResultFormat
-from rpcfw._protocols.http.placement import Placement, aliases_of, renamed
+from rpcfw._protocols.http.routing.placement import Placement, aliases_of, renamed
 from rpcfw.errors import InterfaceError
 
 SKIPPED_ROUTES: Final = "_rpcfw_skipped_routes"
@@ -43,6 +43,7 @@ class Route(Marker):
         operation_id: The ID in the OpenAPI document, after which generated clients name their function.
         tags: The groups in which the document lists the route. Defaults to the name of the service.
         summary: The title in the document. Defaults to the first paragraph of the method's docstring.
+        description: The text below the summary. Defaults to the rest of the docstring.
         deprecated: Whether the document marks the route as deprecated.
         include_in_schema: Whether the document lists the route.
     """
@@ -59,6 +60,7 @@ class Route(Marker):
     operation_id: str = dataclasses.field(default="", kw_only=True)
     tags: Sequence[str] = dataclasses.field(default=(), kw_only=True)
     summary: str = dataclasses.field(default="", kw_only=True)
+    description: str = dataclasses.field(default="", kw_only=True)
     deprecated: bool = dataclasses.field(default=False, kw_only=True)
     include_in_schema: bool = dataclasses.field(default=True, kw_only=True)
     _is_enforced = True
@@ -79,7 +81,7 @@ class Route(Marker):
             )
         if self.media_type.startswith("text/") and not parse_content_type(self.media_type)[1]:
             object.__setattr__(self, "media_type", f"{self.media_type}; charset=utf-8")
-        for name in ("operation_id", "summary"):
+        for name in ("operation_id", "summary", "description"):
             if not isinstance(getattr(self, name), str):
                 raise InterfaceError(f"{self!r}: {name} must be a string, got {getattr(self, name)!r}")
         object.__setattr__(self, "tags", _checked_tags(self, self.tags))

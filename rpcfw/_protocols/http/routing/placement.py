@@ -25,6 +25,9 @@ class Placement:
     Call `take_path`, then `take_form` or `take_body`, and then `take_query`, which gets the rest. Each raises
     InterfaceError if the route does not fit the method.
 
+    The `body` option of a route is the name of the parameter that is the body, ``"*"`` for all parameters, ``""`` for a
+    GET route, or None to decide by their types.
+
     Args:
         method: The method.
         route: The route's decorator as text, for warnings.

@@ -1,0 +1,79 @@
+"""Translates the exceptions that stand for an HTTP status, such as Starlette's ``HTTPException``, to `RpcError`."""
+
+from __future__ import annotations
+
+import http
+from collections.abc import Mapping
+from typing import Any, Final, TypeVar
+
+from rpcfw._core.failures.public import PublicView, with_view
+from rpcfw.errors import Code, RpcError
+
+X = TypeVar("X", bound=BaseException)
+
+_CODE_OF: Final = {
+    400: Code.INVALID_ARGUMENT,
+    401: Code.UNAUTHENTICATED,
+    403: Code.PERMISSION_DENIED,
+    404: Code.NOT_FOUND,
+    408: Code.DEADLINE_EXCEEDED,
+    409: Code.ALREADY_EXISTS,
+    410: Code.NOT_FOUND,
+    413: Code.RESOURCE_EXHAUSTED,
+    415: Code.INVALID_ARGUMENT,
+    416: Code.OUT_OF_RANGE,
+    422: Code.INVALID_ARGUMENT,
+    429: Code.RESOURCE_EXHAUSTED,
+    499: Code.CANCELLED,
+    501: Code.UNIMPLEMENTED,
+    502: Code.UNAVAILABLE,
+    503: Code.UNAVAILABLE,
+    504: Code.DEADLINE_EXCEEDED,
+}
+"""The code for the status of an ``HTTPException``. Other statuses give FAILED_PRECONDITION, or INTERNAL from 500."""
+
+
+class FileTooLarge(OSError):
+    """Raised by `rpcfw.files.write_file` for data that exceeds its limit, which is the caller's error."""
+
+
+def translated(error: X, declared: tuple[type[Exception], ...] = ()) -> X | RpcError:
+    """Return the `RpcError` for an undeclared exception that stands for an HTTP status, or else the same exception."""
+    if isinstance(error, (RpcError, *declared)):
+        return error
+    if isinstance(error, FileTooLarge):
+        result = _status_error(413, error.strerror or "", {}, {})
+    elif _is_http_exception(error):
+        result = _from_http_exception(error)
+    else:
+        return error
+    result.__cause__ = error
+    return result
+
+
+def _is_http_exception(error: BaseException) -> bool:
+    """Return whether an exception is Starlette's or FastAPI's ``HTTPException``, without importing either."""
+    bases = {(cls.__module__, cls.__name__) for cls in type(error).__mro__}
+    if ("starlette.exceptions", "HTTPException") not in bases:
+        return False
+    # An invalid one is reported like any other bug.
+    has_status = getattr(error, "status_code", None) in range(200, 600)
+    return has_status and isinstance(getattr(error, "headers", None), Mapping | None)
+
+
+def _from_http_exception(error: Any) -> RpcError:
+    status, detail = int(error.status_code), getattr(error, "detail", None)
+    message = detail if isinstance(detail, str) else _phrase(status)
+    return _status_error(status, message, {"detail": detail}, getattr(error, "headers", None) or {})
+
+
+def _status_error(
+    status: int, message: str, details: dict[str, Any], headers: Mapping[str, object]
+) -> RpcError:
+    code = _CODE_OF.get(status, Code.FAILED_PRECONDITION if status < 500 else Code.INTERNAL)
+    pairs = [(str(name).lower(), str(value)) for name, value in headers.items()]
+    return with_view(RpcError(code, message, details), PublicView(message, 0, status, pairs))
+
+
+def _phrase(status: int) -> str:
+    return next((each.phrase for each in http.HTTPStatus if each == status), f"HTTP status {status}")
