@@ -114,7 +114,7 @@ def _status_and_headers(error: RpcError) -> tuple[int, Headers]:
 
 
 def _default_headers(error: RpcError, details: Mapping[str, Any]) -> Headers:
-    headers = [*JSON_HEADERS]
+    headers: list[tuple[str, str]] = [*JSON_HEADERS]
     if error.code is Code.UNAUTHENTICATED:
         headers.append(CHALLENGE)
     if error.executed is False:
