@@ -17,6 +17,8 @@ from rpcfw._imports import import_module
 
 MODULES: Final = {
     "rpcfw._core.codec.containers": "rpcfw._core.codec.limits.bounds",
+    "rpcfw._protocols.http.markers": "rpcfw._protocols.http.routing.markers",
+    "rpcfw._protocols.http.operations": "rpcfw._protocols.http.routing.routes",
     "rpcfw._server.worker_state": "rpcfw._server.processes.worker_state",
     "rpcfw.breaker.adaptive": "rpcfw.breaker.adaptive_throttle",
     "rpcfw.call": "rpcfw._core.call",

@@ -81,10 +81,13 @@ async def test_the_public_gets_no_internal_cause(protocol, name, cause, shown, c
     assert cause in caplog.text
 
 
-@pytest.mark.parametrize(("name", "cause", "shown"), CASES)
-async def test_an_error_from_another_service_has_no_internal_cause(name, cause, shown, caplog):
+@pytest.mark.parametrize(
+    ("name", "cause", "shown"), [*CASES[:2], ("own", "BearerToken", "the credentials are missing or invalid")]
+)
+async def test_an_error_from_another_service_has_no_advice_or_internal_cause(name, cause, shown, caplog):
     caplog.set_level(logging.INFO, "rpcfw")
-    async with serve() as back, rpcfw.connect(back.endpoint, middleware=[BearerToken("secret")]) as client:
+    middleware = [] if cause == "BearerToken" else [BearerToken("secret")]
+    async with serve() as back, rpcfw.connect(back.endpoint, middleware=middleware) as client:
 
         @rpcfw.service("Api")
         class Front:

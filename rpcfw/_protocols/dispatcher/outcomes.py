@@ -14,7 +14,7 @@ from typing import TypeGuard
 from rpcfw._core.codec import MessageError, MessageTooLarge
 from rpcfw._core.codec.send.conform import instance_maker
 from rpcfw._core.codec.send.msgpack import is_sent_as_it_is
-from rpcfw._core.failures.public import PublicView, internal, public_view, with_view
+from rpcfw._core.failures.public import INTERNAL_ERROR, PublicView, internal, public_view, with_view
 from rpcfw._core.failures.statuses import translated
 from rpcfw._core.idempotency_keys import is_lost_call
 from rpcfw._core.method_codec import ErrorCodec, MethodCodec
@@ -29,6 +29,12 @@ logger = get_logger("rpcfw")
 
 UNDECLARED = "; see the server's log for the traceback"
 """The end of the message for an undeclared exception."""
+_DOWNSTREAM_VIEWS = {
+    Code.UNKNOWN: PublicView(INTERNAL_ERROR, logging.INFO),
+    Code.INTERNAL: PublicView(INTERNAL_ERROR, logging.INFO),
+    Code.UNAUTHENTICATED: PublicView("the credentials are missing or invalid", logging.INFO),
+}
+"""What the public sees of another service's errors. Those were written for an rpcfw client, and may hold advice."""
 _PLAIN = (str, int, float, type(None))
 _FOR_RETRIES = ("retry_after_s", "waited_s", "outcome")
 """The error details that clients use to decide whether to retry."""
@@ -113,6 +119,8 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
         answer = RpcError(
             answer.code, answer.message, {**answer.details, "outcome": "unknown"}, executed=answer.executed
         )
+    if error.origin is Origin.REMOTE:
+        with_view(answer, _DOWNSTREAM_VIEWS.get(error.code))
     if dev or not (error.origin is Origin.CONNECTION or error.names_nodes):
         return answer
     counting_repeats(logger, path, error).warning(

@@ -25,7 +25,7 @@ from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding
 from rpcfw._protocols.http.errors import InvalidRequest
 from rpcfw._protocols.http.json_types import accepts_array, members_of
 from rpcfw._protocols.http.misplaced import MisplacedKeys, MisplacedNames, moved_to_query
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.parts.body import BodyReader, check_aliases, object_members
 from rpcfw._protocols.http.parts.form import FormParts, FormReader
 from rpcfw._protocols.http.parts.query import ModelReader, parse_query

@@ -32,7 +32,7 @@ from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, timeout_of, with_forwarded
 from rpcfw._protocols.http.json_types import is_bytes
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.routing.router import Router
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError

@@ -16,7 +16,7 @@ from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_types import form_of, message_fields, message_keys, validates_input
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.parts.body import check_aliases, object_members
 from rpcfw._protocols.http.parts.query import field_owners
 from rpcfw._protocols.http.parts.values import Texts, text_reader

@@ -19,7 +19,7 @@ from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.failures.error_format import ErrorFormat, ErrorHook
 from rpcfw._protocols.http.gateway import Gateway
 from rpcfw._protocols.http.listening import HttpProtocol
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.policies.exposure import exposed_specs
 from rpcfw._protocols.http.routing.routes import SKIPPED_ROUTES, operations_of

@@ -24,7 +24,7 @@ from rpcfw._protocols.http.errors import EXECUTED, HttpError, fail_request, send
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import METADATA, exchange_metadata, with_forwarded
 from rpcfw._protocols.http.listening import HttpProtocol
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._protocols.protobuf import model_fields

@@ -25,7 +25,7 @@ from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.json_types import file_type, form_of, message_fields
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw.errors import RpcError
 

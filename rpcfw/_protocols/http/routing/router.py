@@ -8,7 +8,7 @@ from urllib.parse import unquote
 
 from rpcfw._core.interface.http_mapping import PARAMETER, path_pattern, path_shape, precedence
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw.errors import InterfaceError
 
 

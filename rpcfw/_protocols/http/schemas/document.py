@@ -15,7 +15,7 @@ from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.routing.router import Router
 from rpcfw._protocols.http.routing.routes import Route, operations_of, routes_of
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, unique_name

@@ -22,7 +22,7 @@ from rpcfw._protocols.http.json_types import (
     message_fields,
     message_nodes,
 )
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.parts.form import FormFields
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw._protocols.http.schemas.json_schema import (

@@ -23,7 +23,7 @@ from rpcfw._protocols.dispatcher.result_error import result_error
 from rpcfw._protocols.http.codec import OperationCodec
 from rpcfw._protocols.http.encodings import JSON, Encoding, parse_content_type
 from rpcfw._protocols.http.json_types import message_fields
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.parts.query import parse_query
 from rpcfw._protocols.http.parts.values import checked_json
 from rpcfw._protocols.http.transcoding.fields import (

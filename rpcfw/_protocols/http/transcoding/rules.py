@@ -11,7 +11,7 @@ from typing import Any, Final
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._core.tree import PydanticClass, Record, node_of
 from rpcfw._protocols.http.json_types import form_of, members_of
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.path import PathTemplate
 from rpcfw._protocols.http.parts.query import QueryParameters

@@ -12,7 +12,7 @@ from rpcfw._core.custom_types.messages import JSON_TYPES
 from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, NDJSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
-from rpcfw._protocols.http.operations import Operation
+from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, any_of, object_of
 from rpcfw._protocols.http.schemas.proto_schema import Define, field_schema, is_map, message_schema
 from rpcfw._protocols.http.transcoding.codec import Binding

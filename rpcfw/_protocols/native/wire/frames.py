@@ -6,14 +6,12 @@ header lets the reader check sizes before decoding, and defer decoding until a b
 
 from __future__ import annotations
 
-import logging
 import math
 import struct
 from typing import Final
 
 import msgpack
 
-from rpcfw._core.failures.public import PublicView, public_view, with_view
 from rpcfw._core.speedups import plain
 from rpcfw.errors import Code, Origin, RpcError
 
@@ -168,8 +166,6 @@ def _pack_error(error: RpcError) -> bytes:
         fields["executed"] = error.executed
     if error.remote_traceback:
         fields["traceback"] = error.remote_traceback
-    if (view := public_view(error)) and view.message != error.message:
-        fields["public"] = view.message
     return bytes(msgpack.packb(fields))
 
 
@@ -185,10 +181,6 @@ def unpack_error(body: bytes | memoryview) -> RpcError:
         )
         trace = fields.get("traceback")
         error.remote_traceback = trace if isinstance(trace, str) else None
-        if isinstance(
-            public := fields.get("public"), str
-        ):  # the receiver may pass the error on to its own caller
-            with_view(error, PublicView(public, logging.INFO))
     except (
         ValueError,
         TypeError,
