@@ -10,6 +10,7 @@ import functools
 from collections.abc import Awaitable
 
 from rpcfw._core.call import Call
+from rpcfw._core.endpoint import LOCAL_URL
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import PooledConnection
@@ -52,7 +53,8 @@ class SoleChannel(Channel):
             except RpcError as error:
                 if error.code is not Code.UNAVAILABLE or self._closed:
                     raise
-                if not self._last_failure:
+                # The process's own server is only unavailable while it starts or shuts down.
+                if not self._last_failure and self.endpoint.address != LOCAL_URL:
                     logger.warning("waiting for %s: %s", self.endpoint.address, error.message)
                 if not self._last_failure or "retry_after_s" not in error.details:
                     self._last_failure = error.message

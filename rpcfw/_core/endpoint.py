@@ -16,6 +16,8 @@ from urllib.parse import parse_qsl, quote, urlencode, urlsplit
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
 NETWORK_SCHEMES = ("tcp", "tls", "udp", "grpc", "grpcs")
 """The schemes that have a host and a port."""
+LOCAL_URL = "mem://local"
+"""The address at which a transaction calls the steps that its own server provides."""
 ALPN = "alpn"
 """The label that lists the protocols to negotiate in a TLS handshake, separated by commas."""
 

@@ -21,7 +21,7 @@ from rpcfw._core.checks.arguments import (
     check_objects,
     explains_names,
 )
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import LOCAL_URL, Endpoint
 from rpcfw._core.interface import check_handled
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
@@ -66,7 +66,6 @@ __all__ = ["Limits", "Server", "serve"]
 
 CALLBACK_TIMEOUT_S = 10.0
 """The default timeout for a unary call on a reference from a client."""
-LOCAL_URL = "mem://local"
 _LAG_INTERVAL_S = 0.5
 _MAX_UNHEALTHY = 64
 """The maximum number of unhealthy services listed in a heartbeat. Clients ignore any beyond this."""

@@ -11,12 +11,12 @@ from typing import Any
 from rpcfw._client.client import DEFAULT_TIMEOUT_S, connect
 from rpcfw._core.call import MAX_TIMEOUT_S, Call, Handler
 from rpcfw._core.call_route import ExactRoute
+from rpcfw._core.endpoint import LOCAL_URL
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import as_coroutine_function, stub_class, with_options
-from rpcfw._server.server import LOCAL_URL
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import DATABASE_KEY, in_trace

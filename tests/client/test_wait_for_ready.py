@@ -202,3 +202,11 @@ async def test_the_blocking_client_waits_for_a_tcp_server(caplog):
 def test_a_number_of_seconds_is_rejected():
     with pytest.raises(TypeError, match=r"wait_for_ready=5 .*timeout_s"):
         rpcfw.connect("mem://late", wait_for_ready=5)
+
+
+@virtual_time
+async def test_waiting_for_the_process_s_own_server_is_not_logged(caplog):
+    async with Network().client("mem://local", timeout_s=5) as client:
+        with pytest.raises(RpcError):
+            await client.stub(Late).hello()
+    assert "waiting for" not in caplog.text
