@@ -66,7 +66,7 @@ def list_current_task() -> None:
     """Make `asyncio.all_tasks()` include the task that the C extension uses to run the current handler."""
     # asyncio finds tasks by calling weak references, so this adds a callable that returns the current task. Registering
     # each carrier while its handler runs would cost 0.3 µs per call. Python 3.14 has no such references and makes
-    # registration cheap, so `requests.h` registers the carriers there instead.
+    # registration cheap, so `dispatch.h` registers the carriers there instead.
     if sys.version_info < (3, 14):
         name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
         getattr(asyncio.tasks, name).data.add(_current_task)

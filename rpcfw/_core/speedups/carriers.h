@@ -1,87 +1,12 @@
-/* Running requests and the reusable tasks (carriers) that execute them. Included by `compiled.c`. */
+/* The reusable tasks (carriers) that run handlers. Included by `compiled.c`.
 
-typedef struct {
-    PyObject_HEAD
-    PyObject *entry, *decode, *function, *handler, *encode, *path;
-    PyObject *recognizes; /* see `ServedMethod`; NULL if the method requires no authentication */
-    PyObject *loop;
-    struct Relay *idle; /* the carrier for the next handler */
-} Method;
+Creating a task costs more than a small call. So a handler starts inside a task that already exists, and that task is
+reused if the handler never suspends. This file knows nothing about requests: it runs an awaitable, and reports how it
+ended. */
 
-typedef struct {
-    PyObject_HEAD
-    PyObject *connection, *slow_path, *fallback, *exchanges, *methods, *loop;
-    Receiver *session;
-    PyObject *observers, *counters; /* `counters` is NULL if calls are not counted */
-    PyObject *timed;              /* reports a counted call's duration to more observers, or None */
-    PyObject *clock;              /* the clock for metrics and logs, or None */
-    PyObject *skips_served;       /* returns whether observers skip a call; NULL without such observers */
-    PyObject *context;            /* the connection's context; each call gets a copy */
-    PyObject *task_factory;       /* returns the loop's task factory, or None */
-    Counts *counts;
-    PyObject *recognized; /* the set of methods that recognize `metadata`; cleared when a call fails */
-    PyObject *metadata; /* cached from the last call that had metadata */
-    Py_ssize_t max_streams, max_metadata;
-    double last;
-    char paused;
-} Requests;
-
-/* A request whose handler is running. Its `Call` object is built on first access. */
-typedef struct {
-    PyObject_HEAD
-    Requests *requests;
-    Method *method;
-    PyObject *arguments; /* a tuple, or the encoded bytes if `Login` must accept the caller first */
-    PyObject *metadata, *task, *call;
-    CallCounts *counter; /* NULL if calls are not counted */
-    double began, heard_at;
-    Py_ssize_t size; /* the size of the encoded arguments */
-    uint32_t stream, ticks;
-    char ended;
-    char observed; /* whether observers were notified that the call has started */
-} Served;
-
-static PyTypeObject Served_Type;
-
-HOLDS(Served, served, requests, counter)
-
-static PyTypeObject Served_Type = {
-    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "rpcfw._core.speedups.compiled.Served",
-    COLLECTED(Served, served),
-    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_GC,
-};
-
-/* Return a borrowed reference to the `Call`, building it if necessary. */
-static PyObject *served_call(Served *self) {
-    if (self->call == NULL) {
-        PyObject *stream = PyLong_FromUnsignedLong(self->stream), *ticks = PyLong_FromUnsignedLong(self->ticks);
-        PyObject *heard_at = PyFloat_FromDouble(self->heard_at);
-        PyObject *arguments[] = {self->requests->slow_path,
-                                 self->method->entry,
-                                 stream,
-                                 self->arguments,
-                                 self->metadata,
-                                 ticks,
-                                 heard_at};
-        PyObject *call = NULL, *create = PyBytes_CheckExact(self->arguments) ? str_undecoded_call_of : str_call_of;
-        if (stream != NULL && ticks != NULL && heard_at != NULL)
-            call = PyObject_VectorcallMethod(create, arguments, 7 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
-        Py_XDECREF(stream);
-        Py_XDECREF(ticks);
-        Py_XDECREF(heard_at);
-        if (call == NULL) return NULL;
-        if (self->call == NULL)
-            self->call = call;
-        else
-            Py_DECREF(call); /* another thread built it while `call_of` was running */
-    }
-    return self->call;
-}
-
-static PyObject *served_exchange(Served *self) {
-    PyObject *call = served_call(self);
-    return call == NULL ? NULL : PyObject_GetAttr(call, str_exchange);
-}
+/* Receives the outcome of a handler, and steals `result`, which is NULL if an exception is set. Returns None, or a
+   coroutine that the carrier runs next, or NULL on error. */
+typedef PyObject *(*OnEnd)(PyObject *job, PyObject *result);
 
 /* The coroutine of a carrier. It drives the current handler. While idle, it also acts as the future that the task waits
    on. */
@@ -90,7 +15,8 @@ typedef struct Relay {
     PyObject *task, *loop;
     PyObject *wakeup, *task_context; /* set while the task is idle */
     PyObject *awaitable, *context, *yielded;
-    Served *served;
+    PyObject *job; /* the first argument of `on_end`; NULL once the handler has ended */
+    OnEnd on_end;
     Py_ssize_t weak;
     char blocking, used, retired, at_once, hidden;
     char runs;   /* the handler is executing */
@@ -99,7 +25,7 @@ typedef struct Relay {
 
 static PyTypeObject Relay_Type;
 
-HOLDS(Relay, relay, task, served)
+HOLDS(Relay, relay, task, job)
 
 /* asyncio sets `_asyncio_future_blocking` on a future while it passes from the awaiting coroutine to the task. If the
    task has not run its first step, other coroutines may await the same future in the meantime. So clear the flag here,
@@ -138,24 +64,34 @@ static int relay_wake(Relay *self) {
     return status;
 }
 
-static int served_end(Served *self, PySendResult status, PyObject *result);
+/* Report the end of the handler, and start the coroutine that follows it, if any. `*result` has the handler's result, and
+   receives the value that this coroutine yields or returns. */
+static PySendResult relay_end_job(Relay *self, PyObject **result) {
+    PyObject *job = self->job;
+    self->job = NULL;
+    Py_CLEAR(self->awaitable); /* releases the handler's local variables */
+    *result = self->on_end(job, *result);
+    Py_DECREF(job);
+    if (*result == NULL) return PYGEN_ERROR;
+    if (*result == Py_None) return PYGEN_RETURN;
+    self->awaitable = *result;
+    return PyIter_Send(self->awaitable, Py_None, result);
+}
 
-/* Process the result of one handler step, and end the call if the handler has finished. Steals `result`. */
+/* Process the result of one step in the task, and end the task if nothing is left to run. Steals `result`. */
 static PySendResult relay_stepped(Relay *self, PySendResult status, PyObject *result, PyObject **to) {
-    if (status == PYGEN_NEXT) {
-        *to = result;
-        return PYGEN_NEXT;
+    if (status != PYGEN_NEXT && self->job != NULL) {
+        self->runs = 1;
+        status = relay_end_job(self, &result);
+        self->runs = 0;
     }
-    Served *served = self->served;
-    self->served = NULL;
-    Py_CLEAR(self->awaitable);
-    Py_CLEAR(self->task); /* break a reference cycle */
-    self->retired = self->runs = 1;
-    int ended = served_end(served, status, result);
-    self->runs = 0;
-    Py_DECREF(served);
-    *to = ended < 0 ? NULL : Py_NewRef(Py_None);
-    return ended < 0 ? PYGEN_ERROR : PYGEN_RETURN;
+    if (status != PYGEN_NEXT) {
+        self->retired = 1;
+        Py_CLEAR(self->awaitable);
+        Py_CLEAR(self->task); /* break a reference cycle */
+    }
+    *to = result;
+    return status;
 }
 
 /* Call `relay_stepped`, then exit the handler's context, so that serializers, observers and logging run inside it. */
@@ -275,11 +211,13 @@ static PyObject *relay_close(Relay *self, PyObject *Py_UNUSED(none)) {
     self->runs = 1;
     int status = done(call_method(self->awaitable, str_close));
     self->runs = 0;
+    if (self->job == NULL) return status < 0 ? NULL : Py_NewRef(Py_None);
     if (status == 0) PyErr_SetNone(PyExc_GeneratorExit); /* reported to the caller like any other failure */
     PyObject *ended = NULL;
     relay_stepped(self, PYGEN_ERROR, NULL, &ended);
+    Py_CLEAR(self->awaitable);
     Py_CLEAR(self->context);
-    return ended;
+    return done(ended) < 0 ? NULL : Py_NewRef(Py_None);
 }
 
 static PyObject *relay_await(PyObject *self) { return Py_NewRef(self); }
@@ -372,4 +310,66 @@ static int relay_is_used(Relay *self, PyObject *task, Py_ssize_t references) {
     int is_used = weak != self->weak || PyDict_GET_SIZE(attributes) > 0;
     Py_DECREF(attributes);
     return is_used;
+}
+
+/* Remove an idle carrier from `asyncio.all_tasks()`, because programs wait for and cancel those tasks. While it runs a
+   handler that has not suspended, it is listed as the current task. See `carrier.py`. */
+static int relay_hide(Relay *self) {
+    if (self->hidden) return 0;
+    self->hidden = 1;
+    if (done(PyObject_CallOneArg(unregister_task, self->task)) < 0) return -1;
+    self->weak = weak_references(self->task);
+    return self->weak < 0 ? -1 : 0;
+}
+
+static int relay_show(Relay *self) {
+    if (self->hidden && done(PyObject_CallOneArg(register_task, self->task)) < 0) return -1;
+    self->hidden = 0;
+    return 0;
+}
+
+/* Return a new reference to the carrier for the next handler: the one in `*idle`, or a new one with the given name. */
+static Relay *relay_take(Relay **idle, PyObject *loop, PyObject *name) {
+    Relay *relay = *idle;
+    *idle = NULL;
+    if (relay != NULL && relay->loop == loop && !relay->retired && !relay->used) return relay;
+    Py_XDECREF(relay);
+    relay = PyObject_GC_New(Relay, &Relay_Type);
+    if (relay == NULL) return NULL;
+    memset((char *)relay + sizeof(PyObject), 0, sizeof(Relay) - sizeof(PyObject));
+    relay->loop = Py_NewRef(loop);
+    PyObject_GC_Track(relay);
+    PyObject *arguments[] = {NULL, (PyObject *)relay, loop, name};
+    relay->task = PyObject_Vectorcall(make_carrier, arguments + 1, 3 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+    if (relay->task == NULL || (relay->weak = weak_references(relay->task)) < 0) {
+        Py_DECREF(relay);
+        return NULL;
+    }
+    return relay;
+}
+
+/* Finish a carrier that cannot be reused, because other code may be waiting for its task. */
+static int relay_retire(Relay *self) {
+    self->retired = 1;
+    return relay_hide(self) < 0 ? -1 : self->wakeup != NULL ? relay_wake(self) : 0;
+}
+
+/* Let the task continue an awaitable that has suspended in its first step. Steals `yielded`. */
+static int relay_continue(Relay *self, PyObject *yielded) {
+    self->yielded = yielded;
+    if (relay_show(self) < 0) return -1;
+    if (self->wakeup == NULL) return relay_hold(self); /* the task has not run its first step yet */
+    self->at_once = 1;
+    int status = relay_wake(self);
+    self->at_once = 0;
+    return status;
+}
+
+/* Store a carrier in `*idle` for the next handler, unless the last one has used its task. */
+static int relay_release(Relay *self, Relay **idle, Py_ssize_t references) {
+    int is_used = relay_is_used(self, self->task, references);
+    if (is_used < 0) return -1;
+    if (is_used || *idle != NULL) return relay_retire(self);
+    *idle = (Relay *)Py_NewRef((PyObject *)self);
+    return relay_hide(self);
 }

@@ -25,12 +25,14 @@ static WriteBatcher *writer_of(PyObject *session) {
 typedef struct {
     PyObject_HEAD
     Py_ssize_t running, served, max_running;
+    char stopped;
 } Counts;
 
 static PyMemberDef counts_members[] = {
     {"running", T_PYSSIZET, offsetof(Counts, running), 0, NULL},
     {"served", T_PYSSIZET, offsetof(Counts, served), 0, NULL},
     {"max_running", T_PYSSIZET, offsetof(Counts, max_running), 0, NULL},
+    {"stopped", T_BOOL, offsetof(Counts, stopped), 0, NULL},
     {NULL},
 };
 

@@ -50,6 +50,27 @@ static inline int done(PyObject *result) { /* discard a call's result; -1 on err
     return 0;
 }
 
+/* Return whether a call's result is true, or -1 on error. Steals `result`. */
+static inline int truth_of(PyObject *result) {
+    int truth = result == NULL ? -1 : PyObject_IsTrue(result);
+    Py_XDECREF(result);
+    return truth;
+}
+
+/* Return the time that a clock has returned, or -1 on error. Steals `result`. */
+static inline double seconds_of(PyObject *result) {
+    double seconds = result == NULL ? -1 : PyFloat_AsDouble(result);
+    Py_XDECREF(result);
+    return seconds;
+}
+
+/* Clear the current exception, as `except Exception: pass` does. Returns -1 for others, such as KeyboardInterrupt. */
+static inline int ignore_exception(void) {
+    if (!PyErr_ExceptionMatches(PyExc_Exception)) return -1;
+    PyErr_Clear();
+    return 0;
+}
+
 /* Clear the current exception and return it with its traceback attached. */
 static inline PyObject *caught(void) {
     PyObject *type, *error, *traceback;

@@ -43,11 +43,12 @@ class OnFrames(Protocol):
 class Counts:
     """Tracks the number of running and finished handlers, and holds the concurrency limit."""
 
-    __slots__ = ("max_running", "running", "served")
+    __slots__ = ("max_running", "running", "served", "stopped")
 
     running: int
     served: int
     max_running: int
+    stopped: bool
 
 
 class CallCounts:

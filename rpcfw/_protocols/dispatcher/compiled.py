@@ -1,0 +1,130 @@
+"""The Python half of the compiled core's dispatch (`dispatch.h`), which the native protocol and HTTP/1.1 share.
+
+The core decodes a small unary request, runs its handler and sends a small result. For any other outcome it calls
+`CompiledDispatch`, which ends the call in the same way as `Dispatcher.run`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from rpcfw._core.call import Call
+from rpcfw._core.codec import Encoded
+from rpcfw._core.observers.observation import Observation, exact_clock
+from rpcfw._core.speedups import choice
+from rpcfw._protocols.dispatcher.context import ServerContext
+from rpcfw._protocols.dispatcher.dispatcher import Dispatcher
+from rpcfw._protocols.dispatcher.methods import ServedMethod
+from rpcfw._protocols.dispatcher.tasks import HandlerTask, may_nest
+
+
+def compiled_dispatch(dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop) -> object | None:
+    """Return the object through which the compiled core runs a server's calls, or None if it cannot run them."""
+    is_simulated = hasattr(loop, "start_task")  # such a loop starts handlers itself
+    if choice.compiled is None or is_simulated or may_nest():
+        return None
+    observers = dispatcher.observers
+    if observers.skipping and not (observers.has_fast_path and observers.skips_served is not None):
+        return None
+    callbacks = CompiledDispatch(dispatcher)
+    dispatch: object = choice.compiled.Dispatch(
+        callbacks=callbacks,
+        loop=loop,
+        task_factory=loop.get_task_factory,
+        observers=observers,
+        counters=None if observers.counting is None else observers.counters,
+        timed=observers.timed if observers.timing else None,
+        skips_served=observers.skips_served,
+        clock=exact_clock(loop) if callbacks.is_timed else None,
+        counts=dispatcher,
+    )
+    return dispatch
+
+
+def compiled_method(
+    method: ServedMethod, decode: Callable[..., object], encode: Callable[[Any], object]
+) -> object:
+    """Return a unary method in the form that the compiled core runs, with the codec of one protocol."""
+    return choice.compiled.Method(
+        method, decode, method.function, method.handler, encode, method.spec.path, method.recognizes
+    )
+
+
+class CompiledDispatch:
+    """The callbacks of the compiled core that do not depend on the protocol. They run in the handler's task.
+
+    Attributes:
+        is_timed: Whether the core records the start time of every call, because an observer needs the duration even of
+            calls that it otherwise skips.
+    """
+
+    __slots__ = ("_dispatcher", "_observers", "is_timed")
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+        self._observers = observers = dispatcher.observers
+        self.is_timed = observers.counting is not None or observers.reports_failures
+
+    def notify_observers(self, call: Call, size: int) -> None:
+        """Notify the server's observers, such as tracing, that a call has started."""
+        context: Any = call.server_context
+        context.observation = self._observers.running(call, self._observers.clock(), context.peer, size)
+        Observation.begin(context.observation)  # the subclass would count the call again
+
+    def notify_replied(self, call: Call, size: int) -> None:
+        """Notify the observers that the core has sent and counted a result."""
+        context: Any = call.server_context
+        observation, context.observation = context.observation, None
+        observation.reply_bytes = size
+        Observation.end(observation)
+
+    async def conclude(
+        self,
+        method: ServedMethod,
+        call: Call,
+        result: Any,
+        body: Encoded | None,
+        error: BaseException | None,
+        begun: tuple[float, int],
+    ) -> None:
+        """End a call that the core cannot end, for example because it has failed or its result is large.
+
+        `body` is the encoded result, if the core has encoded it. `begun` has the start time and the request's size.
+        """
+        context: Any = call.server_context
+        context.task = False  # there is nothing to cancel, unless this coroutine waits
+        if self.is_timed:
+            # No local variable for the observation: it will hold the error, whose traceback refers to this frame.
+            if context.observation is None:  # the observers have skipped the call
+                context.observation = self._observers.running(call, begun[0], context.peer, begun[1])
+            context.observation.counter = self._observers.counters.get(method)
+        try:
+            try:
+                if error is not None:
+                    raise error
+                if (sending := context.reply(method, result, body)) is not None:
+                    await _cancellable(context, sending)
+            except BaseException as problem:
+                if self._dispatcher.failed(context, method, problem):
+                    HandlerTask(_reraise(problem), name=method.path)
+            result = body = None  # a slow client must not keep them in memory
+            if context.held:
+                if context.observation is not None:
+                    context.observation.replied()
+                await _cancellable(context, context.until_sent())
+        finally:
+            error = None  # its traceback refers to this frame: a reference cycle
+            self._dispatcher.finish(context)
+
+
+def _cancellable(context: ServerContext, waiting: Awaitable[None]) -> Awaitable[None]:
+    """Return `waiting`, after allowing a deadline, a disconnect or a shutdown to cancel the task that awaits it."""
+    context.task = asyncio.current_task()
+    return waiting
+
+
+async def _reraise(error: BaseException) -> None:
+    """Raise an error in a task, so that the loop's exception handler logs it."""
+    raise error
