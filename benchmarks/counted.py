@@ -163,16 +163,27 @@ def _grpc(name: str, *, is_stock: bool = True) -> Counted:
     return Counted(lambda: _serving(service()(), protocols=[rpcfw.grpc.Grpc()]), calling)
 
 
-def _http(verb: str, lines: Sequence[bytes] = (b"",)) -> Counted:
-    """Return the JSON call. Its requests have one of the header lines in turn."""
+def _http(
+    verb: str, vary: Callable[[bytes], list[bytes]] = lambda request: [request], **options: Any
+) -> Counted:
+    """Return the JSON call. `vary` returns the requests to send in turn, and `options` go to `_http_server`."""
 
     def calling(address: str) -> AbstractAsyncContextManager[Calls]:
-        request = getattr(_imported("benchmarks.json_calls"), verb)
-        return _posting(address, *(request.replace(b"Accept:", line + b"Accept:") for line in lines))
+        return _posting(address, *vary(getattr(_imported("benchmarks.json_calls"), verb)))
 
-    return Counted(
-        lambda: _serving(_imported("benchmarks.json_calls").Orders(), protocols=[rpcfw.http.Http()]), calling
-    )
+    return Counted(functools.partial(_http_server, **options), calling)
+
+
+def _http_server(service: str = "Orders", *, is_compiled: bool = True) -> AbstractAsyncContextManager[str]:
+    class Subclass(rpcfw.http.Http):
+        """A subclass always takes the Python path."""
+
+    http = rpcfw.http.Http() if is_compiled else Subclass()
+    return _serving(getattr(_imported("benchmarks.json_calls"), service)(), protocols=[http])
+
+
+def _with_request_ids(request: bytes) -> list[bytes]:
+    return [request.replace(b"Accept:", b"X-Request-Id: %d\r\nAccept:" % number) for number in range(7)]
 
 
 # the production call
@@ -298,7 +309,10 @@ CALLS = {
     "grpc-own-pydantic": _grpc("ModelOrders", is_stock=False),
     "http-get": _http("GET"),
     "http-post": _http("POST"),
-    "http-request-id": _http("GET", [b"X-Request-Id: %d\r\n" % number for number in range(7)]),
+    "http-get-dataclasses": _http("GET", service="DataclassOrders"),
+    "http-suspending": _http("GET", lambda request: [_imported("benchmarks.json_calls").waiting(request)]),
+    "http-request-id": _http("GET", _with_request_ids),
+    "http-python": _http("GET", is_compiled=False),
     "production": _production(),
     "production-http": _production_over("http"),
     "production-grpc": _production_over("grpc"),

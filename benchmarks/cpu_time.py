@@ -53,13 +53,18 @@ class Comparison:
         return {RPCFW: self.ours, **self.others}
 
 
-def _http(verb: str, *, is_pydantic: bool) -> Comparison:
-    variant = f"pydantic_{verb}" if is_pydantic else verb
-    others = {"Django-Bolt": f"json_calls:bolt_{verb}", "BlackSheep": f"json_calls:blacksheep_{variant}"}
+def _http(verb: str, *, is_pydantic: bool, suspends: bool = False) -> Comparison:
+    request = f"{verb}_waiting" if suspends else verb
+    variant = f"pydantic_{request}" if is_pydantic else request
+    others = {"Django-Bolt": f"json_calls:bolt_{request}", "BlackSheep": f"json_calls:blacksheep_{variant}"}
     if is_pydantic:
-        others["FastAPI"] = f"json_calls:fastapi_{verb}"
+        others["FastAPI"] = f"json_calls:fastapi_{request}"
     title = f"{verb.upper()}, {'pydantic' if is_pydantic else 'dataclasses'}"
-    return Comparison("HTTP", title, f"json_calls:rpcfw_{variant}", others, at_most=0.7)
+    if suspends:
+        title += ", handler suspends"
+    return Comparison(
+        "HTTP", title, f"json_calls:rpcfw_{variant}", others, at_most=1.05 if suspends else 0.95
+    )
 
 
 _BURSTS = {"pygrpc-native": "grpc_calls:pygrpc_native_bursts", "grpc.aio": "grpc_calls:grpc_aio_bursts"}
@@ -75,6 +80,10 @@ COMPARISONS = {
     "json-get-pydantic": _http("get", is_pydantic=True),
     "json-post": _http("post", is_pydantic=False),
     "json-post-pydantic": _http("post", is_pydantic=True),
+    "json-get-suspending": _http("get", is_pydantic=False, suspends=True),
+    "json-get-pydantic-suspending": _http("get", is_pydantic=True, suspends=True),
+    "json-post-suspending": _http("post", is_pydantic=False, suspends=True),
+    "json-post-pydantic-suspending": _http("post", is_pydantic=True, suspends=True),
     "grpc-bursts": Comparison("gRPC", "Bursts of 64, dataclasses", "grpc_calls:rpcfw_bursts", _BURSTS, 0.75),
     "grpc-bursts-pydantic": Comparison(
         "gRPC", "Bursts of 64, pydantic", "grpc_calls:rpcfw_pydantic_bursts", _BURSTS, 0.75

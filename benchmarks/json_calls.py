@@ -43,6 +43,11 @@ POST = (
 ).encode()
 
 
+def waiting(request: bytes) -> bytes:
+    """Return a request for the route whose handler suspends once, as one that queries a database does."""
+    return request.replace(b" /", b" /waiting/", 1)
+
+
 class Query(pydantic.BaseModel):
     """The body of the POST request."""
 
@@ -59,6 +64,16 @@ class Orders:
 
     @rpcfw.http.post("/find")
     async def find_order(self, query: Query) -> Order:
+        return ORDERS[query.number]
+
+    @rpcfw.http.get("/waiting/orders/{number}")
+    async def get_order_waiting(self, number: int) -> Order:
+        await asyncio.sleep(0)
+        return ORDERS[number]
+
+    @rpcfw.http.post("/waiting/find")
+    async def find_order_waiting(self, query: Query) -> Order:
+        await asyncio.sleep(0)
         return ORDERS[query.number]
 
 
@@ -79,6 +94,16 @@ class DataclassOrders:
 
     @rpcfw.http.post("/find")
     async def find_order(self, query: DataclassQuery) -> orders.Order:
+        return DATACLASS_ORDERS[query.number]
+
+    @rpcfw.http.get("/waiting/orders/{number}")
+    async def get_order_waiting(self, number: int) -> orders.Order:
+        await asyncio.sleep(0)
+        return DATACLASS_ORDERS[number]
+
+    @rpcfw.http.post("/waiting/find")
+    async def find_order_waiting(self, query: DataclassQuery) -> orders.Order:
+        await asyncio.sleep(0)
         return DATACLASS_ORDERS[query.number]
 
 
@@ -170,6 +195,16 @@ class FastApiJson(JsonSubject, FastApi):
         async def find_order(query: Query) -> Order:
             return ORDERS[query.number]
 
+        @app.get("/waiting/orders/{number}")
+        async def get_order_waiting(number: int) -> Order:
+            await asyncio.sleep(0)
+            return ORDERS[number]
+
+        @app.post("/waiting/find")
+        async def find_order_waiting(query: Query) -> Order:
+            await asyncio.sleep(0)
+            return ORDERS[query.number]
+
         return app
 
 
@@ -225,9 +260,11 @@ _GRANIAN = (
     "granian --interface asgi --workers 1 --loop uvloop --http 1 --no-ws benchmarks.peers.blacksheep_app"
 )
 
+_REQUESTS = {"get": GET, "post": POST, "get_waiting": waiting(GET), "post_waiting": waiting(POST)}
+
 SUBJECTS = {
     f"{name}_{verb}": subject
-    for verb, request in (("get", GET), ("post", POST))
+    for verb, request in _REQUESTS.items()
     for name, subject in {
         "rpcfw": RpcfwJson(request, DataclassOrders),
         "rpcfw_pydantic": RpcfwJson(request, Orders),

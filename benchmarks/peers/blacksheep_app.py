@@ -7,6 +7,7 @@ dicts, which is slower.
 # BlackSheep may be missing.
 # mypy: disable-error-code="import-not-found, untyped-decorator"
 
+import asyncio
 import gc
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -41,6 +42,17 @@ def _application(
     @app.router.post("/find")
     async def find_order(request: Request) -> Response:
         query = decode(await request.read())
+        return Response(200, None, Content(b"application/json", encode(orders[query.number])))
+
+    @app.router.get("/waiting/orders/{number}")
+    async def get_order_waiting(number: int) -> Response:
+        await asyncio.sleep(0)
+        return Response(200, None, Content(b"application/json", encode(orders[number])))
+
+    @app.router.post("/waiting/find")
+    async def find_order_waiting(request: Request) -> Response:
+        query = decode(await request.read())
+        await asyncio.sleep(0)
         return Response(200, None, Content(b"application/json", encode(orders[query.number])))
 
     gc.freeze()

@@ -3,6 +3,7 @@
 # Django has no type hints, and Django-Bolt may be missing.
 # mypy: disable-error-code="import-not-found, import-untyped, untyped-decorator"
 
+import asyncio
 import gc
 import sys
 
@@ -33,6 +34,18 @@ async def get_order(number: int) -> Order:
 
 @api.post("/find")
 async def find_order(query: Query) -> Order:
+    return ORDERS[query.number]
+
+
+@api.get("/waiting/orders/{number}")
+async def get_order_waiting(number: int) -> Order:
+    await asyncio.sleep(0)
+    return ORDERS[number]
+
+
+@api.post("/waiting/find")
+async def find_order_waiting(query: Query) -> Order:
+    await asyncio.sleep(0)
     return ORDERS[query.number]
 
 

@@ -58,16 +58,19 @@ class ServerObservers(Observers):
         if not self.has_fast_path:
             observers = self
         elif self.counting is not None:
-            try:
-                counter = self.counters[method]
-            except KeyError:
-                counter = self.counters[method] = counter_of(self.counting, method.spec, self)
+            counter = self.counters.get(method) or self.counter_for(method)
             if counter is None:
                 observers = self
         # All fields are passed by position, because keywords and assignments are much slower on a Struct.
         return CountedCall(
             call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
         )  # fmt: skip
+
+    def counter_for(self, method: _ServedMethod) -> CallCounter | None:
+        """Return the entry of a method in `counters`, and create it if necessary."""
+        if method not in self.counters:
+            self.counters[method] = counter_of(self.counting, method.spec, self)
+        return self.counters[method]
 
     def running(self, call: Call, began: float, peer: str, size: int) -> CountedCall:
         """Return the object that reports a call which the C extension has started and counted."""

@@ -100,8 +100,6 @@ typedef struct {
 typedef struct {
     PyObject_HEAD
     const Protocol *protocol;
-    double last; /* when the last call arrived, on the loop's clock */
-    char paused; /* whether Python must handle the requests */
     /* The references come last, so that HOLDS covers them together with those of the enclosing struct. */
     Dispatch *dispatch;
     PyObject *callbacks;  /* the protocol's Python code, which has `call_of` and `register_suspended` */
@@ -113,17 +111,10 @@ typedef struct {
 static void front_init(FrontEnd *self, const Protocol *protocol, PyObject *dispatch, PyObject *callbacks,
                        PyObject *context) {
     self->protocol = protocol;
-    self->last = -Py_HUGE_VAL;
     self->dispatch = (Dispatch *)Py_NewRef(dispatch);
     self->callbacks = Py_NewRef(callbacks);
     self->context = Py_NewRef(context);
 }
-
-static PyMemberDef front_members[] = {
-    {"paused", T_BOOL, offsetof(FrontEnd, paused), 0, "Whether to pass all requests to Python."},
-    {"last", T_DOUBLE, offsetof(FrontEnd, last), READONLY, "When the compiled core last started a call."},
-    {NULL},
-};
 
 /* Return metadata as bytes, reusing the last object if it is equal. Clients often send the same metadata. */
 static PyObject *front_metadata(FrontEnd *self, const char *at, Py_ssize_t size) {
@@ -160,11 +151,12 @@ struct Served {
     Method *method;
     PyObject *arguments; /* a tuple, or the encoded bytes if `Login` must accept the caller first */
     PyObject *metadata, *call;
-    PyObject *target, *head; /* HTTP only: the result of `CompiledRoutes.find`, and the request without its body */
+    PyObject *target, *head; /* HTTP only: the result of `CompiledConnection.route`, and the request without its body */
     CallCounts *counter;     /* NULL if calls are not counted */
-    double began, heard_at;
+    double began;           /* on the clock of the observers */
     Py_ssize_t size;        /* the size of the encoded arguments */
-    uint32_t stream, ticks; /* native only */
+    uint32_t stream, ticks; /* native only: from the frame's header */
+    double heard_at;        /* native only: when the frame arrived */
     char suspended;
     char replied;  /* whether the front end has sent the result, which ends the call */
     char observed; /* whether observers were notified that the call has started */
@@ -179,7 +171,7 @@ static PyTypeObject Served_Type = {
 };
 
 /* Return a call that has not started. Steals `metadata`, which may be NULL after an error. */
-static Served *served_new(FrontEnd *front, Method *method, PyObject *metadata, double heard_at) {
+static Served *served_new(FrontEnd *front, Method *method, PyObject *metadata) {
     Served *self = metadata == NULL ? NULL : PyObject_GC_New(Served, &Served_Type);
     if (self == NULL) {
         Py_XDECREF(metadata);
@@ -189,7 +181,6 @@ static Served *served_new(FrontEnd *front, Method *method, PyObject *metadata, d
     self->front = (FrontEnd *)Py_NewRef((PyObject *)front);
     self->method = (Method *)Py_NewRef((PyObject *)method);
     self->metadata = metadata;
-    self->heard_at = heard_at;
     PyObject_GC_Track(self);
     return self;
 }
@@ -412,7 +403,6 @@ static int served_enter_task(Served *self, Relay **taken) {
 
 static void served_count_start(Served *self) {
     Dispatch *dispatch = self->front->dispatch;
-    self->front->last = self->heard_at;
     dispatch->counts->running++;
     if (dispatch->clock != Py_None) self->began = seconds_of(PyObject_CallNoArgs(dispatch->clock));
     if (self->counter != NULL) {

@@ -75,30 +75,23 @@ class Http1Exchange(Exchange):
         received: Whether the whole request has been received.
         finished: Whether the response has ended or the client has disconnected.
         paused: Whether the listener has stopped reading the body.
+        is_chunked: Whether a streamed response is sent in chunks, which HTTP/1.0 does not support.
         number: The position of this request on its connection.
         error: The error to send instead of passing the request to the application.
     """
 
     early_body: bytes | bytearray = b""
-    error: HttpError | None
+    error: HttpError | None = None
     number = 0
-    received = paused = is_streaming = expects_continue = False
+    received = finished = paused = is_streaming = expects_continue = False
+    keep_alive = is_chunked = True
 
     def __init__(
-        self,
-        connection: Http1Connection,
-        method: str,
-        target: str,
-        headers: dict[str, str],
-        memo: dict[Any, Any],
+        self, connection: Http1Connection, method: str, target: str, headers: dict[str, str]
     ) -> None:
-        self._connection, self.method, self.headers = connection, method, headers
-        self.path, _, self.query = target.partition("?")
-        self.memo, self.finished = memo, False
-        self.extra_headers = ()  # each call reads these, which is faster on the instance
-        self.raw_path = ""
-        self.error = None
-        self.keep_alive = self.is_chunked = True
+        path, _, query = target.partition("?")
+        Exchange.__init__(self, method, path, query, headers)
+        self._connection = connection
 
     @property
     def scheme(self) -> str:
@@ -189,7 +182,7 @@ class Http1Exchange(Exchange):
         elif not self.is_chunked:
             end = b"connection: keep-alive\r\n" + end
         every = self.with_extra(headers) if self.extra_headers else tuple(headers)
-        return _head_lines(status, every, None if connection.is_simulated else time.time() // 1) + end
+        return response_start(status, every, None if connection.is_simulated else time.time() // 1) + end
 
 
 def _lines(headers: Headers) -> str:
@@ -197,7 +190,8 @@ def _lines(headers: Headers) -> str:
 
 
 @functools.lru_cache(maxsize=32)
-def _head_lines(status: int, headers: Headers, unix_time: float | None) -> bytes:
+def response_start(status: int, headers: Headers, unix_time: float | None) -> bytes:
+    """Return the status line and the headers of a response, except for those that describe its framing."""
     line = _STATUS_LINES.get(status) or f"HTTP/1.1 {status} \r\n"
     date = "" if "date" in dict(headers) else _date_line(unix_time)
     return f"{line}{date}x-content-type-options: nosniff\r\n{_lines(headers)}".encode()
@@ -265,11 +259,15 @@ class Http1Connection(asyncio.BufferedProtocol):
         return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
+        self.parse(self._buffer[:nbytes].tobytes())
+
+    def parse(self, data: bytes) -> None:
+        """Pass received data to the request reader."""
         if self._reader is None:
             return
         try:
-            if self._reader.feed(self._buffer[:nbytes].tobytes()):
-                self._wait_for_rest(nbytes)
+            if self._reader.feed(data):
+                self._wait_for_rest(len(data))
         except HttpError as error:
             self._reject(error)
 
@@ -293,18 +291,12 @@ class Http1Connection(asyncio.BufferedProtocol):
     # Events from the request reader
 
     def on_request(
-        self,
-        method: str,
-        target: str,
-        headers: dict[str, str],
-        memo: dict[Any, Any],
-        is_http11: bool,
-        keep_alive: bool,
+        self, method: str, target: str, headers: dict[str, str], is_http11: bool, keep_alive: bool
     ) -> Http1Exchange:
-        exchange = Http1Exchange(self, method, target, headers, memo)
+        exchange = Http1Exchange(self, method, target, headers)
+        exchange.keep_alive = keep_alive
+        exchange.is_chunked = is_http11
         self._read_by = self._first_request_by = math.inf
-        if not (keep_alive and is_http11):
-            exchange.keep_alive, exchange.is_chunked = keep_alive, is_http11
         if "expect" in headers:
             exchange.expects_continue = is_http11 and headers["expect"].lower() == "100-continue"
         if self._reader is None:
@@ -473,7 +465,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         reader, self._reader = self._reader, None
         if reader is None:
             return
-        exchange = reader.exchange or Http1Exchange(self, "GET", "/", {}, {})
+        exchange = reader.exchange or Http1Exchange(self, "GET", "/", {})
         exchange.keep_alive, exchange.error = False, error
         if exchange.finished:
             self._close_after(exchange)

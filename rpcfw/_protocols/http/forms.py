@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
 from typing import Any, Final
 
 import msgspec
@@ -245,14 +244,8 @@ class FormCall(HttpCall, eq=False):
             raise
         return values if self.upload is None else method.codec.with_stream(values, self.upload)
 
-    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
-        """Send the result, but only once it is certain that no field follows the streamed file."""
-        if self.upload is None or self.received.is_set() or method.spec.kind.streams_out:
-            return HttpCall.reply(self, method, result)
-        body = self.prepared_body(method, result) or self.prepare_reply(None, result, None)
-        return self._send(body, is_none=result is None)
-
     async def _until_received(self) -> None:
+        """Wait until it is certain that no field follows the streamed file."""
         if self.upload is not None and self.exchange.listener is self and not self.received.is_set():
             if self.cancelled:  # the handler has suppressed its cancellation
                 raise asyncio.CancelledError

@@ -39,6 +39,9 @@ from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
 
+FORMAT_HEADERS: Final = ("content-type", "content-encoding", "accept", TIMEOUT)
+"""The headers that `Gateway.call_for` reads, apart from those that frame the body."""
+QUERY_TOKEN: Final = "access_token="
 _STREAM_TYPES: Final = (*NDJSON, EVENT_STREAM)
 
 
@@ -65,7 +68,7 @@ class Gateway:
         self._dispatcher = host.dispatcher
         self._limits = host.dispatcher.settings
         self._docs = docs
-        self._docs_paths = frozenset[str]() if docs is None else docs.paths
+        self.docs_paths = frozenset[str]() if docs is None else docs.paths
         self._formats = functools.lru_cache(maxsize=512)(self._select_formats)
         by_type = {encoding.media_type.lower(): encoding for encoding in encodings}
         self._media_types = (JSON, *MSGPACK, *by_type)
@@ -81,7 +84,7 @@ class Gateway:
                         raise
                     self._codecs[operation] = f"{method.path} is not available over HTTP: {error}"
         _log_unavailable(self._codecs)
-        self._router = Router(self._codecs)
+        self.router = Router(self._codecs)
         self._proto_calls: Any = None
         self.proto_services = {each.method.service for each in self._codecs if each.is_proto}
         if self.proto_services:
@@ -95,30 +98,30 @@ class Gateway:
         """Start the call for a request, or reject the request."""
         operation, metadata = None, b""
         try:
-            if "access_token=" in exchange.query:
+            if QUERY_TOKEN in exchange.query:
                 _use_query_token(exchange)
             metadata = exchange.memo.get(METADATA) or exchange_metadata(
                 exchange, self._limits.max_metadata_bytes
             )
-            operation, values = self._router.find(exchange.method, exchange.path)
+            operation, values = self.router.find(exchange.method, exchange.path)
             if exchange.raw_path:
                 operation, values = self._with_encoded_slashes(exchange, operation, values)
             if operation is None and self._proto_calls:  # generated clients encode a whole resource name
-                found = self._router.find(exchange.method, re.sub("%2[Ff]", "/", exchange.path))
+                found = self.router.find(exchange.method, re.sub("%2[Ff]", "/", exchange.path))
                 operation, values = (
                     found
                     if found[0] and self._proto_calls.has_whole_names(*found, exchange.path)
                     else (None, ())
                 )
-            if values and exchange.path in self._docs_paths and exchange.method in ("GET", "HEAD"):
+            if values and exchange.path in self.docs_paths and exchange.method in ("GET", "HEAD"):
                 operation = None  # a literal path takes precedence over a parameter
             if operation is not None:
                 exchange.spec = operation.method
-                call = self._call(exchange, operation, values, metadata)
+                call = self.call_for(exchange, operation, values, metadata)
             elif self._docs is not None and self._docs.serve(exchange, metadata):
                 return
             else:
-                others = self._router.at(exchange.path) or self._router.at(exchange.raw_path)
+                others = self.router.at(exchange.path) or self.router.at(exchange.raw_path)
                 operation = others[0] if others else None
                 raise _no_route(exchange, others, self._hint)
         except RpcError as error:
@@ -135,7 +138,7 @@ class Gateway:
         self, exchange: Exchange, operation: Operation | None, values: tuple[str, ...]
     ) -> tuple[Operation | None, tuple[str, ...]]:
         """Return the route of a mounted request. Raises HttpError if the caller and the parent read it differently."""
-        meant = self._router.find(exchange.method, exchange.raw_path)
+        meant = self.router.find(exchange.method, exchange.raw_path)
         if meant[0] is None or meant == (operation, values):
             return operation, values
         if operation is None and exchange.path.startswith(exchange.raw_path.rpartition("/")[0]):
@@ -143,41 +146,34 @@ class Gateway:
         error = HttpError(400, "the parent application reads %2F as a separator")
         raise with_advice(error, "declare the parameter as {name:path} to allow it")
 
-    def _call(
+    def call_for(
         self, exchange: Exchange, operation: Operation, values: Sequence[str], metadata: bytes
     ) -> HttpCall:
         """Check the headers of a request and return its call. Raises RpcError."""
         headers = exchange.headers
         length = int(headers["content-length"]) if "content-length" in headers else 0
-        key = operation, length > 0
-        if (plan := exchange.memo.get(key)) is None:
-            plan = exchange.memo[key] = self._plan(headers, operation, length)
-        cls, codec, content_type, media_type, is_gzip = plan
-        if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
-            raise body_too_large(self._limits.max_message_bytes)
-        if self._proto_calls and not operation.is_proto and operation.method.service in self.proto_services:
-            metadata = with_forwarded(dict(headers), exchange, self._limits.max_metadata_bytes)
-        timeout_s = timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s
-        call: HttpCall = cls(
-            exchange, self._dispatcher, metadata, codec, values, content_type, media_type, is_gzip, timeout_s
-        )
-        return call
-
-    def _plan(self, headers: dict[str, str], operation: Operation, length: int) -> tuple[Any, ...]:
-        """Return the class of a request's call, followed by its formats."""
-        has_body, may_be_empty = length > 0, False
-        if "transfer-encoding" in headers:
-            may_be_empty = "content-type" not in headers and operation.stream is None
-            has_body = not may_be_empty
+        is_chunked = "transfer-encoding" in headers
+        # A chunked body may turn out to be empty, so a missing type is only reported once data arrives.
+        may_be_empty = is_chunked and "content-type" not in headers and operation.stream is None
         codec, content_type, media_type, is_gzip = self._formats(
             operation,
             headers.get("content-type", ""),
             headers.get("content-encoding", "identity"),
             headers.get("accept", ""),
-            has_body,
+            not may_be_empty if is_chunked else length > 0,
         )
+        if may_be_empty:
+            content_type = ("", "")
+        if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
+            raise body_too_large(self._limits.max_message_bytes)
+        if self._proto_calls and not operation.is_proto and operation.method.service in self.proto_services:
+            metadata = with_forwarded(dict(headers), exchange, self._limits.max_metadata_bytes)
+        timeout_s = timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s
         cls = FormCall if operation.form else self._proto_calls.ProtoCall if operation.is_proto else HttpCall
-        return cls, codec, ("", "") if may_be_empty else content_type, media_type, is_gzip
+        call: HttpCall = cls(
+            exchange, self._dispatcher, metadata, codec, values, content_type, media_type, is_gzip, timeout_s
+        )
+        return call
 
     def _select_formats(
         self, operation: Operation, content_type: str, coding: str, accept: str, has_body: bool

@@ -23,7 +23,7 @@ RESERVED_METADATA: Final = {"idempotency-key": KEY, "rpcfw-priority": PRIORITY}
 """The headers that stand for reserved metadata keys, which are not valid header names."""
 
 _RESERVED: Final = frozenset(RESERVED_METADATA)
-_SPECIAL: Final = FRAMING | {
+NOT_METADATA: Final = FRAMING | {
     *RESERVED_METADATA,
     "accept-encoding",
     "content-type",
@@ -59,7 +59,7 @@ def with_forwarded(headers: dict[str, str], exchange: Exchange, max_bytes: int) 
 def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
     """Return the encoded call metadata for request headers. Raises HttpError if they are invalid or too large."""
     metadata: dict[str, str | bytes] = {**headers}
-    special = _SPECIAL.intersection(headers)
+    special = NOT_METADATA.intersection(headers)
     for name in special:
         del metadata[name]
     if not special.isdisjoint(_RESERVED):

@@ -15,6 +15,9 @@ from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.host import BuiltinProtocol, Host
+from rpcfw._protocols.dispatcher.tasks import may_nest
+from rpcfw._protocols.http.compiled.connection import CompiledConnection
+from rpcfw._protocols.http.compiled.plans import Planner
 from rpcfw._protocols.http.connection import Http1Connection, HttpSettings
 from rpcfw._protocols.http.exchange import Application, Exchange
 from rpcfw._protocols.http.policies.exposure import exposed_specs
@@ -51,6 +54,7 @@ class HttpProtocol(BuiltinProtocol):
         self._host: Host
         self._listener: Listener | None = None
         self._settings: dict[Endpoint, HttpSettings] = {}
+        self._planners: dict[tuple[Endpoint, object], Planner | None] = {}
         self._latest: Self | None = None
 
     @property
@@ -89,6 +93,7 @@ class HttpProtocol(BuiltinProtocol):
         """Store the resources of the server that uses this protocol."""
         self._proxies, self._latest = self._own_proxies, None
         self._host, self._listener, self._settings = host, None, {}
+        self._planners = {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
             if (self.serves_all and other._expose is not None) or (
@@ -121,7 +126,17 @@ class HttpProtocol(BuiltinProtocol):
 
     def http1(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the asyncio protocol for a new HTTP/1.1 connection to an endpoint."""
-        return Http1Connection(self.settings(endpoint))
+        key = endpoint, self._host.dispatcher.observers  # a running server can add observers
+        if key not in self._planners:
+            self._planners[key] = self._planner(self.settings(endpoint))
+        planner = self._planners[key]
+        if planner is None or may_nest():
+            return Http1Connection(self.settings(endpoint))
+        return CompiledConnection(planner)
+
+    def _planner(self, settings: HttpSettings) -> Planner | None:
+        """Return the planner of a listener, or None if `handle` must see every request."""
+        return None
 
     def settings(self, endpoint: Endpoint) -> HttpSettings:
         """Return the settings for connections to an endpoint."""

@@ -6,13 +6,16 @@ import asyncio
 import dataclasses
 import functools
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from rpcfw._core.checks.arguments import check_function, check_objects
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._protocols.dispatcher.compiled import compiled_dispatch
 from rpcfw._protocols.dispatcher.host import Host
+from rpcfw._protocols.http.compiled.plans import Planner
+from rpcfw._protocols.http.connection import HttpSettings
 from rpcfw._protocols.http.docs import Docs, check_document_url
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.exchange import Exchange
@@ -161,3 +164,24 @@ class Http(HttpProtocol):
             exchange.error_format = self._errors
         if self.policy.allows(exchange):
             self._gateway(exchange)
+
+    def _planner(self, settings: HttpSettings) -> Planner | None:
+        if type(self) is not Http or getattr(self.handle, "__func__", None) is not _HANDLE:
+            return None  # the core would bypass the methods that a program has overridden or patched
+        dispatch = compiled_dispatch(self._host.dispatcher, asyncio.get_running_loop())
+        if dispatch is None:
+            return None
+        other_paths = {path for other in self._on_same_ports() for path in other.paths}
+        return Planner(
+            dispatch=dispatch,
+            dispatcher=self._host.dispatcher,
+            settings=settings,
+            gateway=self._gateway,
+            policy=self.policy,
+            proxies=self._proxies,
+            error_format=self._errors,
+            other_paths=other_paths | self._gateway.docs_paths,
+        )
+
+
+_HANDLE: Final = Http.handle

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 import httptools
 
@@ -23,14 +23,7 @@ class RequestEvents(Protocol[T]):
     """The callbacks of a `RequestReader`. `T` is the object that represents one request."""
 
     def on_request(
-        self,
-        method: str,
-        target: str,
-        headers: dict[str, str],
-        memo: dict[Any, Any],
-        is_http11: bool,
-        keep_alive: bool,
-        /,
+        self, method: str, target: str, headers: dict[str, str], is_http11: bool, keep_alive: bool, /
     ) -> T:
         """Handle the request line and headers, and return the object to pass to the other callbacks."""
         ...
@@ -47,10 +40,12 @@ class RequestReader(Generic[T]):
 
     Attributes:
         exchange: The request whose body is being read, if any.
+        is_between_requests: Whether the data so far ends with a complete request, so that the next byte starts one.
     """
 
     def __init__(self, events: RequestEvents[T], max_header_bytes: int) -> None:
         self.exchange: T | None = None
+        self.is_between_requests = True
         self._events = events
         self._max_header_bytes = max_header_bytes
         self._unchecked_bytes = min(max_header_bytes, MAX_TARGET_BYTES)
@@ -71,6 +66,7 @@ class RequestReader(Generic[T]):
         Raises:
             HttpError: A request is invalid or exceeds a limit.
         """
+        self.is_between_requests = False
         self._pending_bytes += len(data)
         self._head_bytes = self._pending_bytes
         while data:
@@ -99,6 +95,9 @@ class RequestReader(Generic[T]):
         framing = "".join(f"{name}: {self._headers[name]}\r\n" for name in names)
         return f"POST / HTTP/1.1\r\n{framing}\r\n".encode()
 
+    def on_message_begin(self) -> None:
+        self.is_between_requests = False
+
     def on_headers_complete(self) -> None:
         self._pending_bytes = 0
         raw = self._raw_headers.copy()
@@ -112,18 +111,8 @@ class RequestReader(Generic[T]):
                 raise self._headers_too_large()
         parser = self._parser
         self._headers = headers = self._decoder.decode(raw)
-        memo, keep_alive = self._decoder.memo, parser.should_keep_alive()
-        # Only HTTP/1.1 keeps a connection alive by default. This avoids a slow call.
-        is_default = keep_alive and "connection" not in headers and "proxy-connection" not in headers
-        version = "1.1" if is_default else parser.get_http_version()
-        if (
-            version != "1.1"
-            or "transfer-encoding" in headers
-            or ("content-length" in headers and len(headers["content-length"]) > _MAX_LENGTH_DIGITS)
-            or "host" not in headers
-            or "," in headers["host"]
-        ):
-            _check_framing(version, headers)
+        version = parser.get_http_version()
+        _check_framing(version, headers)
         try:
             target = b"".join(self._target).decode()
         except UnicodeDecodeError:
@@ -132,10 +121,10 @@ class RequestReader(Generic[T]):
         if target[0] != "/" and "://" in target:  # the absolute form, which proxies use
             address, mark, query = target.partition("://")[2].partition("?")
             headers["host"], _, path = address.partition("/")
-            target, memo = f"/{path}{mark}{query}", {}
+            target = f"/{path}{mark}{query}"
         self._is_upgrade = parser.should_upgrade()
         self.exchange = self._events.on_request(
-            parser.get_method().decode(), target, headers, memo, version == "1.1", keep_alive
+            parser.get_method().decode(), target, headers, version == "1.1", parser.should_keep_alive()
         )
 
     def on_body(self, data: bytes) -> None:
@@ -148,6 +137,7 @@ class RequestReader(Generic[T]):
         self._raw_headers.clear()  # trailers are ignored
         if self.exchange is not None and not self._is_upgrade:
             exchange, self.exchange = self.exchange, None
+            self.is_between_requests = True
             self._events.on_request_end(exchange)
 
     def _check_target(self) -> None:

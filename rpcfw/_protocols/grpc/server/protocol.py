@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.failures.public import with_advice
@@ -19,6 +19,8 @@ from rpcfw._protocols.grpc.server.standard import Route, standard_routes
 from rpcfw._protocols.grpc.server.variants import GetCall, SharedPath, allows_get, java_routes, query_of
 from rpcfw._protocols.grpc.status import status_of
 from rpcfw._protocols.http.calls import HttpCall
+from rpcfw._protocols.http.compiled.plans import Planner
+from rpcfw._protocols.http.connection import HttpSettings
 from rpcfw._protocols.http.encodings import JSON, accepts_gzip
 from rpcfw._protocols.http.errors import EXECUTED, HttpError, fail_request, send_error
 from rpcfw._protocols.http.exchange import Exchange
@@ -153,7 +155,7 @@ class Grpc(HttpProtocol):
                 dialect = _UNKNOWN_CODEC
         elif dialect.is_framed:
             dialect = dialect_of(headers["content-type"], WEB_TEXT in headers.get("accept", ""))
-        elif http is not None and dialect.is_json and "connect-protocol-version" not in headers:
+        elif http is not None and not _is_grpc_or_connect(headers):
             if route is None:
                 dialect = None
             elif exchange.path[1:] == route[0].path and (operation := _operation(http, exchange)):
@@ -170,6 +172,17 @@ class Grpc(HttpProtocol):
             http.handle(exchange)
         else:
             self._for_browser(exchange, dialect, route)
+
+    def _planner(self, settings: HttpSettings) -> Planner | None:
+        """Let the compiled core run the requests that `handle` would pass to `Http` unchanged."""
+        http = self._http()
+        if http is None or type(self) is not Grpc:  # a subclass may override `handle`
+            return None
+        planner = http._planner(settings)
+        if planner is not None:
+            planner.other_paths.update(self._routes)
+            planner.is_other_protocol = _is_grpc_or_connect
+        return planner
 
     def _for_browser(self, exchange: Exchange, dialect: Dialect | None, route: Route | None) -> None:
         """Start a gRPC-Web or Connect call, if the browser policy allows it."""
@@ -244,8 +257,16 @@ class Grpc(HttpProtocol):
             raise RpcError(Code.UNIMPLEMENTED, "gRPC-Web does not support client streams in its text format")
 
 
+def _is_grpc_or_connect(headers: Mapping[str, str]) -> bool:
+    """Return whether the headers of a request rule out plain HTTP, whatever its path is."""
+    dialect = dialect_of(headers.get("content-type", ""))
+    if dialect is None:
+        return False
+    return dialect.is_framed or not dialect.is_json or "connect-protocol-version" in headers
+
+
 def _operation(http: Http, exchange: Exchange) -> Operation | None:
-    return http._gateway._router.find(exchange.method, exchange.path)[0]
+    return http._gateway.router.find(exchange.method, exchange.path)[0]
 
 
 def _check_get(exchange: Exchange, dialect: Dialect, route: Route) -> None:

@@ -20,6 +20,8 @@ _ORIGIN: Final = re.compile(
 _HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9._-]+")
 _SENT_WITHOUT_PREFLIGHT: Final = ("", "text/plain", *FORMS)
 _SENT_BY_BROWSERS: Final = ("basic", "digest", "negotiate", "ntlm")
+CHECKED_HEADERS: Final = ("host", "origin", "sec-fetch-site", "content-type")
+"""The headers that `BrowserPolicy.check` reads, apart from credentials and those of a preflight request."""
 
 
 class BrowserPolicy:
@@ -65,34 +67,34 @@ class BrowserPolicy:
 
     def allows(self, exchange: Exchange) -> bool:
         """Return whether the application should handle a request. If not, a response has already been sent."""
-        headers = exchange.headers
-        if self not in exchange.memo:
-            if (exchange.is_loopback or self._hosts) and not self._allows_host(
-                headers.get("host", "localhost")
-            ):
-                fix = f"add it to {self._owner}(allowed_hosts=[...]) or pass --allowed-host"
-                error = HttpError(403, f"the host {headers['host']!r:.100} is not allowed")
-                send_error(exchange, with_advice(error, fix))
-                return False
-            exchange.memo[self] = True
+        try:
+            self.check(exchange)
+        except HttpError as error:
+            send_error(exchange, error)
+            return False
+        if _is_preflight(exchange):
+            exchange.respond(204, _preflight_headers(exchange), b"")
+            return False
+        return True
+
+    def check(self, exchange: Exchange) -> None:
+        """Set the CORS headers of a request's response. Raises HttpError if its host or origin is not allowed."""
+        host = exchange.headers.get("host", "localhost")
+        if (self._hosts or exchange.is_loopback) and not self._allows_host(host):
+            fix = f"add it to {self._owner}(allowed_hosts=[...]) or pass --allowed-host"
+            raise with_advice(HttpError(403, f"the host {host!r:.100} is not allowed"), fix)
         if self._origins:
             exchange.extra_headers = [("vary", "Origin")]
-        if "origin" not in headers and "sec-fetch-site" not in headers:
-            return True
-        origin = headers.get("origin", "null").lower()
-        is_preflight = exchange.method == "OPTIONS" and "access-control-request-method" in headers
-        is_open, is_listed = "*" in self._origins, self._is_listed(origin)
-        is_denied = not is_open if is_preflight else _is_forged(exchange, origin, is_open)
-        if self._is_mcp and "origin" in headers and not is_open:
-            host = origin.partition("://")[2]
-            is_own = host == headers.get("host", "").lower() and self._allows_host(host)
-            is_denied |= not (is_own or exchange.parent_allows(origin, has_credentials=True))  # no "*"
-        if is_denied and not is_listed:
+        if _is_from_browser(exchange):
+            self._check_origin(exchange)
+
+    def _check_origin(self, exchange: Exchange) -> None:
+        origin = exchange.headers.get("origin", "null").lower()
+        is_open = "*" in self._origins
+        is_listed = self._is_listed(origin)
+        if not is_listed and self._denies(exchange, origin, is_open):
             fix = f"add it to {self._owner}(cors_origins=[...]) or pass --cors-origin"
-            send_error(
-                exchange, with_advice(HttpError(403, f"the origin {origin!r:.100} is not allowed"), fix)
-            )
-            return False
+            raise with_advice(HttpError(403, f"the origin {origin!r:.100} is not allowed"), fix)
         if is_open or is_listed:
             exchange.has_credentials = self._credentials
             exchange.extra_headers = [
@@ -102,9 +104,17 @@ class BrowserPolicy:
                 if self._credentials
                 else ("access-control-expose-headers", "*"),
             ]
-            if is_preflight:
-                exchange.respond(204, _preflight_headers(exchange), b"")
-        return not is_preflight
+
+    def _denies(self, exchange: Exchange, origin: str, is_open: bool) -> bool:
+        """Return whether to reject a request from an origin that is not listed."""
+        if _is_preflight(exchange):
+            return not is_open
+        if self._is_mcp and "origin" in exchange.headers and not is_open:
+            host = origin.partition("://")[2]
+            is_own = host == exchange.headers.get("host", "").lower() and self._allows_host(host)
+            if not (is_own or exchange.parent_allows(origin, has_credentials=True)):  # no "*"
+                return True
+        return _is_forged(exchange, origin, is_open)
 
     def _check_host(self, header: str) -> bool:
         """Return whether a Host header is allowed. DNS rebinding needs a name, so IP addresses are always allowed."""
@@ -117,6 +127,15 @@ class BrowserPolicy:
         except ValueError:
             return False
         return True
+
+
+def _is_from_browser(exchange: Exchange) -> bool:
+    return "origin" in exchange.headers or "sec-fetch-site" in exchange.headers
+
+
+def _is_preflight(exchange: Exchange) -> bool:
+    asks_permission = exchange.method == "OPTIONS" and "access-control-request-method" in exchange.headers
+    return asks_permission and _is_from_browser(exchange)
 
 
 def _checked(values: Sequence[str], name: str, pattern: re.Pattern[str], example: str) -> frozenset[str]:

@@ -5,14 +5,21 @@ from __future__ import annotations
 import functools
 import ipaddress
 import re
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
 from rpcfw._protocols.http.exchange import Exchange
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 _HOP: Final = re.compile(r"\[([0-9a-f:.]{2,45})\](?::[0-9]+)?|([0-9.]{7,15}):[0-9]+|([0-9a-f:.]{2,45})")
 _MAX_HOPS: Final = 16
+
+
+class Forwarded(NamedTuple):
+    """The caller's address and scheme. Each is empty unless a trusted proxy has reported it."""
+
+    peer: str = ""
+    scheme: str = ""
 
 
 class TrustedProxies:
@@ -41,20 +48,29 @@ class TrustedProxies:
 
     def apply(self, exchange: Exchange) -> None:
         """Set the forwarded address and scheme of a request, if it comes from a trusted proxy."""
-        host, is_trusted = self._parse(exchange.peer.partition(" ")[0].rpartition(":")[0])
+        peer, scheme = self.forwarded(exchange.peer, exchange.headers)
+        exchange.forwarded_peer = peer or exchange.forwarded_peer
+        exchange.forwarded_scheme = scheme or exchange.forwarded_scheme
+
+    def forwarded(self, peer: str, headers: Mapping[str, str]) -> Forwarded:
+        """Return the caller that the headers of a request name, if its direct peer is a trusted proxy."""
+        host, is_trusted = self._parse(peer.partition(" ")[0].rpartition(":")[0])
         if not (is_trusted or self._trusts_any or (self._trusts_unix and not host)):
-            return
-        hops, count = exchange.headers.get("x-forwarded-for", "").lower(), 0
+            return Forwarded()
+        header = headers.get("x-forwarded-for", "").lower()
+        hops = header.rsplit(",", _MAX_HOPS) if header else []
+        caller, count = "", 0
         # Each proxy appends its own peer, so entries before the last untrusted one come from the caller.
-        for hop in reversed(hops.rsplit(",", _MAX_HOPS)) if hops else ():
-            found, count = _HOP.fullmatch(hop.strip()), count + 1
+        for hop in reversed(hops):
+            count += 1
+            found = _HOP.fullmatch(hop.strip())
             host, is_trusted = self._parse(found[found.lastindex or 0] if found else "")
-            exchange.forwarded_peer = f"{host or 'unknown'}:0"
+            caller = f"{host or 'unknown'}:0"
             if not is_trusted:
                 break
-        schemes = exchange.headers.get("x-forwarded-proto", "").lower().rsplit(",", _MAX_HOPS)
-        if (scheme := schemes[-(count or 1) :][0].strip()) in ("http", "https"):
-            exchange.forwarded_scheme = scheme
+        schemes = headers.get("x-forwarded-proto", "").lower().rsplit(",", _MAX_HOPS)
+        scheme = schemes[-(count or 1) :][0].strip()
+        return Forwarded(caller, scheme if scheme in ("http", "https") else "")
 
     def _parse_host(self, host: str) -> tuple[str, bool]:
         """Return the canonical form of an IP address or an empty string, and whether it is trusted."""

@@ -7,7 +7,7 @@ import contextlib
 import functools
 import json
 import re
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final, cast
 from urllib.parse import unquote
 
@@ -67,12 +67,6 @@ class ProtoCall(HttpCall, eq=False):
         prefix = "grpc-trailer-" if self.exchange.started else _PREFIX
         self._add_headers(headers := [(prefix + name, value) for name, value in headers_of(metadata)])
         self.error_headers = merge_headers(self.error_headers, headers)
-
-    def reply(self, method: ServedMethod, result: Any, /) -> Awaitable[None] | None:
-        """Send the handler's result or stream."""
-        if self.media_type == BINARY:  # with a status, the result is passed to `prepare_reply`
-            self.status = self.status or self.codec.result.status
-        return HttpCall.reply(self, method, result)
 
     def announce_stream(self) -> None:
         """Send the response headers, unless the first item has to provide the content type."""
