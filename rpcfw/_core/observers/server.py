@@ -47,10 +47,13 @@ class ServerObservers(Observers):
         if isinstance(sampled, Observer):
             others = [sampled]
         self.has_fast_path = bool(subscribed) and (len(others) == 1 or all(map(skips, others)))
-        self.skipping = Observers(others, Side.SERVER)
+        self.skipping = self._notified = Observers(others, Side.SERVER)
         self.skips_served: Callable[[bytes], bool] | None = None
         if len(others) == 1:
             self.skips_served = skips_served_of(others[0]) if skips(others[0]) else lambda metadata: False
+        elif others:
+            self.skips_served = lambda metadata: False  # each of them decides when it is notified
+            self._notified = Observers(with_skipping(others), Side.SERVER)
 
     def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
         """Return the object that reports a small unary call to the observers."""
@@ -75,7 +78,7 @@ class ServerObservers(Observers):
     def running(self, call: Call, began: float, peer: str, size: int) -> CountedCall:
         """Return the object that reports a call which the C extension has started and counted."""
         return CountedCall(
-            call, _SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, self.skipping, (), self, None
+            call, _SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, self._notified, (), self, None
         )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:

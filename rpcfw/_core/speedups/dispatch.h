@@ -90,9 +90,12 @@ typedef struct {
     PyObject *(*decode)(Served *served, PyObject *body);
     /* Return a new `Call`. */
     PyObject *(*create_call)(Served *served);
-    /* Encode a result into `*body` and send it, or return DECLINED. An exception becomes the outcome of the call. */
+    /* Encode a result into `*body` and send it, or return DECLINED. `result` is NULL if the handler has raised an
+       exception. That one, or one that this function raises, becomes the outcome of the call. */
     int (*reply)(Served *served, PyObject *result, PyObject **body);
-    /* Undo `register_suspended`, after `reply` has sent the result. */
+    /* Note that the handler has suspended in a task. This calls `served_register`, now or when it becomes necessary. */
+    int (*suspend)(Served *served, PyObject *task);
+    /* Undo `served_register`, after `reply` has sent the result. */
     int (*forget)(Served *served);
 } Protocol;
 
@@ -157,7 +160,7 @@ struct Served {
     Py_ssize_t size;        /* the size of the encoded arguments */
     uint32_t stream, ticks; /* native only: from the frame's header */
     double heard_at;        /* native only: when the frame arrived */
-    char suspended;
+    char registered;
     char replied;  /* whether the front end has sent the result, which ends the call */
     char observed; /* whether observers were notified that the call has started */
 };
@@ -250,7 +253,7 @@ static int served_finish(Served *self, Py_ssize_t size) {
     front->dispatch->counts->served++;
     front->dispatch->counts->running--;
     if (served_mark_ended(self) < 0) return -1;
-    if (self->suspended && front->protocol->forget(self) < 0) return -1;
+    if (self->registered && front->protocol->forget(self) < 0) return -1;
     if (self->counter != NULL && served_count(self, size) < 0) return -1;
     return self->observed ? served_notify(self, str_notify_replied, size) : 0;
 }
@@ -259,7 +262,7 @@ static int served_finish(Served *self, Py_ssize_t size) {
 static int served_register(Served *self, PyObject *task) {
     PyObject *arguments[] = {self->front->callbacks, served_call(self), task};
     if (arguments[1] == NULL) return -1;
-    self->suspended = 1;
+    self->registered = 1;
     return done(PyObject_VectorcallMethod(str_register_suspended, arguments, 3 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL));
 }
 
@@ -268,7 +271,7 @@ static PyObject *served_conclude(Served *self, PyObject *result, PyObject *body)
     PyObject *error = PyErr_Occurred() ? caught() : NULL, *coroutine = NULL;
     if (error != NULL) Py_CLEAR(self->front->recognized); /* the token may have expired or been revoked */
     PyObject *begun = Py_BuildValue("dn", self->began, self->size);
-    if (begun != NULL && (self->suspended || served_register(self, Py_False) == 0)) {
+    if (begun != NULL && (self->registered || served_register(self, Py_False) == 0)) {
         PyObject *arguments[] = {self->front->dispatch->callbacks,
                                  self->method->entry,
                                  self->call,
@@ -287,7 +290,7 @@ static PyObject *served_conclude(Served *self, PyObject *result, PyObject *body)
 static PyObject *served_end(PyObject *job, PyObject *result) {
     Served *self = (Served *)job;
     PyObject *body = NULL, *rest = NULL;
-    int is_sent = result != NULL && self->front->protocol->reply(self, result, &body) == 0;
+    int is_sent = self->front->protocol->reply(self, result, &body) == 0;
     if (!is_sent)
         rest = served_conclude(self, result, body);
     else if (served_finish(self, PyBytes_GET_SIZE(body)) == 0)
@@ -355,7 +358,7 @@ static int served_run(Served *self, Relay *relay, PyObject *context) {
         goto failed;
     }
     if (status == PYGEN_RETURN) return relay_release(relay, &self->method->idle, references);
-    if (self->suspended || served_register(self, task) == 0) return relay_continue(relay, result);
+    if (self->registered || self->front->protocol->suspend(self, task) == 0) return relay_continue(relay, result);
 failed:
     Py_XDECREF(result);
     Py_XDECREF(error);

@@ -15,6 +15,9 @@ typedef struct {
     PyObject *buffer;      /* the memoryview that the transport reads into */
     PyObject *header_uses; /* by lowercase name; any other header is metadata */
     PyObject *link;
+    Served *waiting;        /* a suspended call that Python does not know yet, or NULL; see `http_suspend` */
+    PyObject *task;         /* the task of that call */
+    PyObject *unregistered; /* the dispatcher's set of the connections that have such a call */
     PyObject *held; /* a request whose body is incomplete, or NULL */
     Py_ssize_t max_metadata, max_body;
 } HttpRequests;
@@ -40,19 +43,47 @@ static PyObject *http_decode(Served *served, PyObject *body) {
 }
 
 static PyObject *http_create_call(Served *served) {
+    HttpRequests *self = (HttpRequests *)served->front;
     PyObject *size = PyLong_FromSsize_t(served->size);
     if (size == NULL) return NULL;
-    PyObject *arguments[] = {served->front->callbacks, served->target, served->head, served->arguments, served->metadata, size};
+    PyObject *arguments[] = {self->front.callbacks, served->target, served->head, served->arguments, served->metadata, size};
     PyObject *call = PyObject_VectorcallMethod(str_call_of, arguments, 6 | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
     Py_DECREF(size);
+    if (call == NULL || served != self->waiting) return call;
+    if (PyObject_SetAttr(CALL_FIELD(call, CALL_CONTEXT), str_task, self->task) < 0) Py_CLEAR(call);
     return call;
 }
 
+/* Registering a call needs several Python objects, and most handlers return before anything else happens on their
+   connection. So a call without a deadline waits here until `register_waiting` reports such an event. */
+static int http_suspend(Served *served, PyObject *task) {
+    HttpRequests *self = (HttpRequests *)served->front;
+    double timeout_s = seconds_of(PyObject_GetAttr(plan_of(served), str_timeout_s));
+    if (PyErr_Occurred()) return -1;
+    if (!isinf(timeout_s)) return served_register(served, task);
+    if (served->call != NULL && PyObject_SetAttr(served_context(served), str_task, task) < 0) return -1;
+    Py_XSETREF(self->waiting, (Served *)Py_NewRef((PyObject *)served));
+    Py_XSETREF(self->task, Py_NewRef(task));
+    return PySet_Add(self->unregistered, (PyObject *)self);
+}
+
+static void http_clear_waiting(HttpRequests *self) {
+    PySet_Discard(self->unregistered, (PyObject *)self); /* cannot fail, because the members compare by identity */
+    Py_CLEAR(self->waiting);
+    Py_CLEAR(self->task);
+}
+
+static PyObject *http_register_waiting(HttpRequests *self, PyObject *Py_UNUSED(none)) {
+    if (self->waiting == NULL) Py_RETURN_NONE;
+    int status = served_register(self->waiting, self->task);
+    http_clear_waiting(self);
+    return status < 0 ? NULL : Py_NewRef(Py_None);
+}
+
 /* Return whether the handler or the connection has changed what the plan would send, or -1 on error. */
-static int http_needs_python(HttpRequests *self, Served *served) {
-    if (served->call == NULL) return 0;
-    int is_changed = truth_of(PyObject_GetAttr(served_context(served), str_needs_python));
-    if (is_changed || !served->suspended) return is_changed;
+static int http_needs_python(HttpRequests *self, Served *served, int has_waited) {
+    int is_changed = served->call == NULL ? 0 : truth_of(PyObject_GetAttr(served_context(served), str_needs_python));
+    if (is_changed || !has_waited) return is_changed;
     int is_ending = truth_of(PyObject_GetAttr(self->front.callbacks, str_is_ending));
     return is_ending != 0 ? is_ending : truth_of(call_method(self->link, str_is_closing));
 }
@@ -84,7 +115,10 @@ static int http_send(HttpRequests *self, PyObject *plan, PyObject *body) {
 
 static int http_reply(Served *served, PyObject *result, PyObject **body) {
     HttpRequests *self = (HttpRequests *)served->front;
-    int is_special = http_needs_python(self, served);
+    int has_waited = served->registered || served == self->waiting;
+    if (served == self->waiting) http_clear_waiting(self);
+    if (result == NULL) return -1;
+    int is_special = http_needs_python(self, served, has_waited);
     if (is_special) return is_special < 0 ? -1 : DECLINED;
     if ((*body = served_body(served, result)) == NULL) return -1;
     PyObject *limit = PyObject_GetAttr(plan_of(served), str_response_limit);
@@ -98,7 +132,7 @@ static int http_forget(Served *served) {
     return done(call_method1(served->front->callbacks, str_forget, served_context(served)));
 }
 
-static const Protocol http_protocol = {http_decode, http_create_call, http_reply, http_forget};
+static const Protocol http_protocol = {http_decode, http_create_call, http_reply, http_suspend, http_forget};
 
 /* The headers of a request */
 
@@ -231,7 +265,8 @@ static PyObject *http_buffer_updated(HttpRequests *self, PyObject *count) {
     if (data == NULL) return NULL;
     put(put(PyBytes_AS_STRING(data), earlier), (Text){buffer->buf, size});
     Py_CLEAR(self->held);
-    int status = http_take(self, data, earlier.size == 0);
+    int status = done(http_register_waiting(self, NULL));
+    if (status == 0) status = http_take(self, data, earlier.size == 0);
     if (status == DECLINED) status = done(call_method1(self->front.callbacks, str_parse, data));
     Py_DECREF(data);
     return status < 0 ? NULL : Py_NewRef(Py_None);
@@ -247,14 +282,16 @@ static PyObject *http_take_held(HttpRequests *self, PyObject *Py_UNUSED(none)) {
 
 /* The arguments are positional, because a proxy may open a connection for each request. */
 static int http_init(HttpRequests *self, PyObject *args, PyObject *Py_UNUSED(keywords)) {
-    PyObject *dispatch, *connection, *context, *buffer, *header_uses;
-    if (!PyArg_ParseTuple(args, "O!OO!O!O!nn", &Dispatch_Type, &dispatch, &connection, &PyContext_Type, &context,
-                          &PyMemoryView_Type, &buffer, &PyDict_Type, &header_uses, &self->max_metadata, &self->max_body))
+    PyObject *dispatch, *connection, *context, *buffer, *header_uses, *unregistered;
+    if (!PyArg_ParseTuple(args, "O!OO!O!O!O!nn", &Dispatch_Type, &dispatch, &connection, &PyContext_Type, &context,
+                          &PyMemoryView_Type, &buffer, &PyDict_Type, &header_uses, &PySet_Type, &unregistered,
+                          &self->max_metadata, &self->max_body))
         return -1;
     http_clear(self);
     front_init(&self->front, &http_protocol, dispatch, connection, context);
     self->buffer = Py_NewRef(buffer);
     self->header_uses = Py_NewRef(header_uses);
+    self->unregistered = Py_NewRef(unregistered);
     self->link = Py_NewRef(Py_None);
     return 0;
 }
@@ -267,6 +304,7 @@ static PyMemberDef http_members[] = {
 static PyMethodDef http_methods[] = {
     {"get_buffer", (PyCFunction)http_get_buffer, METH_O, "See `asyncio.BufferedProtocol`."},
     {"buffer_updated", (PyCFunction)http_buffer_updated, METH_O, "See `asyncio.BufferedProtocol`."},
+    {"register_waiting", (PyCFunction)http_register_waiting, METH_NOARGS, "Pass a suspended call to `register_suspended`."},
     {"take_held", (PyCFunction)http_take_held, METH_NOARGS, "Stop waiting for a body, and return the data so far."},
     {NULL},
 };

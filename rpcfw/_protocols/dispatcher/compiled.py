@@ -26,7 +26,7 @@ def compiled_dispatch(dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop) -
     if choice.compiled is None or is_simulated or may_nest():
         return None
     observers = dispatcher.observers
-    if observers.skipping and not (observers.has_fast_path and observers.skips_served is not None):
+    if observers.skipping and observers.skips_served is None:
         return None
     callbacks = CompiledDispatch(dispatcher)
     dispatch: object = choice.compiled.Dispatch(

@@ -301,6 +301,7 @@ class Http1Connection(asyncio.BufferedProtocol):
             exchange.expects_continue = is_http11 and headers["expect"].lower() == "100-continue"
         if self._reader is None:
             return exchange
+        exchange.memo = self._reader.memo
         if len(self._queue) >= MAX_PIPELINED:  # the client must send the unanswered requests again
             self._queue[-1].keep_alive = False
             self._reader = None

@@ -40,12 +40,14 @@ class RequestReader(Generic[T]):
 
     Attributes:
         exchange: The request whose body is being read, if any.
+        memo: The `Exchange.memo` of the latest request.
         is_between_requests: Whether the data so far ends with a complete request, so that the next byte starts one.
     """
 
     def __init__(self, events: RequestEvents[T], max_header_bytes: int) -> None:
         self.exchange: T | None = None
         self.is_between_requests = True
+        self.memo: dict[object, object] = {}
         self._events = events
         self._max_header_bytes = max_header_bytes
         self._unchecked_bytes = min(max_header_bytes, MAX_TARGET_BYTES)
@@ -111,6 +113,7 @@ class RequestReader(Generic[T]):
                 raise self._headers_too_large()
         parser = self._parser
         self._headers = headers = self._decoder.decode(raw)
+        self.memo = self._decoder.memo
         version = parser.get_http_version()
         _check_framing(version, headers)
         try:
@@ -122,6 +125,7 @@ class RequestReader(Generic[T]):
             address, mark, query = target.partition("://")[2].partition("?")
             headers["host"], _, path = address.partition("/")
             target = f"/{path}{mark}{query}"
+            self.memo = {}
         self._is_upgrade = parser.should_upgrade()
         self.exchange = self._events.on_request(
             parser.get_method().decode(), target, headers, version == "1.1", parser.should_keep_alive()

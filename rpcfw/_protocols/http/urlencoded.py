@@ -24,6 +24,16 @@ def parse_pairs(data: bytes) -> Iterator[tuple[bytes, bytes]]:
             yield _unescaped(name), _unescaped(value)
 
 
+def parse_text_pairs(text: str) -> Iterator[tuple[str, str]]:
+    """Yield the name and value of each field as text. Raises ValueError if one is not valid UTF-8."""
+    for field in text.replace("+", " ").split("&"):
+        name, _, value = field.partition("=")
+        if "%" in field or not field.isascii():
+            yield _unescaped(name.encode()).decode(), _unescaped(value.encode()).decode()
+        elif field:
+            yield name, value
+
+
 def _unescaped(data: bytes) -> bytes:
     """Replace each ``%XX`` with its byte, and keep any other percent sign."""
     if data.find(b"%") < 0:

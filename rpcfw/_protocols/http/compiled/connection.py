@@ -1,8 +1,7 @@
 """An HTTP/1.1 connection whose small unary requests run in the compiled core.
 
-The core sees each read first, and passes it to `parse` unless it can run the request. For a handler that neither
-suspends nor asks for its `Call`, only `route` runs here. Otherwise `call_of` creates the objects that the Python path
-would have created.
+The core sees each read first, and passes it to `parse` unless it can run the request. For most calls, only `route`
+runs here. If any code needs the `Call`, `call_of` creates the objects that the Python path would have created.
 """
 
 from __future__ import annotations
@@ -42,6 +41,7 @@ class CompiledConnection(Http1Connection):
             self._context,
             self._buffer,
             HEADER_USES,
+            planner.dispatcher._unregistered,
             planner.settings.max_header_bytes,
             planner.max_body_bytes,
         )
@@ -53,15 +53,18 @@ class CompiledConnection(Http1Connection):
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        core, self._core = self._core, None
+        if core is not None:
+            core.register_waiting()
+            del self.get_buffer, self.buffer_updated  # the core refers to this object: a reference cycle
         super().connection_lost(exc)
-        if self._core is not None:  # the core refers to this object, which is a reference cycle
-            self._core = None
-            del self.get_buffer, self.buffer_updated
 
     def check_timeouts(self, now: float) -> None:
-        # The core waits for a body without a timeout, so the Python path takes over a slow request.
-        if self._core is not None and (held := self._core.take_held()):
-            self.parse(held)
+        # The core has no timeouts, so Python takes over any request that is still in progress.
+        if self._core is not None:
+            self._core.register_waiting()
+            if held := self._core.take_held():
+                self.parse(held)
         super().check_timeouts(now)
 
     # Callbacks of the core

@@ -23,7 +23,7 @@ from rpcfw._protocols.http.json_types import (
 )
 from rpcfw._protocols.http.parts.body import object_members
 from rpcfw._protocols.http.parts.values import Texts, text_reader
-from rpcfw._protocols.http.urlencoded import parse_pairs
+from rpcfw._protocols.http.urlencoded import parse_text_pairs
 
 
 @dataclasses.dataclass(frozen=True)
@@ -178,8 +178,8 @@ def parse_query(query: str) -> dict[str, list[str]]:
     """Return the values of each parameter in a query string. Raises MessageError."""
     texts: dict[str, list[str]] = {}
     try:
-        for name, text in parse_pairs(query.encode()):
-            texts.setdefault(name.decode(), []).append(text.decode())
+        for name, text in parse_text_pairs(query):
+            texts.setdefault(name, []).append(text)
     except ValueError:
         raise MessageError("the query string is not valid percent-encoded UTF-8") from None
     return texts
