@@ -28,7 +28,8 @@ from rpcfw._core.tree.traits import holds_secrets, is_pydantics
 _LONG_NUMBER = b"0" * 19
 """An integer with fewer digits than this always fits in 64 bits."""
 _MAX_EXPLAINED_BYTES = 1 << 20
-_LONG_BYTES = 4096
+_LONG_BYTES = 200
+"""Below this size, converting the models of a document twice is faster than finding their text."""
 
 
 def _fields_of_model(value: object) -> object:
