@@ -13,8 +13,8 @@ enum { TARGET_PLAN, TARGET_PATH_VALUES, TARGET_QUERY, TARGET_ITEMS };
 typedef struct {
     FrontEnd front;        /* its `callbacks` is the `CompiledConnection` */
     PyObject *buffer;      /* the memoryview that the transport reads into */
-    PyObject *header_uses; /* by lowercase name; any other header is metadata */
-    PyObject *link;
+    PyObject *header_uses; /* `HEADER_USES` in plans.py */
+    PyObject *send, *link; /* `ResponseBatch.send`, and its first argument */
     Served *waiting;        /* a suspended call that Python does not know yet, or NULL; see `http_suspend` */
     PyObject *task;         /* the task of that call */
     PyObject *unregistered; /* the dispatcher's set of the connections that have such a call */
@@ -84,8 +84,7 @@ static PyObject *http_register_waiting(HttpRequests *self, PyObject *Py_UNUSED(n
 static int http_needs_python(HttpRequests *self, Served *served, int has_waited) {
     int is_changed = served->call == NULL ? 0 : truth_of(PyObject_GetAttr(served_context(served), str_needs_python));
     if (is_changed || !has_waited) return is_changed;
-    int is_ending = truth_of(PyObject_GetAttr(self->front.callbacks, str_is_ending));
-    return is_ending != 0 ? is_ending : truth_of(call_method(self->link, str_is_closing));
+    return truth_of(PyObject_GetAttr(self->front.callbacks, str_is_ending));
 }
 
 /* Return a response, given its status line and all headers except Content-Length. */
@@ -106,7 +105,7 @@ static int http_send(HttpRequests *self, PyObject *plan, PyObject *body) {
     PyObject *now = PyLong_FromLongLong(time(NULL));
     PyObject *start = now == NULL ? NULL : call_method1(plan, str_response_start, now);
     PyObject *response = start == NULL ? NULL : http_response(text_of(start), text_of(body));
-    int status = response == NULL ? -1 : done(call_method1(self->link, str_write, response));
+    int status = response == NULL ? -1 : done(call2(self->send, self->link, response));
     Py_XDECREF(now);
     Py_XDECREF(start);
     Py_XDECREF(response);
@@ -171,15 +170,16 @@ static Text msgpack_map(char *start, char *end, int count) {
     return (Text){start, end - start};
 }
 
-/* Return the uses of a header, or -1 on error. */
 static long http_uses_of(HttpRequests *self, Text name) {
     Text ending = {name.at + Py_MAX(name.size - 4, 0), Py_MIN(name.size, 4)};
     if (text_equals(ending, TEXT("-bin"))) return USE_PYTHON; /* its value is base64 */
-    PyObject *key = bytes_of(name);
-    if (key == NULL) return -1;
-    PyObject *uses = PyDict_GetItemWithError(self->header_uses, key); /* comparing bytes cannot fail */
-    Py_DECREF(key);
-    return uses == NULL ? USE_AS_METADATA : PyLong_AsLong(uses);
+    if (name.size >= PyTuple_GET_SIZE(self->header_uses)) return USE_AS_METADATA;
+    PyObject *candidates = PyTuple_GET_ITEM(self->header_uses, name.size);
+    for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(candidates); i++) {
+        PyObject *pair = PyTuple_GET_ITEM(candidates, i);
+        if (text_equals(text_of(PyTuple_GET_ITEM(pair, 0)), name)) return PyLong_AsLong(PyTuple_GET_ITEM(pair, 1));
+    }
+    return USE_AS_METADATA;
 }
 
 static int http_sort_headers(HttpRequests *self, const Head *head, SortedHeaders *sorted) {
@@ -189,7 +189,6 @@ static int http_sort_headers(HttpRequests *self, const Head *head, SortedHeaders
     int count = 0;
     for (const Field *field = head->fields; field < head->fields + head->count; field++) {
         long uses = http_uses_of(self, field->name);
-        if (uses < 0) return -1;
         if (uses & USE_PYTHON) return DECLINED;
         if (uses & USE_IN_OUTLINE) {
             outline = put(put(outline, field->name), TEXT(":"));
@@ -282,9 +281,9 @@ static PyObject *http_take_held(HttpRequests *self, PyObject *Py_UNUSED(none)) {
 
 /* The arguments are positional, because a proxy may open a connection for each request. */
 static int http_init(HttpRequests *self, PyObject *args, PyObject *Py_UNUSED(keywords)) {
-    PyObject *dispatch, *connection, *context, *buffer, *header_uses, *unregistered;
-    if (!PyArg_ParseTuple(args, "O!OO!O!O!O!nn", &Dispatch_Type, &dispatch, &connection, &PyContext_Type, &context,
-                          &PyMemoryView_Type, &buffer, &PyDict_Type, &header_uses, &PySet_Type, &unregistered,
+    PyObject *dispatch, *connection, *context, *buffer, *send, *header_uses, *unregistered;
+    if (!PyArg_ParseTuple(args, "O!OO!O!OO!O!nn", &Dispatch_Type, &dispatch, &connection, &PyContext_Type, &context,
+                          &PyMemoryView_Type, &buffer, &send, &PyTuple_Type, &header_uses, &PySet_Type, &unregistered,
                           &self->max_metadata, &self->max_body))
         return -1;
     http_clear(self);
@@ -293,11 +292,12 @@ static int http_init(HttpRequests *self, PyObject *args, PyObject *Py_UNUSED(key
     self->header_uses = Py_NewRef(header_uses);
     self->unregistered = Py_NewRef(unregistered);
     self->link = Py_NewRef(Py_None);
+    self->send = Py_NewRef(send);
     return 0;
 }
 
 static PyMemberDef http_members[] = {
-    {"link", T_OBJECT, offsetof(HttpRequests, link), 0, "The transport that responses are written to."},
+    {"link", T_OBJECT, offsetof(HttpRequests, link), 0, "The connection's transport."},
     {NULL},
 };
 

@@ -40,6 +40,7 @@ class CompiledConnection(Http1Connection):
             self,
             self._context,
             self._buffer,
+            planner.batch.send,
             HEADER_USES,
             planner.dispatcher._unregistered,
             planner.settings.max_header_bytes,
@@ -51,6 +52,17 @@ class CompiledConnection(Http1Connection):
     def connection_made(self, transport: Any) -> None:
         self._core.link = transport
         super().connection_made(transport)
+
+    def write(self, data: bytes, body: bytes = b"") -> None:
+        self.planner.batch.flush()
+        super().write(data, body)
+
+    def close(self) -> None:
+        self.planner.batch.flush()
+        super().close()
+
+    def eof_received(self) -> None:
+        self.planner.batch.flush()  # the transport closes next
 
     def connection_lost(self, exc: BaseException | None) -> None:
         core, self._core = self._core, None
@@ -131,7 +143,8 @@ class CompiledConnection(Http1Connection):
     def forget(self, context: Any) -> None:
         """End a call that had suspended, after the core has sent its response."""
         self.planner.dispatcher._untrack(context)
-        self.finish(context.exchange)
+        if not context.exchange.finished:  # otherwise the client has disconnected
+            self.finish(context.exchange)
 
 
 def _decode(target: Target, body: bytes) -> tuple[Any, ...]:
@@ -206,7 +219,3 @@ class _CompiledCall(HttpCall, eq=False):
     def _add_headers(self, headers: Headers) -> None:
         self.needs_python = True  # setting a status also calls this method
         HttpCall._add_headers(self, headers)
-
-    def on_disconnect(self) -> None:
-        self.needs_python = True
-        HttpCall.on_disconnect(self)

@@ -27,6 +27,7 @@ from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.compiled import compiled_method
 from rpcfw._protocols.http.calls import MIN_GZIP_BYTES, HttpCall
 from rpcfw._protocols.http.codec import OperationCodec
+from rpcfw._protocols.http.compiled.batch import ResponseBatch
 from rpcfw._protocols.http.connection import Http1Connection, Http1Exchange, HttpSettings, response_start
 from rpcfw._protocols.http.encodings import JSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
@@ -49,7 +50,7 @@ class HeaderUse(enum.IntFlag):
     """A request with this header takes the Python path."""
 
 
-def _header_uses() -> dict[bytes, HeaderUse]:
+def _header_uses() -> tuple[tuple[tuple[bytes, HeaderUse], ...], ...]:
     uses = dict.fromkeys(NOT_METADATA, HeaderUse(0))
     read_by_parser = ("host", "connection", "proxy-connection")
     read_by_grpc = ("content-type", "connect-protocol-version")
@@ -57,11 +58,14 @@ def _header_uses() -> dict[bytes, HeaderUse]:
         uses[name] = uses.get(name, HeaderUse.AS_METADATA) | HeaderUse.IN_OUTLINE
     for name in ("expect", *RESERVED_METADATA):
         uses[name] = HeaderUse.PYTHON
-    return {name.encode(): use for name, use in uses.items()}
+    by_length: list[list[tuple[bytes, HeaderUse]]] = [[] for _ in range(max(map(len, uses)) + 1)]
+    for name, use in uses.items():
+        by_length[len(name)].append((name.encode(), use))
+    return tuple(map(tuple, by_length))
 
 
 HEADER_USES: Final = _header_uses()
-"""The uses of each header that is not simply copied to the call's metadata."""
+"""The headers that are not only metadata, with their uses. Indexing them by length is faster than hashing a name."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -88,7 +92,7 @@ class Plan:
 
 @dataclasses.dataclass(eq=False, kw_only=True)
 class Planner:
-    """Creates and caches the plans of one listener.
+    """Creates and caches the plans of one listener, and holds the objects that its connections share.
 
     Attributes:
         dispatch: The result of `compiled_dispatch`.
@@ -111,6 +115,7 @@ class Planner:
 
     def __post_init__(self) -> None:
         self.plan = functools.lru_cache(maxsize=_MAX_PLANS)(self._plan)
+        self.batch = ResponseBatch()
         self.observers = self.dispatcher.observers
         self.max_body_bytes = min(self.dispatcher.settings.max_message_bytes, LARGE_BYTES - 1)
         self._method = functools.cache(_method_of)
