@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Mutated frames or protobuf messages through the compiled core: built with AddressSanitizer and
+# Mutated frames, HTTP requests or protobuf messages through the compiled core: built with AddressSanitizer and
 # UndefinedBehaviorSanitizer, which end the run at the first wrong access, then built plainly, to find what is never freed.
 #
 #   .ci/fuzz-core.sh MODULE [ITS ARGUMENTS]

@@ -19,6 +19,8 @@ fuzz: env-test ## N=100000 mutated frames through the server's parser
 	@$(BIN)/python tests/fuzz/frames.py --frames $(N) $(ARGS)
 fuzz-core: env-test ## N=100000 mutated frames through the compiled core, with sanitizers and a leak check (needs gcc)
 	@.ci/fuzz-core.sh tests.fuzz.core --frames $(N) $(ARGS)
+fuzz-http: env-test ## N=100000 mutated HTTP requests through the compiled and the Python path, which must agree, in the same way
+	@.ci/fuzz-core.sh tests.fuzz.http_paths --requests $(N) $(ARGS)
 fuzz-protobuf: env-test ## N=100000 generated and mutated messages through the compiled protobuf codec, in the same way
 	@.ci/fuzz-core.sh tests.fuzz.protobuf --messages $(N) $(ARGS)
 

@@ -10,7 +10,7 @@ import rpcfw
 from examples.grpc.warehouse import Warehouse
 from rpcfw_codegen import generate_proto
 from tests.docs.pages import ROOT, blocks_of
-from tests.examples.http_clients.test_shop_clients import run
+from tests.examples.http_clients.programs import run
 from tests.tools import NODE_MODULES
 
 EXAMPLE = ROOT / "examples/grpc"

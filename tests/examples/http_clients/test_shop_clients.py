@@ -1,24 +1,18 @@
 """Real HTTP clients against the shop: curl, httpx, Chromium and TypeScript, and nginx as a proxy."""
 
-import contextlib
 import json
 import os
 import shutil
-import signal
-import socket
-import subprocess
 import tempfile
-import time
-from pathlib import Path
 from urllib.parse import urlencode
 
 import httpx
 import pytest
 
 from examples.shop.payment import DECLINED_CARD
-from tests.docs.pages import blocks_of
 from tests.examples.http_clients.conftest import HERE, TIMEOUT_S, client
-from tests.tools import NODE_MODULES, program
+from tests.examples.http_clients.programs import nginx, run, started, wait_until
+from tests.tools import NODE_MODULES
 
 pytestmark = pytest.mark.integration
 
@@ -35,48 +29,6 @@ CHROMIUM_OPTIONS = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
     *(["--no-sandbox"] if os.name == "posix" and os.geteuid() == 0 else []),
 ]
-NGINX_CONFIG = """
-daemon off;
-master_process off;
-pid nginx.pid;
-events {{}}
-http {{
-    access_log off;
-    gzip on;  # with compression, nginx holds back small items unless the response disables buffering
-    gzip_types *;
-    {temporary_paths}
-    server {{
-        listen unix:{socket};
-        {location}
-    }}
-}}
-"""
-
-
-def run(name, *arguments, **options):
-    done = subprocess.run(
-        [program(name), *arguments], capture_output=True, text=True, timeout=TIMEOUT_S, check=False, **options
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-@contextlib.contextmanager
-def started(name, *arguments, **options):
-    """Run a program in its own process group, and kill the group afterwards."""
-    with subprocess.Popen([program(name), *arguments], process_group=0, **options) as process:
-        try:
-            yield process
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.02)  # noqa: TID251  # polls another process
 
 
 def curl(url, *arguments, token="", stdin=""):
@@ -162,27 +114,14 @@ def test_chromium_uses_fetch_and_event_source_across_origins(shop, pages, tmp_pa
 @pytest.fixture
 def proxied(shop):
     """A staff member's client for the catalog, behind nginx with the configuration from the guide."""
-    guide = HERE.parents[2] / "docs/guide/http.md"
-    (location,) = [block.text for block in blocks_of(guide) if "proxy_pass" in block.text]
-    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     with tempfile.TemporaryDirectory() as folder:  # tmp_path can be too long for a Unix socket
         path = f"{folder}/nginx.sock"
-        config = NGINX_CONFIG.format(
-            temporary_paths="".join(f"{kind}_temp_path {kind};" for kind in kinds),
-            socket=path,
-            location=location.replace("http://127.0.0.1:7000", shop.catalog),
-        )
-        Path(folder, "nginx.conf").write_text(config)
-
-        def is_listening():
-            assert nginx.poll() is None
-            with socket.socket(socket.AF_UNIX) as probe:
-                return probe.connect_ex(path) == 0
-
-        with started("nginx", "-p", folder, "-c", "nginx.conf", "-e", "stderr") as nginx:
-            wait_until(is_listening)
-            with client("http://shop.localhost", shop.staff, httpx.HTTPTransport(uds=path)) as catalog:
-                yield catalog
+        transport = httpx.HTTPTransport(uds=path)
+        with (
+            nginx(folder, f"unix:{path}", shop.catalog),
+            client("http://shop.localhost", shop.staff, transport) as catalog,
+        ):
+            yield catalog
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,8 @@ from examples.grpc.warehouse import Delivery, Product, UnknownProduct, Warehouse
 from rpcfw.grpc import Grpc
 from tests.docs.pages import ROOT, blocks_of
 from tests.examples.http_clients.conftest import TIMEOUT_S, PageHandler
-from tests.examples.http_clients.test_shop_clients import CHROMIUM_OPTIONS, run, started, wait_until
+from tests.examples.http_clients.programs import run, started, wait_until
+from tests.examples.http_clients.test_shop_clients import CHROMIUM_OPTIONS
 from tests.tools import NODE_MODULES, program
 
 pytestmark = pytest.mark.integration

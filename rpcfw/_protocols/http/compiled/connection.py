@@ -65,21 +65,26 @@ class CompiledConnection(Http1Connection):
         self.planner.batch.flush()  # the transport closes next
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        core, self._core = self._core, None
-        if core is not None:
-            core.register_waiting()
-            del self.get_buffer, self.buffer_updated  # the core refers to this object: a reference cycle
+        self._core.register_waiting()
+        self._core.take_held()
         super().connection_lost(exc)
 
     def check_timeouts(self, now: float) -> None:
         # The core has no timeouts, so Python takes over any request that is still in progress.
-        if self._core is not None:
-            self._core.register_waiting()
-            if held := self._core.take_held():
-                self.parse(held)
+        self._core.register_waiting()
+        if held := self._core.take_held():
+            self.parse(held)
         super().check_timeouts(now)
 
     # Callbacks of the core
+
+    def parse(self, data: bytes) -> None:
+        """Pass data that the core has declined to httptools."""
+        # httptools accepts only line breaks after a connection's last request, but it has not seen this one.
+        is_after_last = type(self._current) is _CompiledExchange and not self._current.keep_alive
+        if is_after_last and data.strip(b"\r\n"):
+            self._reader = None
+        super().parse(data)
 
     def route(self, verb: str, path: str, query: str, outline: bytes) -> Target | None:
         """Return the target of a request, or None if it must take the Python path."""
