@@ -65,7 +65,11 @@ def filled(page: str, results: Results) -> str:
     """
     if "summary" not in _MARKED.findall(page):
         raise ValueError("the page needs '<!-- summary -->' and '<!-- end of summary -->'")
-    tables = {"summary": summary(results), "workers": workers(results), **series_tables(results.series)}
+    tables = {
+        "summary": summary(results),
+        "workers": workers(results),
+        **series_tables(results.series, judged=False),
+    }
 
     def replacement(marked: re.Match[str]) -> str:
         name = marked[1]

@@ -50,7 +50,7 @@ _NOTES = {
 _RATIOS = "Of raw: the subject's figure over that of {}."
 
 
-def tables(results: Results) -> list[Table]:
+def tables(results: Results, *, judged: bool = True) -> list[Table]:
     """All tables, in the order of the run."""
     found = []
     loads = [depth for workload, depth in results.stages() if workload is Workload.OFFERED_LOAD]
@@ -64,19 +64,19 @@ def tables(results: Results) -> list[Table]:
                 found.append(_offered(results, loads))
         else:
             found.append(_stage(results, workload, depth))
-    return [*found, *series_tables(results.series).values()]
+    return [*found, *series_tables(results.series, judged=judged).values()]
 
 
-def series_tables(series: Sequence[Series]) -> dict[str, Table]:
-    """Return the tables of the production call and of CPU times, by their names."""
+def series_tables(series: Sequence[Series], *, judged: bool = True) -> dict[str, Table]:
+    """Return the tables of the production call and of CPU times, by name. `judged` adds the targets."""
     found = {}
     for name in dict.fromkeys(each.table for each in series):
         rows = [each for each in series if each.table == name]
-        found[name] = _production(rows[0]) if name == PRODUCTION else _cpu_times(name, rows)
+        found[name] = _production(rows[0]) if name == PRODUCTION else _cpu_times(name, rows, judged)
     return found
 
 
-def _cpu_times(name: str, series: Sequence[Series]) -> Table:
+def _cpu_times(name: str, series: Sequence[Series], judged: bool) -> Table:
     subjects = list(dict.fromkeys(subject for each in series for subject in each.rounds))
     rows = []
     for each in series:
@@ -84,10 +84,15 @@ def _cpu_times(name: str, series: Sequence[Series]) -> Table:
         for subject in subjects:
             absent = "not measured" if subject in each.rounds else ""
             row.append(_microseconds(found) if (found := each.cpu_us(subject)) else absent)
-        met = {True: "met", False: "missed", None: "not checked"}[each.met]
-        rows.append([*row, *_ratio(each.ratios), "" if each.at_most is None else f"{each.at_most:g}x, {met}"])
+        row += _ratio(each.ratios)
+        if judged:
+            met = {True: "met", False: "missed", None: "not checked"}[each.met]
+            row.append("" if each.at_most is None else f"{each.at_most:g}x, {met}")
+        rows.append(row)
     other = subjects[1] if len(subjects) == 2 else "the fastest other"
-    header = ["Measurement", *subjects, f"rpcfw relative to {other}", "Range", "Target, at most"]
+    header = ["Measurement", *subjects, f"rpcfw relative to {other}", "Range"]
+    if judged:
+        header.append("Target, at most")
     return Table(f"CPU time per call: {name}", header, rows)
 
 
@@ -334,7 +339,7 @@ def heading(results: Results) -> str:
 
 def whole(results: Results, *, markdown: bool = False, judged: bool = True) -> str:
     """The whole report, or without the goals."""
-    parts = [*tables(results), *([acceptance(criteria(results))] if judged else []), _subjects(results)]
+    parts = [*tables(results, judged=judged), *([acceptance(criteria(results))] if judged else []), _subjects(results)]
     if results.failures:
         parts.append(failures(results.failures))
     rendered = [part.markdown() if markdown else part.text() for part in parts]

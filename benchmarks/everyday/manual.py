@@ -11,7 +11,7 @@ from benchmarks.everyday.cases import Row, Section
 from benchmarks.results import Series
 from benchmarks.tables import Table, times
 
-_HEADER = ("Call", "Compared with", "Native", "JSON", "Goal")
+_HEADER = ("Call", "Compared with", "Native", "JSON")
 
 
 def write(series: Mapping[Row, Series], page: Path) -> None:
@@ -33,7 +33,7 @@ def _table(series: Mapping[Row, Series], section: Section) -> Table:
     rows = [row for row in series if row.section is section]
     over_json = {row.case: series[row] for row in rows if row.pairing.protocol == "json"}
     cells = [
-        [row.title, row.pairing.peer, _ratio(series[row]), _ratio(over_json[row.case]), report.goal(row)]
+        [row.title, row.pairing.peer, _ratio(series[row]), _ratio(over_json[row.case])]
         for row in rows
         if row.pairing.protocol == "native"
     ]
