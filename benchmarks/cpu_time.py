@@ -67,6 +67,25 @@ def _http(verb: str, *, is_pydantic: bool, suspends: bool = False) -> Comparison
     )
 
 
+def _blocking(messages: str, ours: str) -> Comparison:
+    return Comparison(
+        "gRPC",
+        f"The blocking client's CPU time, {messages}",
+        ours,
+        _GRPCIO_CLIENT,
+        1.0,
+        "client",
+        in_flight=1,
+    )
+
+
+def _text(role: str, side: Side, ours: str, others: Mapping[str, str]) -> Comparison:
+    title = f"The {role}'s CPU time, echo of a 1 MiB string"
+    return Comparison("gRPC", title, ours, others, 1.0, side, Workload.LARGE_ECHO, in_flight=1)
+
+
+_GRPCIO_CLIENT = {"grpcio": "grpc_calls:grpcio_client"}
+_GRPCIO_SERVERS = {"grpc.aio": "grpc_calls:grpc_aio_server", "grpcio": "grpc_calls:grpcio_server"}
 _BURSTS = {"pygrpc-native": "grpc_calls:pygrpc_native_bursts", "grpc.aio": "grpc_calls:grpc_aio_bursts"}
 _STOCK = (
     "grpc_calls:rpcfw_server",
@@ -97,6 +116,11 @@ COMPARISONS = {
         "gRPC", "Stock client, echo of 1 MiB", *_STOCK, workload=Workload.ECHO, in_flight=1
     ),
     "grpc-client": Comparison("gRPC", "The client's CPU time, 64 calls in flight", *_CLIENTS, 0.25, "client"),
+    "grpc-blocking": _blocking("dataclasses", "grpc_calls:rpcfw_blocking"),
+    "grpc-blocking-pydantic": _blocking("pydantic", "grpc_calls:rpcfw_pydantic_blocking"),
+    "grpc-text-server": _text("server", "server", "grpc_calls:rpcfw_server", _GRPCIO_SERVERS),
+    "grpc-text-client": _text("client", "client", *_CLIENTS),
+    "grpc-text-blocking": _text("blocking client", "client", "grpc_calls:rpcfw_blocking", _GRPCIO_CLIENT),
     "sync-handler": Comparison("sync", "Sync handler", "sync_calls:handler", _PLAIN, 7),
     "sync-dependency": Comparison("sync", "Sync dependency", "sync_calls:dependency", _PLAIN, 7),
 }

@@ -14,15 +14,24 @@ import dataclasses
 import functools
 import importlib
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+)
 from typing import Any, ClassVar
 
 import grpc
 import ngh2
 import pydantic
+from google.protobuf.wrappers_pb2 import StringValue
 
 import rpcfw
+import rpcfw.blocking
 from benchmarks import drive
 from benchmarks.orders import Item, Order
 from benchmarks.peers.contents import KEPT, ORDER_NUMBER, check_order, check_tick, order_fields, tick_fields
@@ -33,7 +42,9 @@ from benchmarks.subject import LARGE_BYTES, STREAM_ITEMS, Sample, Task, Workload
 
 ORDERS = [order_fields(number) for number in range(KEPT)]
 TICKS = [tick_fields(number) for number in range(KEPT)]
+TEXT = "x" * LARGE_BYTES
 Client = Callable[[int], AbstractAsyncContextManager[Any]]
+SyncClient = Callable[[int], AbstractContextManager[Any]]
 
 _HEADERS = [  # like those of grpcio
     (b":method", b"POST"),
@@ -61,7 +72,7 @@ class Tick:
 
 @rpcfw.service("bench.Orders")
 class Orders:
-    """The service in rpcfw. Its wire format is that of orders.proto."""
+    """The service in rpcfw. Its wire format is that of orders.proto, and `echo_text` uses that of `StringValue`."""
 
     async def get_order(self, value: int) -> Order:
         row = ORDERS[value]
@@ -69,6 +80,9 @@ class Orders:
 
     async def echo(self, data: bytes) -> bytes:
         return data
+
+    async def echo_text(self, value: str) -> str:
+        return value
 
     async def list_ticks(self, value: int) -> AsyncIterator[Tick]:
         for number in range(value):
@@ -114,17 +128,60 @@ class OrdersServicer(orders_pb2_grpc.OrdersServicer):
             yield orders_pb2.Tick(**TICKS[number % KEPT])
 
 
+def _echo_text(request: StringValue, context: object) -> StringValue:
+    return StringValue(value=request.value)
+
+
+async def _echo_text_async(request: StringValue, context: object) -> StringValue:
+    return StringValue(value=request.value)
+
+
+def _add_echo_text(server: Any, echo: Callable[[StringValue, object], object]) -> None:
+    """Add `EchoText` to a server with grpcio's API. In orders.proto, every other peer would have to implement it."""
+    handler = grpc.unary_unary_rpc_method_handler(echo, StringValue.FromString, StringValue.SerializeToString)
+    service = grpc.method_handlers_generic_handler("bench.Orders", {"EchoText": handler})
+    server.add_generic_rpc_handlers([service])
+
+
+def _echo_text_on(channel: Any) -> Any:
+    """Return the function that calls `EchoText`, as a generated stub creates it."""
+    return channel.unary_unary(
+        "/bench.Orders/EchoText",
+        StringValue.SerializeToString,
+        StringValue.FromString,
+        _registered_method=True,
+    )
+
+
+class GrpcioStub:
+    """A stock blocking grpcio stub, with unary methods of `Orders`."""
+
+    def __init__(self, channel: grpc.Channel) -> None:
+        self._stub = orders_pb2_grpc.OrdersStub(channel)
+        self._echo_text = _echo_text_on(channel)
+
+    def get_order(self, value: int) -> Any:
+        return self._stub.GetOrder(orders_pb2.Number(value=value))
+
+    def echo_text(self, value: str) -> Any:
+        return self._echo_text(StringValue(value=value)).value
+
+
 class GrpcAioStub:
     """A stock grpc.aio stub, with the methods of `Orders`."""
 
     def __init__(self, channel: grpc.aio.Channel) -> None:
         self._stub = orders_pb2_grpc.OrdersStub(channel)
+        self._echo_text = _echo_text_on(channel)
 
     def get_order(self, value: int) -> Any:
         return self._stub.GetOrder(orders_pb2.Number(value=value))
 
     async def echo(self, data: bytes) -> Any:
         return (await self._stub.Echo(orders_pb2.Body(data=data))).data
+
+    async def echo_text(self, value: str) -> Any:
+        return (await self._echo_text(StringValue(value=value))).value
 
     def list_ticks(self, value: int) -> Any:
         return self._stub.ListTicks(orders_pb2.Number(value=value))
@@ -142,9 +199,25 @@ async def rpcfw_client(port: int) -> AsyncIterator[Orders]:
         yield client.stub(Orders)
 
 
+@contextmanager
+def grpcio_client(port: int) -> Iterator[GrpcioStub]:
+    with grpc.insecure_channel(f"{HOST}:{port}", options=OPTIONS) as channel:
+        yield GrpcioStub(channel)
+
+
+@contextmanager
+def blocking_client(port: int, service: type = Orders) -> Iterator[Any]:
+    with rpcfw.blocking.connect(f"grpc://{HOST}:{port}") as client:
+        yield client.stub(service)
+
+
 async def read_order(stub: Any) -> object:
     """Get an order, and return the values of all its fields."""
-    order = await stub.get_order(ORDER_NUMBER)
+    return values_of(await stub.get_order(ORDER_NUMBER))
+
+
+def values_of(order: Any) -> object:
+    """Return the values of all fields of an order."""
     return order.id, order.user, [(item.sku, item.qty, item.price) for item in order.items], order.note
 
 
@@ -210,10 +283,10 @@ async def send_bursts(port: int, task: Task) -> Sample:
 class GrpcSubject(AsyncioPeer):
     """A server that is called over one connection, by `client` or, if that is None, in bursts.
 
-    Here, `Workload.ECHO` sends `LARGE_BYTES`.
+    Here, `Workload.ECHO` sends `LARGE_BYTES`, and `Workload.LARGE_ECHO` sends a string of that size.
     """
 
-    workloads = frozenset({Workload.GET_ORDER, Workload.ECHO, Workload.SERVER_STREAM})
+    workloads = frozenset({Workload.GET_ORDER, Workload.ECHO, Workload.LARGE_ECHO, Workload.SERVER_STREAM})
 
     def __init__(self, client: Client | None = grpc_aio_client) -> None:
         self.client = client
@@ -226,6 +299,9 @@ class GrpcSubject(AsyncioPeer):
             return await send_bursts(port, task)
         body = os.urandom(LARGE_BYTES)
         async with self.client(port) as stub:
+            if task.workload is Workload.LARGE_ECHO:
+                check_text(await stub.echo_text(TEXT))
+                return await drive.keep_in_flight(lambda: stub.echo_text(TEXT), task.in_flight, task.seconds)
             await check_replies(stub, body)
             if task.workload is Workload.SERVER_STREAM:
                 return await drive.drain(lambda: stub.list_ticks(STREAM_ITEMS), STREAM_ITEMS, task.seconds)
@@ -241,6 +317,12 @@ async def check_replies(stub: Any, body: bytes) -> None:
     for number, tick in enumerate([tick async for tick in stub.list_ticks(10)]):
         check_tick(tick, number)
     if await stub.echo(body) != body:
+        raise RuntimeError("the echo differs from the request")
+
+
+def check_text(echo: str) -> None:
+    """Raise RuntimeError unless a reply is `TEXT`."""
+    if echo != TEXT:
         raise RuntimeError("the echo differs from the request")
 
 
@@ -268,6 +350,48 @@ class GrpcAioClient(RpcfwServer):
     packages = ("grpcio", "protobuf", "uvloop")
 
 
+class RpcfwSyncClient(RpcfwServer):
+    """A blocking client that calls rpcfw's server, with a thread for each call in flight."""
+
+    workloads = frozenset({Workload.GET_ORDER, Workload.LARGE_ECHO})
+
+    def __init__(self, client: SyncClient) -> None:
+        super().__init__()
+        self._sync_client = client
+
+    async def _work(self, port: int, task: Task) -> Sample:
+        with self._sync_client(port) as stub:  # it blocks the event loop, which has nothing else to run
+            if task.workload is Workload.LARGE_ECHO:
+                check_text(stub.echo_text(TEXT))
+                return drive.keep_threads_busy([lambda: stub.echo_text(TEXT)] * task.in_flight, task.seconds)
+            check_order(stub.get_order(ORDER_NUMBER), object, ORDER_NUMBER)
+            calls = [lambda: values_of(stub.get_order(ORDER_NUMBER))] * task.in_flight
+            return drive.keep_threads_busy(calls, task.seconds)
+
+
+class GrpcioClient(RpcfwSyncClient):
+    """The blocking grpcio client."""
+
+    name = "grpcio"
+    packages = ("grpcio", "protobuf")
+
+
+class GrpcioServer(GrpcSubject):
+    """The grpcio server with a thread pool."""
+
+    name = "grpcio"
+    packages = ("grpcio", "protobuf")
+    setting = "sync API, protobuf messages"
+    workloads = frozenset({Workload.LARGE_ECHO})
+
+    async def start(self) -> tuple[int, int]:
+        self._server = grpc.server(ThreadPoolExecutor(), options=OPTIONS)
+        _add_echo_text(self._server, _echo_text)
+        port = self._server.add_insecure_port(f"{HOST}:0")
+        self._server.start()
+        return port, os.getpid()
+
+
 class GrpcAioServer(GrpcSubject):
     """The grpc.aio server on uvloop."""
 
@@ -281,6 +405,7 @@ class GrpcAioServer(GrpcSubject):
     async def start(self) -> tuple[int, int]:
         self._server = self.server()
         orders_pb2_grpc.add_OrdersServicer_to_server(OrdersServicer(), self._server)
+        _add_echo_text(self._server, _echo_text_async)
         port = self._server.add_insecure_port(f"{HOST}:0")
         await self._server.start()
         return port, os.getpid()
@@ -307,4 +432,8 @@ SUBJECTS = {
     "pygrpc_native_server": PygrpcNativeServer(),
     "rpcfw_client": RpcfwServer(rpcfw_client),
     "grpc_aio_client": GrpcAioClient(),
+    "grpcio_server": GrpcioServer(),
+    "rpcfw_blocking": RpcfwSyncClient(blocking_client),
+    "rpcfw_pydantic_blocking": RpcfwSyncClient(functools.partial(blocking_client, service=ModelOrders)),
+    "grpcio_client": GrpcioClient(grpcio_client),
 }

@@ -119,7 +119,11 @@ def test_the_full_benchmark_includes_the_further_comparisons(
         ("json-post-pydantic", "FastAPI"),
         *(
             pytest.param(name, "grpc.aio", marks=pytest.mark.integration)
-            for name in ("grpc-64", "grpc-bursts-pydantic", "grpc-client")
+            for name in ("grpc-64", "grpc-bursts-pydantic", "grpc-client", "grpc-text-server")
+        ),
+        *(
+            pytest.param(name, "grpcio", marks=pytest.mark.integration)
+            for name in ("grpc-blocking-pydantic", "grpc-text-server", "grpc-text-blocking")
         ),
     ],
 )
