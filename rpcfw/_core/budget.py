@@ -6,6 +6,8 @@ a connection may preallocate therefore depends on how many bytes it has already 
 
 from __future__ import annotations
 
+import functools
+
 LARGE_BYTES = 64 * 1024
 """Bodies of at least this size get buffers of their own."""
 
@@ -14,6 +16,16 @@ _MAX_PREALLOCATED_BYTES = 2 * 1024 * 1024
 _MAX_ALLOWANCE_BYTES = 4 * 1024 * 1024
 _PREALLOCATION_DIVISOR = 4
 """At most a quarter of the budget can be preallocated, so that stalled peers cannot exhaust it."""
+_KEPT_BYTES = 8 * 1024 * 1024
+
+
+@functools.cache
+def keep_freed_memory() -> None:
+    """Make the C library retain freed memory for the next large message. Only the first call has an effect."""
+    # glibc shrinks the heap once its free end is twice as large as the largest block that was ever mapped and freed.
+    # A few copies of a message exceed that, so each message would cause a fault for every page, which is slower than
+    # copying it. This block raises the threshold. It is never touched, so it uses no memory.
+    bytes(_KEPT_BYTES)
 
 
 class Budget:

@@ -8,6 +8,7 @@ import zlib
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterator
 from typing import Any, Final
 
+from rpcfw._core.budget import LARGE_BYTES, keep_freed_memory
 from rpcfw._core.failures.public import with_advice
 from rpcfw._core.runtime.clock import clock_of
 from rpcfw._protocols.http.encodings import compress
@@ -105,6 +106,8 @@ class MessageReader:
             if length > self._limit:
                 raise too_large(self._limit)
             if end > size:
+                if length >= LARGE_BYTES:
+                    keep_freed_memory()
                 self._flags, self._missing, self.pending = flags, end - size, size - start
                 self._parts = [memoryview(data)[start + 5 :]]
                 return

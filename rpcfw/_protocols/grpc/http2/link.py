@@ -24,6 +24,7 @@ from ngh2 import (
     WindowUpdated,
 )
 
+from rpcfw._core.budget import LARGE_BYTES, keep_freed_memory
 from rpcfw._core.limits import ConnectionLimits
 from rpcfw._core.runtime.notifier import Notifier
 from rpcfw.transport import Link, broken
@@ -225,6 +226,8 @@ class Http2Link(asyncio.BufferedProtocol):
                 data = self._engine.data_to_send(_WRITE_BYTES)
                 if data:
                     self.link.write(data)
+                if len(data) >= LARGE_BYTES:
+                    keep_freed_memory()
                 if len(data) < _WRITE_BYTES:
                     break
         except NGH2Error as error:
