@@ -2,6 +2,9 @@
 
 Frames are written once per event loop iteration. Received data uses up the stream's flow control window until its
 consumer calls `consume`.
+
+Unary responses and consumed sizes are collected, and passed to ngh2 just before a write. Repeating one step for many
+calls is faster than alternating between ngh2 and the handlers, whose code does not fit in the CPU's cache together.
 """
 
 from __future__ import annotations
@@ -127,6 +130,8 @@ class Http2Link(asyncio.BufferedProtocol):
         self.closed = self.write_paused = self.allows_pings = self._is_scheduled = self._is_lost = False
         self._buffer = buffer
         self._blocked: dict[int, Notifier] = {}
+        self._responses: list[tuple[int, RawHeaders, bytes, RawHeaders]] = []
+        self._consumed: list[tuple[int, int]] = []
 
     def on_request(self, stream: int, headers: RawHeaders, is_last: bool) -> None:
         """Handle the headers of a new request."""
@@ -178,6 +183,12 @@ class Http2Link(asyncio.BufferedProtocol):
         if not self._is_scheduled:
             self.schedule()
 
+    def send_unary(self, stream: int, headers: RawHeaders, data: bytes, trailers: RawHeaders) -> None:
+        """Send a whole response, none of whose parts is empty."""
+        self._responses.append((stream, headers, data, trailers))
+        if not self._is_scheduled:
+            self.schedule()
+
     def send_continue(self, stream: int) -> None:
         """Send a 100 Continue response."""
         self._control(self._engine.send_informational_response, stream, [(b":status", b"100")])
@@ -188,10 +199,7 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def consume(self, stream: int, size: int) -> None:
         """Allow the peer to send `size` more bytes on a stream."""
-        try:
-            self._engine.acknowledge_received_data(size, stream)
-        except (NGH2Error, ValueError):  # the stream has closed, which also releases its data
-            return
+        self._consumed.append((stream, size))
         if not self._is_scheduled:
             self.schedule()
 
@@ -205,6 +213,8 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def unsent(self, stream: int) -> int:
         """Return the number of bytes of a stream that have not been written to the transport."""
+        if self._responses:
+            self._submit_responses()
         return 0 if self.closed or stream not in self.streams else self._engine.queued_body_size(stream)
 
     async def drain(self, stream: int) -> None:
@@ -221,6 +231,10 @@ class Http2Link(asyncio.BufferedProtocol):
     def flush(self) -> None:
         """Write the pending frames, as far as flow control and the transport allow."""
         self._is_scheduled = False
+        if self._consumed:
+            self._submit_consumed()
+        if self._responses:
+            self._submit_responses()
         try:
             while not (self.closed or self.write_paused or self.link.is_closing()):
                 data = self._engine.data_to_send(_WRITE_BYTES)
@@ -237,7 +251,28 @@ class Http2Link(asyncio.BufferedProtocol):
             for stream in [stream for stream in self._blocked if self.unsent(stream) < QUEUED_BYTES]:
                 self._blocked.pop(stream).notify()
 
+    def _submit_consumed(self) -> None:
+        acknowledge = self._engine.acknowledge_received_data
+        for stream, size in self._consumed:
+            try:
+                acknowledge(size, stream)
+            except (NGH2Error, ValueError):  # the stream or the connection has closed
+                continue
+        self._consumed.clear()
+
+    def _submit_responses(self) -> None:
+        engine = self._engine
+        for stream, headers, data, trailers in self._responses:
+            try:
+                engine.send_response(stream, headers)
+                engine.send_data(stream, data)
+                engine.send_trailers(stream, trailers)
+            except NGH2Error:  # the stream or the connection has closed
+                continue
+        self._responses.clear()
+
     def _control(self, send: Any, *arguments: Any) -> None:
+        self._submit_responses()  # a GOAWAY frame or a reset must not overtake them
         with contextlib.suppress(NGH2Error):
             send(*arguments)
             self.schedule()

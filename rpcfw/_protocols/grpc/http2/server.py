@@ -95,6 +95,16 @@ class Http2Exchange(Exchange):
             else:
                 self.is_streaming = True
 
+    def send_unary(self, headers: RawHeaders, data: bytes, trailers: RawHeaders) -> None:
+        """Send a whole encoded response, none of whose parts is empty."""
+        if self.finished:
+            return
+        self.started = self.finished = True
+        self.listener = None
+        self._connection.send_unary(self._stream, headers, data, trailers)
+        if self._withheld >= 0:
+            self.resume_body()
+
     def _head(self, status: int, headers: Headers) -> RawHeaders:
         # gRPC clients would show a Date header as metadata, and simulations must repeat exactly.
         is_undated = "grpc" in self.headers.get("content-type", "") or hasattr(

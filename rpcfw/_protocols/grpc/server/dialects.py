@@ -77,7 +77,7 @@ class Dialect:
             self.write(exchange, frame(message, use_gzip))
             self.end(exchange, None, trailers)
         elif (size := len(message)) < QUEUED_BYTES:
-            stream.send(self._head, pack_prefix(0, size) + message, _ENCODED_OK)
+            stream.send_unary(self._head, pack_prefix(0, size) + message, _ENCODED_OK)
         else:  # do not copy a large message
             stream.send(self._head, pack_prefix(0, size), None)
             stream.send(None, message, _ENCODED_OK)
