@@ -217,34 +217,52 @@ class HeaderDecoder:
     def __init__(self) -> None:
         self.memo: dict[Any, Any] = {}
         self._raw: Sequence[tuple[bytes, bytes]] | None = None
+        self._names: list[str] = []
         self._headers: dict[str, str] = {}
 
     def decode(self, raw: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
         """Return the headers by lowercase name. The values of a repeated header are joined. `raw` must not change."""
-        last, headers = self._raw, self._headers
+        last = self._raw
         if raw == last:
-            return headers.copy()
-        if last is not None and len(raw) == len(last):
-            for new, old, name in zip(raw, last, headers):  # noqa: B905  # `strict` is slow
-                if new != old:
-                    if new[0] != old[0] or len(new[1]) > _KEPT_HEADER_BYTES:
-                        break
-                    headers[name] = header_text(new[1]).rstrip(" \t")
-                    if name not in _NOT_IN_MEMO:
-                        self.memo = {}
-            else:
-                self._raw = raw
-                return headers.copy()
-        headers = dict(itertools.starmap(decode_header, raw))
+            return self._headers.copy()
+        if last is None or len(raw) != len(last):
+            return self._decode_all(raw)
+        for new, old, name in zip(raw, last, self._names):  # noqa: B905  # `strict` is slow
+            if new == old:
+                continue
+            if new[0] != old[0] or len(new[1]) > _KEPT_HEADER_BYTES:
+                return self._decode_all(raw)
+            if not self._replace(name, header_text(new[1]).rstrip(" \t")):
+                return self._decode_all(raw)
+            if name not in _NOT_IN_MEMO:
+                self.memo = {}
+        self._raw = raw
+        return self._headers.copy()
+
+    def _decode_all(self, raw: Sequence[tuple[bytes, bytes]]) -> dict[str, str]:
+        """Decode every header, and keep the result for the next list unless it is large or repeats a name."""
+        self.memo = {}
         self._raw = None
         self._headers = {}
-        self.memo = {}
-        if len(headers) < len(raw):
+        headers = dict(itertools.starmap(decode_header, raw))
+        names = list(headers)
+        has_repeats = len(names) < len(raw)
+        if has_repeats:
             repeated = grouped(itertools.starmap(decode_header, raw)).items()
-            return {name: ("; " if name == "cookie" else ", ").join(values) for name, values in repeated}
-        if (
-            len(raw) <= _KEPT_HEADERS
-            and max(map(len, itertools.chain(*raw)), default=0) <= _KEPT_HEADER_BYTES
-        ):
-            self._raw, self._headers = raw, headers.copy()
+            headers = {name: ("; " if name == "cookie" else ", ").join(values) for name, values in repeated}
+        self._normalize(headers)
+        if has_repeats or len(raw) > _KEPT_HEADERS:
+            return headers
+        if max(map(len, itertools.chain(*raw)), default=0) <= _KEPT_HEADER_BYTES:
+            self._raw = raw
+            self._names = names
+            self._headers = headers.copy()
         return headers
+
+    def _normalize(self, headers: dict[str, str]) -> None:
+        """Modify newly decoded headers before they are kept. If you override this, also override `_replace`."""
+
+    def _replace(self, name: str, text: str) -> bool:
+        """Change the value of a kept header. Return False if the whole list must be decoded instead."""
+        self._headers[name] = text
+        return True

@@ -26,6 +26,7 @@ _LINGER_S: Final = 1.0
 """How long the server waits for a client to acknowledge a shutdown, or to close its end of a stream or connection."""
 _FEW_HEADERS: Final = 16
 _KEPT_HEADERS: Final = (b":method", b":path", b"content-type")
+_NORMALIZED_HEADERS: Final = frozenset([":scheme", ":authority", "host"])
 
 
 def encode_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
@@ -38,6 +39,32 @@ def _response_headers(status: int, headers: Headers, unix_time: int | None) -> R
     if unix_time is not None and "date" not in dict(headers):
         headers = [*headers, ("date", formatdate(unix_time, usegmt=True))]
     return [(b":status", b"%d" % status), *encode_headers(headers), (b"x-content-type-options", b"nosniff")]
+
+
+class RequestDecoder(HeaderDecoder):
+    """Decodes the requests on one connection. The pseudo-headers of the last one become attributes, and Host."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.method = self.path = self.query = ""
+
+    def _normalize(self, headers: dict[str, str]) -> None:
+        self.method = headers.pop(":method")
+        self.path, _, self.query = headers.pop(":path", "").partition("?")
+        headers.pop(":scheme", None)
+        if ":authority" in headers:
+            headers["host"] = headers.pop(":authority")
+
+    def _replace(self, name: str, text: str) -> bool:
+        if name in _NORMALIZED_HEADERS:
+            return False
+        if name == ":path":
+            self.path, _, self.query = text.partition("?")
+        elif name == ":method":
+            self.method = text
+        else:
+            self._headers[name] = text
+        return True
 
 
 class Http2Exchange(Exchange):
@@ -57,15 +84,14 @@ class Http2Exchange(Exchange):
 
     def __init__(self, connection: Http2Connection, stream: int, raw: RawHeaders) -> None:
         self._connection, self._stream, self.raw_headers = connection, stream, raw
-        self.headers = headers = connection.decoder.decode(raw)
-        self.memo = connection.decoder.memo
+        decoder = connection.decoder
+        self.headers = decoder.decode(raw)
+        self.memo = decoder.memo
+        self.method = decoder.method
+        self.path = decoder.path
+        self.query = decoder.query
         self.finished = self.started = False  # the attributes that each call reads are faster on the instance
         self._withheld, self._arrived = -1, 0
-        self.method = headers.pop(":method")
-        self.path, _, self.query = headers.pop(":path", "").partition("?")
-        headers.pop(":scheme", None)
-        if ":authority" in headers:
-            headers["host"] = headers.pop(":authority")
 
     @property
     def scheme(self) -> str:
@@ -214,7 +240,7 @@ class Http2Connection(Http2Link):
         self.settings, self.fail_request = settings, fail_request
         self.peer, self.is_tls = "", False
         self.certificate: Mapping[str, Any] = {}
-        self.decoder = HeaderDecoder()
+        self.decoder = RequestDecoder()
         self._opened_at = self._active_at = self.loop.time()
         self._handshake_by = self._opened_at + settings.limits.handshake_timeout_s
         self._pinged_at = -math.inf
