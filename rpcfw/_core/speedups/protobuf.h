@@ -291,23 +291,45 @@ static int put_lists(Output *out, const Layout *layout, const uint64_t *listed) 
     return 1;
 }
 
+/* Return an attribute of a model. Its dict usually has the fields in order, so the entry at `position` is tried first,
+   which is several times as fast as a lookup. */
+static inline PyObject *model_attribute(PyObject *model, PyObject *attributes, Py_ssize_t *position, PyObject *name) {
+    PyObject *key, *value;
+    if (PyDict_Next(attributes, position, &key, &value) && key == name) return Py_NewRef(value);
+    return PyObject_GenericGetAttr(model, name);
+}
+
+static int put_model_message(Output *out, const Layout *layout, PyObject *model) {
+    uint64_t listed[LISTS] = {0};
+    Py_ssize_t position = 0;
+    PyObject *attributes = PyObject_GenericGetDict(model, NULL);
+    PyObject *given = attributes == NULL ? NULL : PyObject_GenericGetAttr(model, fields_set_name);
+    int fits = given != NULL && PySet_CheckExact(given);
+    for (const Field *field = layout->fields; fits && field < layout->fields + layout->shape.count; field++) {
+        PyObject *name = layout->shape.names[field->place];
+        PyObject *value = model_attribute(model, attributes, &position, name);
+        fits = value != NULL && put_model_field(out, field, value, has_name(given, name), listed);
+        Py_XDECREF(value);
+    }
+    Py_XDECREF(given);
+    Py_XDECREF(attributes);
+    return fits && (!layout->is_described || put_lists(out, layout, listed));
+}
+
 static int put_message(Output *out, const Layout *layout, PyObject *record) {
     const Shape *shape = &layout->shape;
     if (layout->kind == WRAPPER) return put_field(out, layout->fields, record);
     if (Py_TYPE(record) != shape->cls || (layout->kind == TUPLE && PyTuple_GET_SIZE(record) != shape->count)) return 0;
-    uint64_t listed[LISTS] = {0};
-    PyObject *given = layout->kind == MODEL ? PyObject_GenericGetAttr(record, fields_set_name) : NULL;
-    int fits = layout->kind != MODEL || (given != NULL && PySet_CheckExact(given));
+    if (layout->kind == MODEL) return put_model_message(out, layout, record);
+    int fits = 1;
     for (const Field *field = layout->fields; fits && field < layout->fields + shape->count; field++) {
         PyObject *name = shape->names[field->place];
         PyObject *value = layout->kind == TUPLE ? Py_NewRef(PyTuple_GET_ITEM(record, field->place))
                                                 : PyObject_GenericGetAttr(record, name);
-        fits = value != NULL && (given == NULL ? put_field(out, field, value)
-                                               : put_model_field(out, field, value, has_name(given, name), listed));
+        fits = value != NULL && put_field(out, field, value);
         Py_XDECREF(value);
     }
-    Py_XDECREF(given);
-    return fits && (!layout->is_described || put_lists(out, layout, listed));
+    return fits;
 }
 
 /* Decoding */
