@@ -68,19 +68,27 @@ static PyObject *datetime_at(int64_t seconds, int microseconds) {
 
 /* Encoding */
 
+/* A message is written directly into its `bytes`, so that a large one is not copied again. */
+typedef struct {
+    PyObject *bytes;
+    char *start; /* the content of `bytes` */
+    size_t size, room;
+} Writer;
+
+#define FIRST_ROOM 448 /* with its header, such an object still comes from Python's fast allocator */
+
 /* Leave room for `more` bytes after a tag and a varint. */
-static inline int reserve(Output *out, size_t more) {
+static inline int reserve(Writer *out, size_t more) {
     if (out->room - out->size >= 20 + more) return 1;
     if (more > INT32_MAX || out->size > INT32_MAX) return 0;
-    size_t room = 2 * out->room + 480 + more;
-    char *larger = PyMem_Realloc(out->start, room);
-    if (larger == NULL) return 0;
-    out->start = larger;
+    size_t room = 2 * out->room + more;
+    if (_PyBytes_Resize(&out->bytes, (Py_ssize_t)room) < 0) return 0;
+    out->start = PyBytes_AS_STRING(out->bytes);
     out->room = room;
     return 1;
 }
 
-static inline void put_varint(Output *out, uint64_t number) {
+static inline void put_varint(Writer *out, uint64_t number) {
     char *at = out->start + out->size;
     for (; number >= 0x80; number >>= 7) *at++ = (char)(number | 0x80);
     *at++ = (char)number;
@@ -88,13 +96,13 @@ static inline void put_varint(Output *out, uint64_t number) {
 }
 
 /* Start a value whose length is not known yet. Returns the offset of its content, or 0. */
-static inline size_t open_delimited(Output *out, unsigned number) {
+static inline size_t open_delimited(Writer *out, unsigned number) {
     if (!reserve(out, 0)) return 0;
     put_varint(out, number << 3 | DELIMITED);
     return ++out->size;
 }
 
-static inline int close_delimited(Output *out, size_t content) {
+static inline int close_delimited(Writer *out, size_t content) {
     size_t size = out->size - content, extra = 0;
     for (size_t rest = size; rest >= 0x80; rest >>= 7) extra++;
     if (extra) {
@@ -146,7 +154,7 @@ static int offset_of(PyObject *value, int64_t *offset_s) {
     return fits;
 }
 
-static int put_timestamp(Output *out, const Field *field, PyObject *value) {
+static int put_timestamp(Writer *out, const Field *field, PyObject *value) {
     int64_t offset_s;
     if (!PyDateTime_CheckExact(value) || !offset_of(value, &offset_s)) return 0;
     int64_t days = days_since_1970(PyDateTime_GET_YEAR(value), PyDateTime_GET_MONTH(value), PyDateTime_GET_DAY(value));
@@ -181,10 +189,10 @@ static PyObject *uuid_text(PyObject *uuid) {
     return result;
 }
 
-static int put_message(Output *out, const Layout *layout, PyObject *value);
+static int put_message(Writer *out, const Layout *layout, PyObject *value);
 
 /* Write a value, unless it is zero and the field has no presence. Returns 2 if it is zero or empty. */
-static inline Py_ALWAYS_INLINE int put_converted(Output *out, const Field *field, PyObject *value) {
+static inline Py_ALWAYS_INLINE int put_converted(Writer *out, const Field *field, PyObject *value) {
     int is_kept = field->flags & (PRESENCE | REPEATED);
     if (field->message != NULL) {
         size_t content = open_delimited(out, field->number);
@@ -220,7 +228,7 @@ static inline Py_ALWAYS_INLINE int put_converted(Output *out, const Field *field
     return field->type == P_DOUBLE && bits == bit(63) ? 2 : 1; /* -0.0 */
 }
 
-static int put_single(Output *out, const Field *field, PyObject *value) {
+static int put_single(Writer *out, const Field *field, PyObject *value) {
     Py_INCREF(value); /* `write` or a finalizer may change the containing object */
     if (field->write != NULL)
         Py_SETREF(value, PyObject_CallOneArg(field->write, value));
@@ -233,7 +241,7 @@ static int put_single(Output *out, const Field *field, PyObject *value) {
     return status;
 }
 
-static int put_map(Output *out, const Field *field, PyObject *entries) {
+static int put_map(Writer *out, const Field *field, PyObject *entries) {
     if (!PyDict_CheckExact(entries)) return 0;
     const Field *entry = field->message->fields;
     PyObject *key, *value;
@@ -246,7 +254,7 @@ static int put_map(Output *out, const Field *field, PyObject *entries) {
     return fits;
 }
 
-static inline int put_field(Output *out, const Field *field, PyObject *value) {
+static inline int put_field(Writer *out, const Field *field, PyObject *value) {
     if (value == Py_None) return (field->flags & NULLABLE) != 0;
     if (!(field->flags & REPEATED))
         return field->write == NULL && field->text_class == NULL ? put_converted(out, field, value) : put_single(out, field, value);
@@ -268,7 +276,7 @@ static int is_default(const Field *field, PyObject *value) {
 }
 
 /* Write a model's field, and note which lists must name it. */
-static inline int put_model_field(Output *out, const Field *field, PyObject *value, int is_set, uint64_t *listed) {
+static inline int put_model_field(Writer *out, const Field *field, PyObject *value, int is_set, uint64_t *listed) {
     if (is_set < 0 || (!is_set && !(field->flags & ANY_DEFAULT) && !is_default(field, value))) return 0;
     if (!is_set && field->flags & LISTED_IF_UNSET) listed[UNSET_LIST] |= bit(field->place);
     if (!is_set && field->flags & OMITTED) return 1;
@@ -279,7 +287,7 @@ static inline int put_model_field(Output *out, const Field *field, PyObject *val
     return status;
 }
 
-static int put_lists(Output *out, const Layout *layout, const uint64_t *listed) {
+static int put_lists(Writer *out, const Layout *layout, const uint64_t *listed) {
     for (int list = 0; list < LISTS; list++) {
         if (!listed[list]) continue;
         size_t content = open_delimited(out, layout->lists[list]);
@@ -299,7 +307,7 @@ static inline PyObject *model_attribute(PyObject *model, PyObject *attributes, P
     return PyObject_GenericGetAttr(model, name);
 }
 
-static int put_model_message(Output *out, const Layout *layout, PyObject *model) {
+static int put_model_message(Writer *out, const Layout *layout, PyObject *model) {
     uint64_t listed[LISTS] = {0};
     Py_ssize_t position = 0;
     PyObject *attributes = PyObject_GenericGetDict(model, NULL);
@@ -316,7 +324,7 @@ static int put_model_message(Output *out, const Layout *layout, PyObject *model)
     return fits && (!layout->is_described || put_lists(out, layout, listed));
 }
 
-static int put_message(Output *out, const Layout *layout, PyObject *record) {
+static int put_message(Writer *out, const Layout *layout, PyObject *record) {
     const Shape *shape = &layout->shape;
     if (layout->kind == WRAPPER) return put_field(out, layout->fields, record);
     if (Py_TYPE(record) != shape->cls || (layout->kind == TUPLE && PyTuple_GET_SIZE(record) != shape->count)) return 0;
@@ -523,10 +531,11 @@ static PyObject *result_or_fallback(PyObject *result, PyObject *otherwise, PyObj
 /* Takes (layout, otherwise, value). */
 static PyObject *encode_message(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 3 || Py_TYPE(given[0]) != &Layout_Type) return PyErr_Format(PyExc_TypeError, "an encoder takes one value");
-    Output out = {0};
-    PyObject *data = put_message(&out, (Layout *)given[0], given[2]) ? PyBytes_FromStringAndSize(out.start, (Py_ssize_t)out.size) : NULL;
-    PyMem_Free(out.start);
-    return result_or_fallback(data, given[1], given[2]);
+    Writer out = {.bytes = PyBytes_FromStringAndSize(NULL, FIRST_ROOM), .room = FIRST_ROOM};
+    if (out.bytes == NULL) return NULL;
+    out.start = PyBytes_AS_STRING(out.bytes);
+    if (!put_message(&out, (Layout *)given[0], given[2]) || _PyBytes_Resize(&out.bytes, (Py_ssize_t)out.size) < 0) Py_CLEAR(out.bytes);
+    return result_or_fallback(out.bytes, given[1], given[2]);
 }
 
 /* Takes (layout, otherwise, unchecked, check, data). Data of more than `unchecked` bytes must pass `check` first. */
