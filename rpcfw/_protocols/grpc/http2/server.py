@@ -77,7 +77,11 @@ class Http2Exchange(Exchange):
         is_streaming: Whether the response may wait indefinitely for the client to read it.
     """
 
-    received = is_streaming = _has_continued = False
+    # Every call uses these. Without a slot, Python does not optimize an attribute that has a default in a class.
+    __slots__ = ("_arrived", "_connection", "_stream", "_withheld", "finished", "headers", "listener", "memo",
+                 "method", "path", "query", "raw_headers", "received", "started")  # fmt: skip
+
+    is_streaming = _has_continued = False
     _withheld: int  # the bytes received since the body was paused, or -1 if it is not paused
     _progress = (0, math.inf)
     _read_by = _reset_at = math.inf
@@ -90,7 +94,8 @@ class Http2Exchange(Exchange):
         self.method = decoder.method
         self.path = decoder.path
         self.query = decoder.query
-        self.finished = self.started = False  # the attributes that each call reads are faster on the instance
+        self.listener = None
+        self.received = self.started = self.finished = False
         self._withheld, self._arrived = -1, 0
 
     @property
