@@ -26,6 +26,7 @@ from rpcfw._client.client import DEFAULT_TIMEOUT_S, Client
 from rpcfw._client.client import connect as connect_async
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.rules import RuleProvider
+from rpcfw._client.thread_calls import ThreadCall
 from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
@@ -77,6 +78,7 @@ class BlockingClient:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
+        self._unfinished: set[Future[Any]] = set()  # the futures from `start`
         client._callbacks.adapt = functools.partial(_blocking_proxy, weakref.ref(self))
 
     def __del__(self) -> None:
@@ -98,7 +100,17 @@ class BlockingClient:
 
     def run(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run the coroutine `make()` on the client's event loop and return its result. Ctrl-C cancels the coroutine."""
-        return self.result(self.start(make))
+        return self._wait(self._schedule(make))
+
+    def _schedule(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T] | ThreadCall[T]:
+        """Schedule a coroutine for which only the calling thread will wait. This is cheaper than `start`."""
+        self._check_process()
+        with self._lock:  # prevents a race with `close`
+            loop = self._running_loop()
+            # A `ThreadCall` begins one loop iteration earlier, so it could overtake a coroutine from `start`.
+            if not self._unfinished and loop.get_task_factory() is None:
+                return ThreadCall(make(), loop)
+            return asyncio.run_coroutine_threadsafe(make(), loop)
 
     def start(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
         """Schedule the coroutine `make()` on the client's event loop and return a future for its result.
@@ -110,7 +122,10 @@ class BlockingClient:
         self._check_process()
         with self._lock:  # prevents a race with `close`
             loop = self._running_loop()
-            return asyncio.run_coroutine_threadsafe(make(), loop)
+            future = asyncio.run_coroutine_threadsafe(make(), loop)
+            self._unfinished.add(future)
+        future.add_done_callback(self._unfinished.discard)
+        return future
 
     def result(self, future: Future[T]) -> T:
         """Wait for a future from `start` and return its result.
@@ -125,6 +140,13 @@ class BlockingClient:
             )
             raise RpcError(Code.FAILED_PRECONDITION, message)
         try:
+            return self._wait(future)
+        finally:
+            del future  # as in `_wait`
+
+    def _wait(self, future: Future[T] | ThreadCall[T]) -> T:
+        """Return the result of a call, or cancel the call if the wait is interrupted."""
+        try:
             return future.result()
         except CancelledError:
             if self._closed:
@@ -136,7 +158,7 @@ class BlockingClient:
         finally:
             del future  # break the cycle: future -> error -> traceback -> this frame
 
-    def _cancel(self, future: Future[Any]) -> None:
+    def _cancel(self, future: Future[Any] | ThreadCall[Any]) -> None:
         """Cancel an interrupted call, and wait until the event loop has stopped reading its arguments."""
         if future.cancel():
             with contextlib.suppress(RpcError, CancelledError, TimeoutError):  # the loop is closed or blocked
@@ -299,7 +321,7 @@ class BlockingStub:
         try:
             return self._client.result(calling)
         finally:
-            del calling  # as in `BlockingClient.result`
+            del calling  # as in `BlockingClient._wait`
 
     def _stream(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Iterator[T]:  # pyright: ignore[reportInvalidTypeVarUse]
         """Make a call that returns a stream, and prefetch a few of its items.
@@ -326,7 +348,7 @@ class BlockingStub:
             self._client._cancel(filling)
             raise
         finally:
-            del filling  # as in `BlockingClient.result`
+            del filling  # as in `BlockingClient._wait`
 
 
 class _BlockingProxy(BlockingStub):
@@ -453,9 +475,13 @@ def stub_class(interface: type) -> type[BlockingStub]:
 
 
 def _method(method: MethodSpec) -> Callable[..., Any]:
+    needs_names = any(parameter.keyword_only for parameter in method.parameters)
+
     def call(self: BlockingStub, *arguments: Any, **named: Any) -> Any:
+        if named or needs_names or len(arguments) != len(method.parameters):
+            arguments = bind_arguments(method, arguments, named)
         make = self._stream if method.kind.streams_out else self._call
-        return make(method, bind_arguments(method, arguments, named))
+        return make(method, arguments)
 
     call.__name__ = method.attribute
     call.__doc__ = method.doc

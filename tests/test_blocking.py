@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import os
 import queue
 import sqlite3
@@ -10,7 +11,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator, Coroutine, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -287,6 +288,61 @@ def test_an_interrupted_wait_cancels_the_call(client: rpcfw.BlockingClient, shel
     assert shelf.cancelled.wait(30)
 
 
+def test_a_coroutine_that_is_cancelled_on_the_loop_raises_in_its_caller(client):
+    async def cancel_itself():
+        asyncio.current_task().cancel()
+        await asyncio.Event().wait()
+
+    with pytest.raises(CancelledError):
+        client.run(cancel_itself)
+
+
+def test_a_coroutine_runs_in_a_copy_of_its_callers_context(client):
+    user = contextvars.ContextVar("user")
+
+    async def replace_user():
+        return user.set("bob").old_value
+
+    user.set("ada")
+    assert client.run(replace_user) == "ada"
+    assert user.get() == "ada"
+
+
+def test_a_call_does_not_overtake_a_coroutine_that_was_started_earlier(client, monkeypatch):
+    async def note(name):
+        order.append(name)
+
+    def block_loop():
+        is_blocked.set()
+        is_scheduled.wait(30)
+
+    def unblock_and_wait(future):
+        is_scheduled.set()
+        return future.result()
+
+    order = []
+    is_blocked, is_scheduled = threading.Event(), threading.Event()
+    monkeypatch.setattr(client, "_wait", unblock_and_wait)
+    client.loop().call_soon_threadsafe(block_loop)
+    assert is_blocked.wait(30)
+    client.start(lambda: note("first"))
+    client.run(lambda: note("second"))
+    assert order == ["first", "second"]
+
+
+def test_a_task_factory_creates_the_task_of_a_call(client):
+    def create_task(loop, coroutine, **options):
+        created.append(asyncio.Task(coroutine, loop=loop, **options))
+        return created[-1]
+
+    async def own_task():
+        return asyncio.current_task()
+
+    created = []
+    client.loop().set_task_factory(create_task)
+    assert client.run(own_task) in created
+
+
 def test_a_client_on_its_own_loop_says_that_it_would_wait_for_itself(client: rpcfw.BlockingClient) -> None:
     async def call() -> None:
         client.stub(Shelf).add(1)
@@ -393,6 +449,15 @@ def test_a_stream_both_ways_may_answer_itself(client: rpcfw.BlockingClient) -> N
     for answer in client.stub(Shelf).double(iter(asked.get, None)):
         asked.put(answer if answer < 100 else None)
     assert answer == 128
+
+
+def test_a_keyword_only_argument_cannot_be_passed_by_position(client):
+    @rpcfw.service("tests.Shelf")
+    class Strict:
+        async def add(self, left: int, *, right: int) -> int: ...
+
+    with pytest.raises(TypeError, match="takes 1 positional"):
+        client.stub(Strict).add(1, 2)
 
 
 def test_unknown_arguments_are_told_by_name(client: rpcfw.BlockingClient) -> None:

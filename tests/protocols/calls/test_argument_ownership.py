@@ -7,7 +7,6 @@ import contextlib
 import socket
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import Future
 from typing import Any
 
 import numpy as np
@@ -17,6 +16,7 @@ from numpy.typing import NDArray
 import rpcfw
 import rpcfw.blocking
 from rpcfw import Call, Code, RpcError
+from rpcfw._client.thread_calls import ThreadCall
 from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._protocols.native.wire.frames import RESET
 from rpcfw.auth import BearerToken
@@ -209,7 +209,7 @@ async def test_failback_delivers_an_array_as_it_was(here: Place) -> None:
 @pytest.mark.parametrize(
     ("owner", "wait", "make_call"),
     [
-        (Future, "result", lambda store: store.put(NOISE)),
+        (ThreadCall, "result", lambda store: store.put(NOISE)),
         (Feed, "serve", lambda store: store.upload(NOISE, [])),
         (Pipe, "drain", lambda store: next(store.download(NOISE))),
     ],

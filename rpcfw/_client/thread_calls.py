@@ -1,0 +1,75 @@
+"""`ThreadCall` runs a coroutine on an event loop, for another thread that waits for its result."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import Awaitable
+from typing import Generic, TypeVar
+
+from rpcfw._protocols.dispatcher.tasks import task_starter
+
+T = TypeVar("T")
+
+
+class ThreadCall(Generic[T]):
+    """A coroutine that has been scheduled on the event loop of another thread.
+
+    `asyncio.run_coroutine_threadsafe` does the same with two chained futures, a condition variable and two more loop
+    iterations, which are a large part of the CPU time of a small call. This class ignores the loop's task factory.
+    """
+
+    _task: asyncio.Task[None]
+    _result: T
+
+    def __init__(self, coroutine: Awaitable[T], loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._error: BaseException | None = None
+        self._running = threading.Lock()  # held until the coroutine has ended
+        self._running.acquire()
+        self._has_ended = False
+        loop.call_soon_threadsafe(self._start, coroutine)
+
+    def result(self) -> T:
+        """Wait for the coroutine, and return its result or raise its error. Call this method only once."""
+        self._running.acquire()
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            self._error = None  # break the cycle: this object -> error -> traceback -> this frame
+
+    def cancel(self) -> bool:
+        """Ask the event loop to cancel the coroutine. Return False if it has already ended."""
+        if self._has_ended:
+            return False
+        try:
+            self._loop.call_soon_threadsafe(self._cancel_task)
+        except RuntimeError:  # the loop has just been closed
+            return False
+        return True
+
+    # These methods run on the event loop.
+
+    def _start(self, coroutine: Awaitable[T]) -> None:
+        # Such a task always enters `_run`, even if it is cancelled at once. Otherwise the caller would wait forever.
+        start_task = task_starter(self._loop)
+        self._task = start_task(self._run(coroutine), loop=self._loop)
+
+    def _cancel_task(self) -> None:
+        self._task.cancel()
+
+    async def _run(self, coroutine: Awaitable[T]) -> None:
+        try:
+            self._result = await coroutine
+        except asyncio.CancelledError:
+            self._error = concurrent.futures.CancelledError()
+            raise
+        except BaseException as error:
+            self._error = error
+        finally:
+            self._has_ended = True
+            self._running.release()
+            del self  # break the cycle: this object -> cancelled task -> traceback -> this frame
