@@ -41,6 +41,8 @@ ALLOWS_PINGS: Final = 0xF72C
 _WRITE_BYTES: Final = 256 * 1024
 _DEFAULT_WINDOW: Final = 65_535
 _MAX_WINDOW: Final = 2**31 - 1
+_WIDE_WINDOW_FACTOR: Final = 8
+"""How much a window grows for a large message. It stays limited, because other streams wait behind data in transit."""
 _MAX_FRAME_BYTES: Final = 2**24 - 1
 _MIN_HEADER_BYTES: Final = 1024 * 1024
 """The library closes the whole connection if headers exceed its limit, so that limit is far above rpcfw's own."""
@@ -202,6 +204,11 @@ class Http2Link(asyncio.BufferedProtocol):
         self._consumed.append((stream, size))
         if not self._is_scheduled:
             self.schedule()
+
+    def widen_window(self, stream: int) -> None:
+        """Let the peer send a large message in fewer round trips. Use it only if the data is consumed as it arrives."""
+        size = min(_WIDE_WINDOW_FACTOR * max(self.limits.window_bytes, _DEFAULT_WINDOW), _MAX_WINDOW)
+        self._control(lambda: self._engine.set_local_window_size(size, stream_id=stream))
 
     def send_ping(self, data: bytes = bytes(8)) -> None:
         """Send a ping with 8 bytes of data."""

@@ -172,6 +172,10 @@ class Http2Exchange(Exchange):
     async def drain(self) -> None:
         await self._connection.drain(self._stream)
 
+    def expect_large_body(self) -> None:
+        """Receive the rest of the request faster. The listener must not pause it."""
+        self._connection.widen_window(self._stream)
+
     def pause_body(self) -> None:
         self._withheld = max(self._withheld, 0)
 
