@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 import rpcfw
+from rpcfw._protocols.grpc.http2.server import RequestDecoder
 from rpcfw._protocols.http.exchange import HeaderDecoder
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
@@ -132,6 +133,20 @@ async def test_http2_responses_do_not_depend_on_earlier_requests(address):
         fresh.close()
     kept.close()
     assert succeeded > 60
+
+
+@pytest.mark.parametrize("changed", [b":method", b":scheme", b":authority", b":path", b"host", b"accept"])
+def test_a_changed_http2_header_is_decoded_as_on_a_new_connection(changed):
+    def decoded(decoder, headers):
+        return decoder.decode(list(headers.items())), decoder.method, decoder.path, decoder.query
+
+    first = {b":method": b"GET", b":scheme": b"http", b":authority": b"shop", b":path": b"/a?b"}
+    first |= {b"host": b"ignored", b"accept": b"*/*"}
+    second = {**first, changed: b"other"}
+    kept = RequestDecoder()
+    for _ in range(2):
+        assert decoded(kept, first) == ({"host": "shop", "accept": "*/*"}, "GET", "/a", "b")
+        assert decoded(kept, second) == decoded(RequestDecoder(), second)
 
 
 def test_only_the_length_timeout_and_path_keep_the_memo():
