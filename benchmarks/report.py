@@ -339,7 +339,11 @@ def heading(results: Results) -> str:
 
 def whole(results: Results, *, markdown: bool = False, judged: bool = True) -> str:
     """The whole report, or without the goals."""
-    parts = [*tables(results, judged=judged), *([acceptance(criteria(results))] if judged else []), _subjects(results)]
+    parts = [
+        *tables(results, judged=judged),
+        *([acceptance(criteria(results))] if judged else []),
+        _subjects(results),
+    ]
     if results.failures:
         parts.append(failures(results.failures))
     rendered = [part.markdown() if markdown else part.text() for part in parts]

@@ -91,8 +91,8 @@ def test_publish_writes_the_features_into_the_manual(monkeypatch, tmp_path):
     monkeypatch.setattr(everyday.picture, "draw", lambda *_: None)  # the tests do not require matplotlib
     assert everyday.main(["--publish"]) == 0
     text = page.read_text("utf-8")
-    assert "| Sync handler; Pydantic models: 1,000 | async handler | 0.50x | 0.50x | <= 1.45x |" in text
-    assert "| Dicts: 50 | FastAPI | 0.50x | 0.50x | <= 1.0x |" in text
+    assert "| Sync handler; Pydantic models: 1,000 | async handler | 0.50x | 0.50x |\n" in text
+    assert "| Dicts: 50 | FastAPI | 0.50x | 0.50x |\n" in text
     assert filled(text, load_results(ROOT / "benchmarks/results/latest.json")) == text
 
 

@@ -158,7 +158,11 @@ class Counter(Recorder):
     def totals(self):
         begun, codes, request, reply = super().totals()
         tally = self.tally
-        codes = [*codes, *tally.codes, *[None] * tally.quick]
+        codes = [
+            *[None] * tally.quick,
+            *codes,
+            *tally.codes,
+        ]  # quick calls are only counted, so list them first
         return begun + tally.begun, codes, request + tally.request_bytes, reply + tally.reply_bytes
 
 

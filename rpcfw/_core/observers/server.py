@@ -54,6 +54,7 @@ class ServerObservers(Observers):
         elif others:
             self.skips_served = lambda metadata: False  # each of them decides when it is notified
             self._notified = Observers(with_skipping(others), Side.SERVER)
+            self._notified._logged = self._logged  # one rate limit for the errors of an observer
 
     def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
         """Return the object that reports a small unary call to the observers."""

@@ -13,9 +13,8 @@ from collections.abc import Callable
 
 import msgpack
 
-from rpcfw._core.budget import LARGE_BYTES
+from rpcfw._core.budget import LARGE_BYTES, keep_freed_memory
 
-_KEPT_BYTES = 8 * 1024 * 1024
 _BINARY = 0xC6
 _BINARY_HEAD_BYTES = 5
 _MAX_HEAD_BYTES = 4096
@@ -94,7 +93,7 @@ def _allocators() -> _Allocators:
 
     The buffers may be uninitialized, so fill them completely before use.
     """
-    _keep_memory()
+    keep_freed_memory()
     return _unfilled() or (bytes, bytearray)
 
 
@@ -113,14 +112,6 @@ def _unfilled() -> _Allocators | None:
     except Exception:  # the exception depends on the platform
         return None
     return functools.partial(new_bytes, None), functools.partial(new_bytearray, None)
-
-
-def _keep_memory() -> None:
-    """Make the C library retain freed memory for reuse by large messages."""
-    # glibc derives its trim threshold from the largest block that was mapped and freed. Without this call, glibc
-    # shrinks the heap whenever two megabytes are free at its end. The next message then causes a fault for every page,
-    # which is slower than copying it. The block allocated here is never touched, so it uses no memory.
-    bytearray(_KEPT_BYTES)
 
 
 def lazy_buffer(size: int) -> memoryview:
