@@ -78,7 +78,7 @@ class BlockingClient:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
-        self._unfinished: set[Future[Any]] = set()  # the futures from `start`
+        self._has_used_start = False
         client._callbacks.adapt = functools.partial(_blocking_proxy, weakref.ref(self))
 
     def __del__(self) -> None:
@@ -107,10 +107,10 @@ class BlockingClient:
         self._check_process()
         with self._lock:  # prevents a race with `close`
             loop = self._running_loop()
-            # A `ThreadCall` begins one loop iteration earlier, so it could overtake a coroutine from `start`.
-            if not self._unfinished and loop.get_task_factory() is None:
-                return ThreadCall(make(), loop)
-            return asyncio.run_coroutine_threadsafe(make(), loop)
+            if loop.get_task_factory() is not None:  # the factory must create the task
+                return asyncio.run_coroutine_threadsafe(make(), loop)
+            # A call that starts eagerly could overtake a coroutine from `start`, or its cancellation.
+            return ThreadCall(make(), loop, is_eager=not self._has_used_start)
 
     def start(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
         """Schedule the coroutine `make()` on the client's event loop and return a future for its result.
@@ -122,10 +122,8 @@ class BlockingClient:
         self._check_process()
         with self._lock:  # prevents a race with `close`
             loop = self._running_loop()
-            future = asyncio.run_coroutine_threadsafe(make(), loop)
-            self._unfinished.add(future)
-        future.add_done_callback(self._unfinished.discard)
-        return future
+            self._has_used_start = True
+            return asyncio.run_coroutine_threadsafe(make(), loop)
 
     def result(self, future: Future[T]) -> T:
         """Wait for a future from `start` and return its result.
@@ -475,10 +473,10 @@ def stub_class(interface: type) -> type[BlockingStub]:
 
 
 def _method(method: MethodSpec) -> Callable[..., Any]:
-    needs_names = any(parameter.keyword_only for parameter in method.parameters)
+    has_keyword_only = any(parameter.keyword_only for parameter in method.parameters)
 
     def call(self: BlockingStub, *arguments: Any, **named: Any) -> Any:
-        if named or needs_names or len(arguments) != len(method.parameters):
+        if named or has_keyword_only or len(arguments) != len(method.parameters):
             arguments = bind_arguments(method, arguments, named)
         make = self._stream if method.kind.streams_out else self._call
         return make(method, arguments)

@@ -308,9 +308,16 @@ def test_a_coroutine_runs_in_a_copy_of_its_callers_context(client):
     assert user.get() == "ada"
 
 
-def test_a_call_does_not_overtake_a_coroutine_that_was_started_earlier(client, monkeypatch):
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_call_does_not_overtake_an_earlier_start_or_cancellation(client, monkeypatch, is_cancelled):
     async def note(name):
         order.append(name)
+
+    async def note_cancellation():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            order.append("first")
 
     def block_loop():
         is_blocked.set()
@@ -322,10 +329,16 @@ def test_a_call_does_not_overtake_a_coroutine_that_was_started_earlier(client, m
 
     order = []
     is_blocked, is_scheduled = threading.Event(), threading.Event()
+    if is_cancelled:
+        waiting = client.start(note_cancellation)
+        client.run(lambda: asyncio.sleep(0))
     monkeypatch.setattr(client, "_wait", unblock_and_wait)
     client.loop().call_soon_threadsafe(block_loop)
     assert is_blocked.wait(30)
-    client.start(lambda: note("first"))
+    if is_cancelled:
+        waiting.cancel()
+    else:
+        client.start(lambda: note("first"))
     client.run(lambda: note("second"))
     assert order == ["first", "second"]
 

@@ -23,13 +23,13 @@ class ThreadCall(Generic[T]):
     _task: asyncio.Task[None]
     _result: T
 
-    def __init__(self, coroutine: Awaitable[T], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, coroutine: Awaitable[T], loop: asyncio.AbstractEventLoop, *, is_eager: bool) -> None:
         self._loop = loop
         self._error: BaseException | None = None
         self._running = threading.Lock()  # held until the coroutine has ended
         self._running.acquire()
         self._has_ended = False
-        loop.call_soon_threadsafe(self._start, coroutine)
+        loop.call_soon_threadsafe(self._start, coroutine, is_eager)
 
     def result(self) -> T:
         """Wait for the coroutine, and return its result or raise its error. Call this method only once."""
@@ -53,9 +53,9 @@ class ThreadCall(Generic[T]):
 
     # These methods run on the event loop.
 
-    def _start(self, coroutine: Awaitable[T]) -> None:
-        # Such a task always enters `_run`, even if it is cancelled at once. Otherwise the caller would wait forever.
-        start_task = task_starter(self._loop)
+    def _start(self, coroutine: Awaitable[T], is_eager: bool) -> None:
+        # A task from `task_starter` enters `_run` even if it is cancelled at once, so the caller never waits forever.
+        start_task = task_starter(self._loop, late=not is_eager)
         self._task = start_task(self._run(coroutine), loop=self._loop)
 
     def _cancel_task(self) -> None:
