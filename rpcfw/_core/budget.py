@@ -16,16 +16,16 @@ _MAX_PREALLOCATED_BYTES = 2 * 1024 * 1024
 _MAX_ALLOWANCE_BYTES = 4 * 1024 * 1024
 _PREALLOCATION_DIVISOR = 4
 """At most a quarter of the budget can be preallocated, so that stalled peers cannot exhaust it."""
-_KEPT_BYTES = 8 * 1024 * 1024
+_MMAP_THRESHOLD_BYTES = 8 * 1024 * 1024
 
 
 @functools.cache
 def keep_freed_memory() -> None:
     """Make the C library retain freed memory for the next large message. Only the first call has an effect."""
-    # glibc shrinks the heap once its free end is twice as large as the largest block that was ever mapped and freed.
-    # A few copies of a message exceed that, so each message would cause a fault for every page, which is slower than
-    # copying it. This block raises the threshold. It is never touched, so it uses no memory.
-    bytes(_KEPT_BYTES)
+    # By default, glibc returns the buffers of a large message to the system, so the next one causes a fault for every
+    # page. Freeing a larger buffer raises M_MMAP_THRESHOLD to its size and M_TRIM_THRESHOLD to twice that, for the
+    # whole process. This buffer is never touched, so it uses no memory.
+    bytes(_MMAP_THRESHOLD_BYTES)
 
 
 class Budget:

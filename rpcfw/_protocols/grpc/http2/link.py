@@ -186,7 +186,7 @@ class Http2Link(asyncio.BufferedProtocol):
             self.schedule()
 
     def send_unary(self, stream: int, headers: RawHeaders, data: bytes, trailers: RawHeaders) -> None:
-        """Send a whole response, none of whose parts is empty."""
+        """Send a whole response. The headers, data and trailers must not be empty."""
         self._responses.append((stream, headers, data, trailers))
         if not self._is_scheduled:
             self.schedule()
@@ -279,7 +279,7 @@ class Http2Link(asyncio.BufferedProtocol):
         self._responses.clear()
 
     def _control(self, send: Any, *arguments: Any) -> None:
-        self._submit_responses()  # a GOAWAY frame or a reset must not overtake them
+        self._submit_responses()  # a GOAWAY frame or a reset must not overtake the queued responses
         with contextlib.suppress(NGH2Error):
             send(*arguments)
             self.schedule()

@@ -26,7 +26,7 @@ _LINGER_S: Final = 1.0
 """How long the server waits for a client to acknowledge a shutdown, or to close its end of a stream or connection."""
 _FEW_HEADERS: Final = 16
 _KEPT_HEADERS: Final = (b":method", b":path", b"content-type")
-_NORMALIZED_HEADERS: Final = frozenset([":scheme", ":authority", "host"])
+_NEEDS_FULL_DECODE: Final = frozenset([":scheme", ":authority", "host"])
 
 
 def encode_headers(headers: Headers) -> list[tuple[bytes, bytes]]:
@@ -42,7 +42,7 @@ def _response_headers(status: int, headers: Headers, unix_time: int | None) -> R
 
 
 class RequestDecoder(HeaderDecoder):
-    """Decodes the requests on one connection. The pseudo-headers of the last one become attributes, and Host."""
+    """Decodes request headers. It stores the last method, path and query, and renames `:authority` to `host`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ class RequestDecoder(HeaderDecoder):
             headers["host"] = headers.pop(":authority")
 
     def _replace(self, name: str, text: str) -> bool:
-        if name in _NORMALIZED_HEADERS:
+        if name in _NEEDS_FULL_DECODE:
             return False
         if name == ":path":
             self.path, _, self.query = text.partition("?")
@@ -127,7 +127,7 @@ class Http2Exchange(Exchange):
                 self.is_streaming = True
 
     def send_unary(self, headers: RawHeaders, data: bytes, trailers: RawHeaders) -> None:
-        """Send a whole encoded response, none of whose parts is empty."""
+        """Send a whole encoded response. The headers, data and trailers must not be empty."""
         if self.finished:
             return
         self.started = self.finished = True
