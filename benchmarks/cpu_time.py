@@ -1,6 +1,6 @@
 """Compare the CPU time per call of rpcfw and other subjects that make the same call.
 
-    python -m benchmarks.cpu_time [--rounds 7] [--seconds 0.5] [NAME ...]
+    python -m benchmarks.cpu_time [--rounds 15] [--seconds 0.3] [NAME ...]
 
 The subjects of a table take turns, and ratios are computed within a round. To add a row or a table, add an entry to
 `COMPARISONS`. The exit status is 1 if a target is missed, and 2 if a subject fails.
@@ -22,7 +22,7 @@ from benchmarks.processes import RunningSubject, SubjectFailed
 from benchmarks.results import RPCFW, Failure, Results, Round, Series, Side, SubjectInfo
 from benchmarks.subject import Sample, Task, Workload
 
-ROUNDS, SECONDS = 7, 0.5
+ROUNDS, SECONDS = 15, 0.3
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

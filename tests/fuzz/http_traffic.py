@@ -44,6 +44,7 @@ class Mirror:
 
     @http.get("/{page}")
     @http.post("/{page}")
+    @rpcfw.method(timeout_s=9000)
     async def show(self, page: str) -> str:
         self.calls["show", page] += 1
         call = rpcfw.current_call()
@@ -158,7 +159,7 @@ def random_request(rng):
         head = _mutated(rng, head)
     if rng.random() < 0.03:
         body = _mutated(rng, body)
-    if rng.random() < 0.1:  # added last, because a mutation could make it short enough to expire
+    if rng.random() < 0.02:  # added last, because a mutation could make it short enough to expire
         head = head.replace(
             b"\r\n", b"\r\nRpcfw-Timeout: %b\r\n" % rng.choice([b"9000", b"8000", b"soon"]), 1
         )

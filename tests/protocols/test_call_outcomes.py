@@ -241,7 +241,7 @@ class Setup:
         await until(lambda: self.server.running == 0)
         assert_idle(self.server)
         assert_unused(self.client)
-        is_fast = FORM == "compiled" and not self.path.ballast and self.kind != "two recorders"
+        is_fast = FORM == "compiled" and not self.path.ballast
         assert self.shop.ran_in_dispatcher is not is_fast
         for side, expected in ((Side.SERVER, server_code), (Side.CLIENT, client_code)):
             for observer in self.observers[side]:

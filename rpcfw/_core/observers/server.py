@@ -29,12 +29,13 @@ class _ServedMethod(Hashable, Protocol):
 class ServerObservers(Observers):
     """The observers that are attached to a server."""
 
-    # has_fast_path: whether calls can be counted: at most one other observer needs `begin`, or all can skip calls.
+    # has_fast_path: whether `counted` uses counters: at most one other observer needs `begin`, or all can skip calls.
     # counting: the observer that counts calls, if there is one.
     # timing: the observers that are also given the outcome of each counted call.
     # counters: the counter for each method that has been called, or None if the method needs `begin` and `end`.
     # skipping: the observers that can skip calls.
     # skips_served: a function that decides from a call's metadata whether to skip it. Used by the C extension.
+    # _notified: the observers that the C extension notifies of a call that `skips_served` does not skip.
     # reports_failures: whether a skipped call that fails is still reported to the observers in `skipping`.
 
     def __init__(self, observers: Sequence[Observer]) -> None:

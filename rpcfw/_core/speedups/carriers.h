@@ -17,8 +17,10 @@ typedef struct Relay {
     PyObject *awaitable, *context, *yielded;
     PyObject *job; /* the first argument of `on_end`; NULL once the handler has ended */
     OnEnd on_end;
-    Py_ssize_t weak;
-    char blocking, used, retired, at_once, hidden;
+    Py_ssize_t weak; /* the number of weak references to the task while it is idle */
+    char blocking, used, retired;
+    char at_once; /* the task takes its step in the same loop iteration in which the handler suspended */
+    char hidden;  /* the task is not in `asyncio.all_tasks()` */
     char runs;   /* the handler is executing */
     char awaits; /* `yielded` is a future */
 } Relay;

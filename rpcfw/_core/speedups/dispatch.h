@@ -4,8 +4,11 @@ A front end (`requests.h` or `http_requests.h`) finds the method of a request, a
 here applies the server's limit, runs the handler in a carrier, and counts the call. If the front end cannot send the
 outcome itself, `CompiledDispatch.conclude` in rpcfw/_protocols/dispatcher/compiled.py does. */
 
-/* The return value of a function that leaves its work to Python. Otherwise it returns 0, or -1 on error. */
-enum { DECLINED = 1 };
+/* The return values of functions that leave their work to Python. They return 0 if they have done it, or -1 on error. */
+enum {
+    DECLINED = 1,
+    INVALID = 2, /* the arguments cannot be decoded, and the decoder's exception is set */
+};
 
 typedef struct {
     PyObject_HEAD
@@ -370,8 +373,9 @@ static int served_admit(Served *self) {
     Dispatch *dispatch = self->front->dispatch;
     if (dispatch->counts->running >= dispatch->counts->max_running || dispatch->counts->stopped) return DECLINED;
     PyObject *factory = PyObject_CallNoArgs(dispatch->task_factory);
+    int has_factory = factory != Py_None;
     if (done(factory) < 0) return -1;
-    if (factory != Py_None) return DECLINED; /* the factory must create the handler's task */
+    if (has_factory) return DECLINED; /* the factory must create the handler's task */
     if (dispatch->counters == Py_None) return 0;
     PyObject *counter = PyDict_GetItemWithError(dispatch->counters, self->method->entry);
     if (counter == NULL || !PyObject_TypeCheck(counter, &CallCounts_Type)) return PyErr_Occurred() ? -1 : DECLINED;
@@ -379,7 +383,7 @@ static int served_admit(Served *self) {
     return 0;
 }
 
-/* Set `arguments`. Returns DECLINED if they are invalid, so that Python decodes them again and reports the error. */
+/* Set `arguments`, or return INVALID. */
 static int served_decode(Served *self, const char *at, Py_ssize_t size) {
     PyObject *body = PyBytes_FromStringAndSize(at, size);
     int may_decode = body == NULL ? -1 : front_may_decode(self->front, self->method, self->metadata);
@@ -387,7 +391,7 @@ static int served_decode(Served *self, const char *at, Py_ssize_t size) {
     Py_XDECREF(body);
     self->size = size;
     if (self->arguments != NULL) return 0;
-    return ignore_exception() < 0 ? -1 : DECLINED;
+    return PyErr_ExceptionMatches(PyExc_Exception) ? INVALID : -1;
 }
 
 /* Take a carrier and make it the current task. Returns DECLINED if this read was triggered from inside another task. */
@@ -414,7 +418,7 @@ static void served_count_start(Served *self) {
     }
 }
 
-/* Decode a request's body and run its handler. Returns DECLINED, without side effects, if Python must handle it. */
+/* Decode a request's body and run its handler. If this returns DECLINED or INVALID, the call has not started. */
 static int served_start(Served *self, const char *body, Py_ssize_t size) {
     int status = served_admit(self);
     if (status != 0) return status;

@@ -8,21 +8,21 @@ to httptools unchanged. Routes, policies, formats and response headers all come 
 /* What to do with a header; see `HeaderUse` in plans.py. */
 enum { USE_AS_METADATA = 1, USE_IN_OUTLINE = 2, USE_PYTHON = 4 };
 /* The first items of the tuple that `CompiledConnection.route` returns. */
-enum { TARGET_PLAN, TARGET_PATH_VALUES, TARGET_QUERY, TARGET_ITEMS };
+enum { TARGET_PLAN, TARGET_PATH_VALUES, TARGET_QUERY, TARGET_DEADLINE, TARGET_ITEMS };
 
 typedef struct {
     FrontEnd front;        /* its `callbacks` is the `CompiledConnection` */
     PyObject *buffer;      /* the memoryview that the transport reads into */
     PyObject *header_uses; /* `HEADER_USES` in plans.py */
-    PyObject *send, *link; /* `ResponseBatch.send`, and its first argument */
-    Served *waiting;        /* a suspended call that Python does not know yet, or NULL; see `http_suspend` */
+    PyObject *link;
+    Served *waiting;        /* a suspended call that is not registered with the dispatcher, or NULL; see `http_suspend` */
     PyObject *task;         /* the task of that call */
     PyObject *unregistered; /* the dispatcher's set of the connections that have such a call */
-    PyObject *held; /* a request whose body is incomplete, or NULL */
+    PyObject *incomplete; /* a request whose body is incomplete, or NULL */
     Py_ssize_t max_metadata, max_body;
 } HttpRequests;
 
-HOLDS(HttpRequests, http, front.dispatch, held)
+HOLDS(HttpRequests, http, front.dispatch, incomplete)
 
 /* Copy text, and return the position after it. */
 static inline char *put(char *to, Text text) { return (char *)memcpy(to, text.at, (size_t)text.size) + text.size; }
@@ -55,12 +55,11 @@ static PyObject *http_create_call(Served *served) {
 }
 
 /* Registering a call needs several Python objects, and most handlers return before anything else happens on their
-   connection. So a call without a deadline waits here until `register_waiting` reports such an event. */
+   connection. So a call without a deadline is only registered if something does, by `register_waiting`. */
 static int http_suspend(Served *served, PyObject *task) {
     HttpRequests *self = (HttpRequests *)served->front;
-    double timeout_s = seconds_of(PyObject_GetAttr(plan_of(served), str_timeout_s));
-    if (PyErr_Occurred()) return -1;
-    if (!isinf(timeout_s)) return served_register(served, task);
+    double deadline = PyFloat_AsDouble(PyTuple_GET_ITEM(served->target, TARGET_DEADLINE));
+    if (!isinf(deadline)) return served_register(served, task);
     if (served->call != NULL && PyObject_SetAttr(served_context(served), str_task, task) < 0) return -1;
     Py_XSETREF(self->waiting, (Served *)Py_NewRef((PyObject *)served));
     Py_XSETREF(self->task, Py_NewRef(task));
@@ -81,10 +80,11 @@ static PyObject *http_register_waiting(HttpRequests *self, PyObject *Py_UNUSED(n
 }
 
 /* Return whether the handler or the connection has changed what the plan would send, or -1 on error. */
-static int http_needs_python(HttpRequests *self, Served *served, int has_waited) {
+static int http_needs_python(HttpRequests *self, Served *served) {
     int is_changed = served->call == NULL ? 0 : truth_of(PyObject_GetAttr(served_context(served), str_needs_python));
-    if (is_changed || !has_waited) return is_changed;
-    return truth_of(PyObject_GetAttr(self->front.callbacks, str_is_ending));
+    if (is_changed) return is_changed;
+    int is_ending = truth_of(PyObject_GetAttr(self->front.callbacks, str_is_ending));
+    return is_ending != 0 ? is_ending : truth_of(call_method(self->link, str_is_closing));
 }
 
 /* Return a response, given its status line and all headers except Content-Length. */
@@ -105,7 +105,7 @@ static int http_send(HttpRequests *self, PyObject *plan, PyObject *body) {
     PyObject *now = PyLong_FromLongLong(time(NULL));
     PyObject *start = now == NULL ? NULL : call_method1(plan, str_response_start, now);
     PyObject *response = start == NULL ? NULL : http_response(text_of(start), text_of(body));
-    int status = response == NULL ? -1 : done(call2(self->send, self->link, response));
+    int status = response == NULL ? -1 : done(call_method1(self->link, str_write, response));
     Py_XDECREF(now);
     Py_XDECREF(start);
     Py_XDECREF(response);
@@ -114,11 +114,10 @@ static int http_send(HttpRequests *self, PyObject *plan, PyObject *body) {
 
 static int http_reply(Served *served, PyObject *result, PyObject **body) {
     HttpRequests *self = (HttpRequests *)served->front;
-    int has_waited = served->registered || served == self->waiting;
     if (served == self->waiting) http_clear_waiting(self);
     if (result == NULL) return -1;
-    int is_special = http_needs_python(self, served, has_waited);
-    if (is_special) return is_special < 0 ? -1 : DECLINED;
+    int is_changed = http_needs_python(self, served);
+    if (is_changed) return is_changed < 0 ? -1 : DECLINED;
     if ((*body = served_body(served, result)) == NULL) return -1;
     PyObject *limit = PyObject_GetAttr(plan_of(served), str_response_limit);
     if (limit == NULL) return -1;
@@ -136,6 +135,7 @@ static const Protocol http_protocol = {http_decode, http_create_call, http_reply
 /* The headers of a request */
 
 #define MAP_HEAD_BYTES 3
+#define OUTLINE_BYTES 1024 /* limits the memory of the cached plans */
 
 /* The two forms in which Python receives the headers. In either, a field is at most three bytes longer than its line. */
 typedef struct {
@@ -143,7 +143,7 @@ typedef struct {
     Text metadata; /* a msgpack map, as `metadata_of` returns it */
     char outline_space[HEAD_BYTES + 3 * HEAD_FIELDS];
     char metadata_space[MAP_HEAD_BYTES + HEAD_BYTES + 3 * HEAD_FIELDS];
-} SortedHeaders;
+} SplitHeaders;
 
 static char *put_msgpack_string(char *to, Text text) {
     if (text.size < 32)
@@ -182,10 +182,10 @@ static long http_uses_of(HttpRequests *self, Text name) {
     return USE_AS_METADATA;
 }
 
-static int http_sort_headers(HttpRequests *self, const Head *head, SortedHeaders *sorted) {
-    char *outline = put(sorted->outline_space, head->verb);
+static int http_split_headers(HttpRequests *self, const Head *head, SplitHeaders *split) {
+    char *outline = put(split->outline_space, head->verb);
     outline = put(put(outline, TEXT(" /")), head->version);
-    char *entries = sorted->metadata_space + MAP_HEAD_BYTES, *metadata = entries;
+    char *entries = split->metadata_space + MAP_HEAD_BYTES, *metadata = entries;
     int count = 0;
     for (const Field *field = head->fields; field < head->fields + head->count; field++) {
         long uses = http_uses_of(self, field->name);
@@ -201,9 +201,9 @@ static int http_sort_headers(HttpRequests *self, const Head *head, SortedHeaders
     }
     if (head->body_size > 0) outline = put(outline, TEXT("content-length:1\r\n"));
     outline = put(outline, TEXT("\r\n"));
-    sorted->outline = (Text){sorted->outline_space, outline - sorted->outline_space};
-    sorted->metadata = msgpack_map(entries, metadata, count);
-    return sorted->metadata.size > self->max_metadata ? DECLINED : 0;
+    split->outline = (Text){split->outline_space, outline - split->outline_space};
+    split->metadata = msgpack_map(entries, metadata, count);
+    return split->outline.size > OUTLINE_BYTES || split->metadata.size > self->max_metadata ? DECLINED : 0;
 }
 
 /* Reading */
@@ -219,6 +219,16 @@ static PyObject *http_route(HttpRequests *self, const Head *head, Text outline) 
     return target;
 }
 
+/* Pass the current exception, which the decoder has raised, to `CompiledConnection.reject`. */
+static int http_report_invalid(Served *served) {
+    PyObject *error = caught();
+    served->arguments = PyTuple_New(0);
+    PyObject *arguments[] = {served->front->callbacks, served_call(served), error};
+    int status = arguments[1] == NULL ? -1 : done(PyObject_VectorcallMethod(str_reject, arguments, 3, NULL));
+    Py_DECREF(error);
+    return status;
+}
+
 static int http_start(HttpRequests *self, PyObject *target, Text head, Text metadata, Text body) {
     PyObject *method = PyObject_GetAttr(PyTuple_GET_ITEM(target, TARGET_PLAN), str_method);
     if (method == NULL) return -1;
@@ -228,6 +238,7 @@ static int http_start(HttpRequests *self, PyObject *target, Text head, Text meta
     served->target = Py_NewRef(target);
     served->head = bytes_of(head);
     int status = served->head == NULL ? -1 : served_start(served, body.at, body.size);
+    if (status == INVALID) status = http_report_invalid(served);
     Py_DECREF(served);
     return status;
 }
@@ -235,22 +246,23 @@ static int http_start(HttpRequests *self, PyObject *target, Text head, Text meta
 /* Run the request in `data`, or hold it if `may_hold` and its body is incomplete. Otherwise return DECLINED. */
 static int http_take(HttpRequests *self, PyObject *data, int may_hold) {
     Head head;
-    SortedHeaders sorted;
+    SplitHeaders split;
+    /* In a build with sanitizers, the type check also detects reads beyond the end; see tests/fuzz/guarded_bytes.h. */
     if (!PyBytes_CheckExact(data) || !parse_head(text_of(data), &head)) return DECLINED;
     if (head.size > self->max_metadata || head.body_size > self->max_body) return DECLINED;
     Text body = text_of(data), head_text = take(&body, head.size);
     int is_incomplete = body.size < head.body_size;
     if (body.size > head.body_size || (is_incomplete && !may_hold)) return DECLINED;
-    int status = http_sort_headers(self, &head, &sorted);
+    int status = http_split_headers(self, &head, &split);
     if (status != 0) return status;
-    PyObject *target = http_route(self, &head, sorted.outline);
+    PyObject *target = http_route(self, &head, split.outline);
     if (target == NULL) return -1;
     if (!PyTuple_CheckExact(target) || PyTuple_GET_SIZE(target) < TARGET_ITEMS)
         status = DECLINED;
     else if (is_incomplete) /* httpx, for example, writes the head and the body separately */
-        self->held = Py_NewRef(data);
+        self->incomplete = Py_NewRef(data);
     else
-        status = http_start(self, target, head_text, sorted.metadata, body);
+        status = http_start(self, target, head_text, split.metadata, body);
     Py_DECREF(target);
     return status;
 }
@@ -259,11 +271,11 @@ static PyObject *http_buffer_updated(HttpRequests *self, PyObject *count) {
     Py_buffer *buffer = PyMemoryView_GET_BUFFER(self->buffer);
     Py_ssize_t size = PyLong_AsSsize_t(count);
     if (size < 0 || size > buffer->len) return PyErr_Format(PyExc_ValueError, "%R bytes do not fit into the buffer", count);
-    Text earlier = self->held == NULL ? TEXT("") : text_of(self->held);
+    Text earlier = self->incomplete == NULL ? TEXT("") : text_of(self->incomplete);
     PyObject *data = PyBytes_FromStringAndSize(NULL, earlier.size + size);
     if (data == NULL) return NULL;
     put(put(PyBytes_AS_STRING(data), earlier), (Text){buffer->buf, size});
-    Py_CLEAR(self->held);
+    Py_CLEAR(self->incomplete);
     int status = done(http_register_waiting(self, NULL));
     if (status == 0) status = http_take(self, data, earlier.size == 0);
     if (status == DECLINED) status = done(call_method1(self->front.callbacks, str_parse, data));
@@ -273,17 +285,17 @@ static PyObject *http_buffer_updated(HttpRequests *self, PyObject *count) {
 
 static PyObject *http_get_buffer(HttpRequests *self, PyObject *Py_UNUSED(size)) { return Py_NewRef(self->buffer); }
 
-static PyObject *http_take_held(HttpRequests *self, PyObject *Py_UNUSED(none)) {
-    PyObject *held = self->held == NULL ? Py_NewRef(empty_bytes) : self->held;
-    self->held = NULL;
-    return held;
+static PyObject *http_take_incomplete(HttpRequests *self, PyObject *Py_UNUSED(none)) {
+    PyObject *incomplete = self->incomplete == NULL ? Py_NewRef(empty_bytes) : self->incomplete;
+    self->incomplete = NULL;
+    return incomplete;
 }
 
 /* The arguments are positional, because a proxy may open a connection for each request. */
 static int http_init(HttpRequests *self, PyObject *args, PyObject *Py_UNUSED(keywords)) {
-    PyObject *dispatch, *connection, *context, *buffer, *send, *header_uses, *unregistered;
-    if (!PyArg_ParseTuple(args, "O!OO!O!OO!O!nn", &Dispatch_Type, &dispatch, &connection, &PyContext_Type, &context,
-                          &PyMemoryView_Type, &buffer, &send, &PyTuple_Type, &header_uses, &PySet_Type, &unregistered,
+    PyObject *dispatch, *connection, *context, *buffer, *header_uses, *unregistered;
+    if (!PyArg_ParseTuple(args, "O!OO!O!O!O!nn", &Dispatch_Type, &dispatch, &connection, &PyContext_Type, &context,
+                          &PyMemoryView_Type, &buffer, &PyTuple_Type, &header_uses, &PySet_Type, &unregistered,
                           &self->max_metadata, &self->max_body))
         return -1;
     http_clear(self);
@@ -292,7 +304,6 @@ static int http_init(HttpRequests *self, PyObject *args, PyObject *Py_UNUSED(key
     self->header_uses = Py_NewRef(header_uses);
     self->unregistered = Py_NewRef(unregistered);
     self->link = Py_NewRef(Py_None);
-    self->send = Py_NewRef(send);
     return 0;
 }
 
@@ -305,7 +316,7 @@ static PyMethodDef http_methods[] = {
     {"get_buffer", (PyCFunction)http_get_buffer, METH_O, "See `asyncio.BufferedProtocol`."},
     {"buffer_updated", (PyCFunction)http_buffer_updated, METH_O, "See `asyncio.BufferedProtocol`."},
     {"register_waiting", (PyCFunction)http_register_waiting, METH_NOARGS, "Pass a suspended call to `register_suspended`."},
-    {"take_held", (PyCFunction)http_take_held, METH_NOARGS, "Stop waiting for a body, and return the data so far."},
+    {"take_incomplete", (PyCFunction)http_take_incomplete, METH_NOARGS, "Stop waiting for a body, and return the data so far."},
     {NULL},
 };
 

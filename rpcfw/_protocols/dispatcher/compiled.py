@@ -98,7 +98,8 @@ class CompiledDispatch:
         if self.is_timed:
             # No local variable for the observation: it will hold the error, whose traceback refers to this frame.
             if context.observation is None:  # the observers have skipped the call
-                context.observation = self._observers.running(call, begun[0], context.peer, begun[1])
+                began_at, size = begun
+                context.observation = self._observers.running(call, began_at, context.peer, size)
             context.observation.counter = self._observers.counters.get(method)
         try:
             try:

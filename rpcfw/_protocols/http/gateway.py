@@ -39,8 +39,8 @@ from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
 
-FORMAT_HEADERS: Final = ("content-type", "content-encoding", "accept", TIMEOUT)
-"""The headers that `Gateway.call_for` reads, apart from those that frame the body."""
+FORMAT_HEADERS: Final = ("content-type", "content-encoding", "accept")
+"""The headers that `Gateway.call_for` reads, apart from the timeout and those that frame the body."""
 QUERY_TOKEN: Final = "access_token="
 _STREAM_TYPES: Final = (*NDJSON, EVENT_STREAM)
 

@@ -130,7 +130,7 @@ class HttpProtocol(BuiltinProtocol):
         if key not in self._planners:
             self._planners[key] = self._planner(self.settings(endpoint))
         planner = self._planners[key]
-        if planner is None or may_nest():
+        if planner is None or may_nest():  # nest_asyncio can be applied while the server runs
             return Http1Connection(self.settings(endpoint))
         return CompiledConnection(planner)
 

@@ -5,20 +5,19 @@ With the pure-Python core, these tests check the same behavior. tests/fuzz/http_
 
 import asyncio
 import gzip
-import math
 
+import pydantic
 import pytest
 
 import rpcfw
-from rpcfw._protocols.http.compiled import batch
+from rpcfw._protocols.dispatcher import connection_set
 from rpcfw.auth import Login
 from rpcfw.http import Http
-from tests.protocols.calls.place import limits, until
+from tests.protocols.calls.place import limits
 from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.http.conftest import IS_COMPILED
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.http.service import Service
-from tests.protocols.native.wire.links import FakeLink
 
 ECHO = request("/T/echo", b'{"text":"hi"}')
 ADD = request("/T/add")
@@ -50,9 +49,9 @@ class Recorder(rpcfw.Observer):
         [request("GET /echo/h%69?other=1")],
         [ECHO.replace(b"1.1", b"1.0")],
         [with_line(b"Connection: close")],
-        [with_line(b"Rpcfw-Timeout: 5")],
+        [with_line(b"Origin: http://localhost")],
     ],
-    ids=["one read", "late body", "URL", "HTTP 1.0", "last request", "timeout"],
+    ids=["one read", "late body", "URL", "HTTP 1.0", "last request", "origin"],
 )
 @virtual_time
 async def test_the_core_runs_an_ordinary_request(reads, parsed_in_python):
@@ -140,6 +139,53 @@ async def test_the_end_of_the_grace_period_cancels_a_call_that_has_just_suspende
     assert service.cancelled.is_set()
 
 
+@virtual_time
+async def test_shutdown_waits_for_the_next_request_after_a_slow_call(monkeypatch):
+    monkeypatch.setattr(connection_set, "_CHECK_INTERVAL_S", 1)  # as on a server with many connections
+    async with serving(service := Service()) as site:
+        connection = await site.connect()
+        asyncio.get_running_loop().call_later(0.9, service.release.set)
+        await connection.ask("/T/wait")
+        closing = asyncio.create_task(site.server.drain(30))
+        await asyncio.sleep(0.15)
+        assert (await connection.ask("/T/add")).json() == 1
+        await closing
+
+
+@virtual_time
+async def test_a_declared_timeout_cancels_the_handler(parsed_in_python):
+    @rpcfw.service
+    class Slow:
+        @rpcfw.method(timeout_s=0.05)
+        async def run(self) -> None:
+            await asyncio.sleep(0.1)
+
+    async with serving(Slow()) as site:
+        assert (await site.ask("/Slow/run")).status == 504
+    assert bool(parsed_in_python) != IS_COMPILED
+
+
+async def test_an_invalid_request_is_validated_once():
+    seen = []
+
+    class Code(pydantic.BaseModel):
+        text: str
+
+        @pydantic.field_validator("text")
+        @classmethod
+        def check(cls, text):
+            seen.append(text)
+            raise ValueError("expired")
+
+    @rpcfw.service
+    class Codes:
+        async def redeem(self, code: Code) -> None: ...
+
+    async with serving(Codes()) as site:
+        assert (await site.ask("/Codes/redeem", {"code": {"text": "a"}})).status == 400
+    assert seen == ["a"]
+
+
 async def test_a_result_that_is_compressed_in_a_thread_is_sent(parsed_in_python):
     async with serving(Service()) as site:
         response = await site.ask("/T/large", {"size": 1_000_000}, {"accept-encoding": "gzip"})
@@ -196,32 +242,3 @@ async def test_an_overridden_handle_sees_every_request(is_patched, has_grpc, mon
     protocols = [Http() if is_patched else Teapot(), *[rpcfw.grpc.Grpc()] * has_grpc]
     async with serving(Kettle(), protocols=protocols) as site:
         assert (await site.ask("/Kettle/boil")).status == 418
-
-
-@pytest.mark.parametrize("event", ["nothing", "request in Python", "end of input", "close"])
-async def test_a_response_in_a_burst_is_written_before_anything_else(event, monkeypatch):
-    monkeypatch.setattr(batch, "_BURST_S", math.inf)
-    async with serving(Service(), http=(http := Http())) as site:
-        links = [FakeLink(http.http1(site.server.endpoint)).open() for _ in range(2)]
-        last, written_at_once = links[-1], []
-
-        def read():
-            for link in links:
-                link.deliver(ECHO)
-            written_at_once.extend(len(link.written) for link in links)
-            if not IS_COMPILED:  # the handlers may not have run yet
-                return
-            if event == "request in Python":
-                last.deliver(request("/missing"))
-            elif event == "end of input":
-                last._receiver.eof_received()
-                last.close()
-            elif event == "close":
-                last._receiver.close()
-
-        asyncio.get_running_loop().call_soon(read)
-        await until(lambda: last.written or last.is_closing())
-        assert last.written[0].endswith(b'"hi"')
-        assert (written_at_once == [1, 0]) == IS_COMPILED
-        for link in links:
-            link.close()

@@ -29,7 +29,7 @@ _LONG_NUMBER = b"0" * 19
 """An integer with fewer digits than this always fits in 64 bits."""
 _MAX_EXPLAINED_BYTES = 1 << 20
 _LONG_BYTES = 200
-"""Below this size, converting the models of a document twice is faster than finding their text."""
+"""From this size on, a document is long enough for `_in_one_step` to save time."""
 
 
 def _fields_of_model(value: object) -> object:

@@ -16,7 +16,7 @@ from rpcfw._core.call import Call
 from rpcfw._core.speedups import choice
 from rpcfw._core.undecoded import PENDING, DeferredArguments, UndecodedCall
 from rpcfw._protocols.dispatcher import ServedMethod
-from rpcfw._protocols.dispatcher.dispatcher import read_arguments
+from rpcfw._protocols.dispatcher.dispatcher import invalid_arguments, read_arguments
 from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.compiled.plans import HEADER_USES, Plan, Planner
 from rpcfw._protocols.http.connection import Http1Connection, Http1Exchange
@@ -25,8 +25,8 @@ from rpcfw._protocols.http.exchange import Headers
 from rpcfw._protocols.http.gateway import QUERY_TOKEN
 from rpcfw._protocols.http.policies.proxies import Forwarded
 
-Target = tuple[Plan, tuple[str, ...], str, str, float]
-"""A request's plan, path parameters, query string, path and time of arrival. The core reads the first three."""
+Target = tuple[Plan, tuple[str, ...], str, float, str]
+"""A request's plan, path parameters, query string, deadline and path. The core reads the first four."""
 
 
 class CompiledConnection(Http1Connection):
@@ -40,7 +40,6 @@ class CompiledConnection(Http1Connection):
             self,
             self._context,
             self._buffer,
-            planner.batch.send,
             HEADER_USES,
             planner.dispatcher._unregistered,
             planner.settings.max_header_bytes,
@@ -53,34 +52,24 @@ class CompiledConnection(Http1Connection):
         self._core.link = transport
         super().connection_made(transport)
 
-    def write(self, data: bytes, body: bytes = b"") -> None:
-        self.planner.batch.flush()
-        super().write(data, body)
-
-    def close(self) -> None:
-        self.planner.batch.flush()
-        super().close()
-
-    def eof_received(self) -> None:
-        self.planner.batch.flush()  # the transport closes next
-
     def connection_lost(self, exc: BaseException | None) -> None:
         self._core.register_waiting()
-        self._core.take_held()
+        self._core.take_incomplete()  # releases its memory
         super().connection_lost(exc)
 
     def check_timeouts(self, now: float) -> None:
         # The core has no timeouts, so Python takes over any request that is still in progress.
         self._core.register_waiting()
-        if held := self._core.take_held():
-            self.parse(held)
+        if incomplete := self._core.take_incomplete():
+            self.parse(incomplete)
+        self._active_at = min(self._active_at, now)
         super().check_timeouts(now)
 
     # Callbacks of the core
 
     def parse(self, data: bytes) -> None:
         """Pass data that the core has declined to httptools."""
-        # httptools accepts only line breaks after a connection's last request, but it has not seen this one.
+        # Stop parsing after a request with `Connection: close`, as httptools would if it had seen that request.
         is_after_last = type(self._current) is _CompiledExchange and not self._current.keep_alive
         if is_after_last and data.strip(b"\r\n"):
             self._reader = None
@@ -106,14 +95,16 @@ class CompiledConnection(Http1Connection):
         if plan is None:
             return None
         self._first_request_by = math.inf
-        self._active_at = self._loop.time()
-        return plan, path_values, query, path, self._active_at
+        # The core does not report the end of a call, so the next check of the timeouts sets the real time.
+        self._active_at = math.inf
+        deadline = math.inf if plan.timeout_s is None else self._loop.time() + plan.timeout_s
+        return plan, path_values, query, deadline, path
 
     def call_of(
         self, target: Target, head: bytes, arguments: tuple[Any, ...] | bytes, metadata: bytes, size: int
     ) -> Call:
         """Create the `Call` of a request, on first access. `arguments` is the body if it must wait for `Login`."""
-        plan, path_values, query, path, arrived_at = target
+        plan, path_values, query, deadline, path = target
         codec = plan.codec
         dispatcher = self.planner.dispatcher
         exchange = _CompiledExchange(self, plan, path, query, head)
@@ -125,22 +116,34 @@ class CompiledConnection(Http1Connection):
             path_values,
             plan.content_type,
             plan.media_type,
-            False,
-            None,
+            False,  # is_gzip
+            plan.timeout_s,
         )
         context.served_by = dispatcher
         context.request_bytes = size
-        deadline = context.deadline = arrived_at + plan.timeout_s
+        context.deadline = deadline
         if isinstance(arguments, tuple):
             return Call(codec.method.spec, arguments, deadline, metadata, None, context)
         deferred = DeferredArguments(functools.partial(_decode, target, arguments))
         return UndecodedCall(codec.method.spec, PENDING, deadline, metadata, None, context, deferred=deferred)
 
     def register_suspended(self, call: Call, task: asyncio.Task[None] | Literal[False]) -> None:
-        """Make a call the current one, so that later requests wait for it and it can be cancelled."""
+        """Track a call that has suspended or that Python ends, so that later requests and shutdown wait for it."""
         context: Any = call.server_context
         context.task = task
         self.planner.dispatcher._track(context)
+        self._make_current(context)
+
+    def reject(self, call: Call, error: Exception) -> None:
+        """Respond to a request whose arguments are invalid, without running its validators again."""
+        context: Any = call.server_context
+        method = context.codec.method
+        self._make_current(context)
+        context.dispatcher._reject(
+            context, method, method.path, context.metadata, invalid_arguments(method, error)
+        )
+
+    def _make_current(self, context: Any) -> None:
         self._current = exchange = context.exchange
         exchange.number = self._begun = self._begun + 1
         exchange.listener = context
@@ -148,8 +151,7 @@ class CompiledConnection(Http1Connection):
     def forget(self, context: Any) -> None:
         """End a call that had suspended, after the core has sent its response."""
         self.planner.dispatcher._untrack(context)
-        if not context.exchange.finished:  # otherwise the client has disconnected
-            self.finish(context.exchange)
+        self.finish(context.exchange)
 
 
 def _decode(target: Target, body: bytes) -> tuple[Any, ...]:

@@ -18,8 +18,8 @@ from __future__ import annotations
 import dataclasses
 import enum
 import functools
-import math
 from collections.abc import Callable, Mapping
+from http import HTTPStatus
 from typing import Final
 
 from rpcfw._core.budget import LARGE_BYTES
@@ -27,12 +27,11 @@ from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.compiled import compiled_method
 from rpcfw._protocols.http.calls import MIN_GZIP_BYTES, HttpCall
 from rpcfw._protocols.http.codec import OperationCodec
-from rpcfw._protocols.http.compiled.batch import ResponseBatch
 from rpcfw._protocols.http.connection import Http1Connection, Http1Exchange, HttpSettings, response_start
 from rpcfw._protocols.http.encodings import JSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.gateway import FORMAT_HEADERS, Gateway
-from rpcfw._protocols.http.headers import NOT_METADATA, RESERVED_METADATA
+from rpcfw._protocols.http.headers import NOT_METADATA, RESERVED_METADATA, TIMEOUT
 from rpcfw._protocols.http.operation import Operation
 from rpcfw._protocols.http.policies.browsers import CHECKED_HEADERS, BrowserPolicy
 from rpcfw._protocols.http.policies.proxies import TrustedProxies
@@ -56,7 +55,7 @@ def _header_uses() -> tuple[tuple[tuple[bytes, HeaderUse], ...], ...]:
     read_by_grpc = ("content-type", "connect-protocol-version")
     for name in (*read_by_parser, *read_by_grpc, *CHECKED_HEADERS, *FORMAT_HEADERS):
         uses[name] = uses.get(name, HeaderUse.AS_METADATA) | HeaderUse.IN_OUTLINE
-    for name in ("expect", *RESERVED_METADATA):
+    for name in ("expect", TIMEOUT, *RESERVED_METADATA):
         uses[name] = HeaderUse.PYTHON
     by_length: list[list[tuple[bytes, HeaderUse]]] = [[] for _ in range(max(map(len, uses)) + 1)]
     for name, use in uses.items():
@@ -75,7 +74,6 @@ class Plan:
     Attributes:
         method: The method and its codec, as the core runs them.
         outline: The parsed outline, with the response headers that the policy has added.
-        timeout_s: The timeout of the call, or infinity.
         response_limit: The core sends a shorter body itself. Zero if Python sends every response.
         response_start: Returns the status line and the headers of such a response, given the Unix time.
     """
@@ -85,7 +83,7 @@ class Plan:
     codec: OperationCodec
     content_type: tuple[str, str]
     media_type: str
-    timeout_s: float
+    timeout_s: float | None
     response_limit: int
     response_start: Callable[[int], bytes]
 
@@ -115,7 +113,6 @@ class Planner:
 
     def __post_init__(self) -> None:
         self.plan = functools.lru_cache(maxsize=_MAX_PLANS)(self._plan)
-        self.batch = ResponseBatch()
         self.observers = self.dispatcher.observers
         self.max_body_bytes = min(self.dispatcher.settings.max_message_bytes, LARGE_BYTES - 1)
         self._method = functools.cache(_method_of)
@@ -126,27 +123,29 @@ class Planner:
             return None
         try:
             exchange = _OutlineReader(self.settings).read(outline)
-            # The policy is strictest for a request with credentials, so its consent then holds for all.
+            # Cookies are not in the outline. If the policy allows a request with one, it also allows it without.
             exchange.headers["cookie"] = ""
             self.policy.check(exchange)
             call = self.gateway.call_for(exchange, operation, (), b"")
         except RpcError:
             return None
-        is_simple = type(call) is HttpCall and call.codec.method.is_plain and not call.is_gzip
-        if not is_simple or exchange.method == "OPTIONS" or self.is_other_protocol(exchange.headers):
+        is_one_message = type(call) is HttpCall and call.codec.method.is_plain and not call.is_gzip
+        if not is_one_message or exchange.method == "OPTIONS" or self.is_other_protocol(exchange.headers):
             return None
         self.observers.counter_for(call.codec.method)  # the core does not create counters
         status = operation.result.status
         headers = exchange.with_extra(call.usual_headers)
-        is_usual = exchange.keep_alive and exchange.is_chunked and exchange.method != "HEAD" and status < 204
+        is_http11 = exchange.is_chunked
+        needs_connection_header = not (is_http11 and exchange.keep_alive)
+        sends_result = exchange.method != "HEAD" and status < HTTPStatus.NO_CONTENT
         return Plan(
             method=self._method(call.codec, call.media_type),
             outline=exchange,
             codec=call.codec,
             content_type=call.content_type,
             media_type=call.media_type,
-            timeout_s=math.inf if call.timeout_s is None else call.timeout_s,
-            response_limit=MIN_GZIP_BYTES if is_usual else 0,
+            timeout_s=call.timeout_s,
+            response_limit=MIN_GZIP_BYTES if sends_result and not needs_connection_header else 0,
             response_start=functools.lru_cache(maxsize=1)(functools.partial(response_start, status, headers)),
         )
 
