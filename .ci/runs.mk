@@ -70,7 +70,7 @@ demo-consensus: env-test ## a replicated store (NODES=3) whose leader is killed 
 demo-transactions: env-test ## the shop in each transaction scheme, with killed servers and a lost reply
 	@$(RUN) examples.transactions.demo $(ARGS)
 
-bench: bench-programs bench-env ## compare rpcfw with other frameworks in 17 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; Django-Bolt requires PYTHON=python3.12 or later)
+bench: bench-programs bench-env ## compare rpcfw with other frameworks in 25 minutes (QUICK=1, COMPARE=old.json, RESULTS=new.json; Django-Bolt requires PYTHON=python3.12 or later)
 	@$(BENCH_ENV)/bin/python -m benchmarks --json $(RESULTS) $(PUBLISH) $(if $(QUICK),--quick) $(if $(COMPARE),--compare $(COMPARE)) $(ARGS)
 bench-everyday: env-bench ## server CPU time for lists of rows, a large request, startup and common features, against FastAPI and grpcio (QUICK=1; ARGS=--features or ARGS='--protocol json --kind orm --size 1000' selects rows)
 	@$(RUN) benchmarks.everyday $(if $(QUICK),--quick) $(ARGS)
