@@ -261,7 +261,7 @@ static int served_finish(Served *self, Py_ssize_t size) {
     return self->observed ? served_notify(self, str_notify_replied, size) : 0;
 }
 
-/* Let the connection track a call, so that it can cancel `task`. False stands for a task that cannot be cancelled. */
+/* Let the connection track a call, so that it can cancel `task`. Pass False if the handler has already ended. */
 static int served_register(Served *self, PyObject *task) {
     PyObject *arguments[] = {self->front->callbacks, served_call(self), task};
     if (arguments[1] == NULL) return -1;
