@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw._server.processes.object_copy import Snapshot
+from rpcfw._server.servicers.threads import ServicerPool
 from rpcfw._server.thread_pool import ThreadPool
 from rpcfw.errors import Code, RpcError
 
@@ -42,6 +43,12 @@ async def wait_for_abandoned(work: asyncio.Future[Any]) -> None:
         raise
 
 
+def _real_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the running loop, or None in a simulation, whose `run_in_executor` uses no threads."""
+    loop = asyncio.get_running_loop()
+    return None if getattr(loop, "is_simulated", False) else loop
+
+
 class Executors:
     """The thread pool and process pool of a server. Each is created on first use.
 
@@ -56,6 +63,7 @@ class Executors:
     def __init__(self, threads: int, processes: int) -> None:
         self._sizes = threads, processes or min(os.cpu_count() or 1, _MAX_DEFAULT_PROCESSES)
         self._threads: ThreadPoolExecutor | None = None
+        self._servicer_threads: ServicerPool | None = None
         self._processes: ProcessPool | None = None
         self._close_processes: Callable[[], object] = lambda: None
         self._reservations = asyncio.Semaphore(threads or 32)  # None means the executor's default, at most 32
@@ -79,10 +87,15 @@ class Executors:
         """Return the thread pool."""
         if self._threads is None:
             self._check_open()
-            loop = asyncio.get_running_loop()
-            is_simulated = getattr(loop, "is_simulated", False)  # its `run_in_executor` uses no threads
-            self._threads = ThreadPool(self._sizes[0], "rpcfw-handler", None if is_simulated else loop)
+            self._threads = ThreadPool(self._sizes[0], "rpcfw-handler", _real_loop())
         return self._threads
+
+    def servicer_threads(self) -> ServicerPool:
+        """Return the thread pool for the methods of grpcio servicers."""
+        if self._servicer_threads is None:
+            self._check_open()
+            self._servicer_threads = ServicerPool(self._sizes[0] or 32, _real_loop())
+        return self._servicer_threads
 
     @contextlib.asynccontextmanager
     async def reserve_thread(self) -> AsyncIterator[Executor]:
@@ -206,7 +219,7 @@ class Executors:
         self._closed = True
         self.kill_if_busy()
         self._close_processes()
-        for executor in (self._threads, *self._unreserved):
+        for executor in (self._threads, self._servicer_threads, *self._unreserved):
             if executor is not None:
                 executor.shutdown(wait=False, cancel_futures=True)
 

@@ -69,6 +69,8 @@ class Tracing(Observer):
         ```
     """
 
+    _creates_spans = True  # read by `from_servicer`, which must not add a second server span
+
     # Version 0.2.0 exposed these two attributes and `skips_served`. They have no effect.
     is_told_once = False
     skipped_calls = None

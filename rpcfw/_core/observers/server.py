@@ -37,10 +37,12 @@ class ServerObservers(Observers):
     # skips_served: a function that decides from a call's metadata whether to skip it. Used by the C extension.
     # _notified: the observers that the C extension notifies of a call that `skips_served` does not skip.
     # reports_failures: whether a skipped call that fails is still reported to the observers in `skipping`.
+    # creates_spans: whether an observer creates OpenTelemetry server spans.
 
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if Side.SERVER in observer.sides]
         super().__init__(with_skipping(subscribed), Side.SERVER)
+        self.creates_spans = any(hasattr(type(observer), "_creates_spans") for observer in subscribed)
         self.counting, self.timing, others = counting_of(subscribed)
         self.counters: dict[Hashable, CallCounter | None] = {}
         sampled = getattr(others[0], "sampled", None) if len(others) == 1 else None

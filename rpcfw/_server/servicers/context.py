@@ -10,11 +10,12 @@ import math
 import threading
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from google.rpc import status_pb2
 
 from rpcfw._core.call import current_call, serving
+from rpcfw._core.items import aclosing
 from rpcfw._core.metadata import grouped, parts_of
 from rpcfw._core.response_changes import Part, record_change
 from rpcfw._core.results import context_of
@@ -31,7 +32,7 @@ logger = get_logger("rpcfw")
 _DETAILS: Final = "grpc-status-details-bin"
 _HEADERS: Final = {key: header for header, key in RESERVED_METADATA.items()}
 _UNWIND_S: Final = 1.0
-"""The time for a handler to end by itself after another task or thread has aborted its call."""
+"""The time for a handler to end by itself after its call has failed in another task or thread."""
 _NAME_KINDS: Final = {"DNS": "peer_dns", "IP Address": "peer_ip", "URI": "peer_uri", "email": "peer_email"}
 _NAMES: Final = ("x509_subject_alternative_name", "x509_common_name")
 
@@ -41,6 +42,33 @@ class Metadatum(NamedTuple):
 
     key: str
     value: str | bytes
+
+
+class CallDetails(NamedTuple):
+    """The description of a call that an interceptor receives."""
+
+    method: str
+    invocation_metadata: tuple[Metadatum, ...]
+
+
+class AsyncRequests:
+    """The request stream of an async method. Unlike a generator, it can still be read after a read was cancelled."""
+
+    def __init__(self, context: ServicerContext) -> None:
+        self._context = context
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        request = await self._context._next_request(None)
+        if request is None:
+            raise StopAsyncIteration
+        return request
+
+    async def aclose(self) -> None:
+        async with aclosing(self._context._requests):
+            pass
 
 
 class BlockingRequests(itertools.chain[Any]):
@@ -78,15 +106,20 @@ class ServicerContext:
         self._details = ""
         self._trailers: Any = ()
         self._aborted: tuple[Any, str, Any] | None = None
+        self._read_error: RpcError | None = None
         self._callbacks: list[Callable[[], object]] = []
         self._waiting: set[Any] = set()
         self._is_done = self._is_cancelled = self._is_blocking = False
-        self._has_entered: bool | None = (
-            None  # only known for a call with interceptors, over MCP or with an idempotency key
-        )
+        # Whether the interceptors have let the call pass. This is only tracked over MCP or with an idempotency key.
+        self._has_entered: bool | None = None
         self._variables = contextvars.copy_context()  # the handler of another call may use this object
         self._task: asyncio.Task[Any] | None = None
         self._interrupted: asyncio.Future[None] = self._loop.create_future()
+
+    @property
+    def _dispatcher(self) -> Any:
+        server_context: Any = self._call.server_context
+        return server_context.locate()[1]
 
     # The request
 
@@ -147,7 +180,28 @@ class ServicerContext:
         return max(self._call.remaining_s(self._loop), 0.0)
 
     async def read(self) -> Any:
-        return await anext(self._requests, self._grpc.aio.EOF)
+        return await self._next_request(self._grpc.aio.EOF)
+
+    async def _next_request(self, default: object) -> Any:
+        """Return the next request, or `default` after the last one."""
+        try:
+            return await anext(self._requests, default)
+        except RpcError as error:
+            # Servicers often catch this error and assume that the caller has left. The call must still fail.
+            if self.is_active():
+                self._read_error = error
+                self._interrupt_later()
+            raise
+
+    def _request_stream(self) -> BlockingRequests | AsyncRequests:
+        return BlockingRequests(self._blocking_requests()) if self._is_blocking else AsyncRequests(self)
+
+    def _blocking_requests(self) -> Iterator[Any]:
+        try:
+            while (request := self._wait(self._next_request(None))) is not None:
+                yield request
+        except RpcError as error:
+            raise self._grpc.RpcError(error.message) from error
 
     # The response
 
@@ -201,9 +255,7 @@ class ServicerContext:
         self._aborted = self._aborted or (code, self._details, self._trailers)
         is_on_loop = threading.get_ident() == self._thread
         if asyncio.current_task() is not self._task if is_on_loop else serving() is None:
-            self._loop.call_soon_threadsafe(
-                lambda: self._loop.call_later(_UNWIND_S, self._interrupted.cancel)
-            )
+            self._loop.call_soon_threadsafe(self._interrupt_later)
         if self._is_blocking:
             raise Exception  # as in grpcio, because interceptors recognize an abort by this exact class
         raise self._grpc.aio.AbortError("the servicer aborted the call")
@@ -227,7 +279,7 @@ class ServicerContext:
         self._loop.call_soon_threadsafe(self._interrupted.cancel)
 
     def is_active(self) -> bool:
-        return not (self._is_done or self._aborted)
+        return not (self._is_done or self._aborted or self._read_error)
 
     def done(self) -> bool:
         return not self.is_active()
@@ -242,9 +294,8 @@ class ServicerContext:
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         self.add_callback(lambda: callback(self))
 
-    def _blocking_requests(self) -> Iterator[Any]:
-        while (request := self._wait(self.read())) is not self._grpc.aio.EOF:
-            yield request
+    def _interrupt_later(self) -> None:
+        self._loop.call_later(_UNWIND_S, self._interrupted.cancel)
 
     def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine on the event loop from another thread. Raises `grpc.RpcError` if the call ends first."""
@@ -279,8 +330,14 @@ class ServicerContext:
             except Exception:
                 logger.exception("%s: a callback of the servicer's context failed", self._call.method.path)
 
-    def _conclude(self) -> RpcError | None:
-        """Add the trailers to the response, and return the error for the status that the servicer has set."""
+    def _conclude(self, failure: BaseException | None) -> RpcError | None:
+        """Add the trailers to the response, and return the error for the status that the servicer has set.
+
+        Args:
+            failure: The exception that the servicer has raised.
+        """
+        if self._read_error is not None:
+            return self._read_error
         given, message, trailers = self._code, self._details, self._trailers
         # grpcio's blocking server accepts later changes.
         if self._aborted and not (self._is_blocking and given):
@@ -289,7 +346,8 @@ class ServicerContext:
         if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:  # from a relayed error
             self._add_metadata("trailers", own)
         number = given.value[0] if isinstance(given, self._grpc.StatusCode) else given
-        if not (number or self._aborted):
+        explains_failure = message and failure is not None and not isinstance(failure, RpcError)
+        if not (number or self._aborted or explains_failure):
             return None
         details = status_pb2.Status.FromString(dict(pairs).get(_DETAILS, b"")).details
         code = Code(number or Code.UNKNOWN)

@@ -1,0 +1,289 @@
+"""Runs the calls of a grpcio servicer: its interceptors, its threads and its streams."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import copy
+import functools
+import inspect
+import types
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import Executor
+from typing import Any
+
+from rpcfw._core.call_scope import call_thread, passed_guards
+from rpcfw._core.idempotency_keys import PACKED_KEY
+from rpcfw._core.interface import CallKind, MethodSpec, is_async
+from rpcfw._core.items import aclosing
+from rpcfw._core.results import context_of
+from rpcfw._core.text.repeats import counting_repeats
+from rpcfw._imports import import_module
+from rpcfw._server.executors import Executors, wait_for_abandoned
+from rpcfw._server.offload import run_in_thread, thread_items
+from rpcfw._server.servicers.context import CallDetails, ServicerContext, logger
+from rpcfw._server.servicers.spans import ServerSpans
+from rpcfw.errors import Code, RpcError
+
+Send = Callable[[Any], Awaitable[None]]
+
+
+_TURNS_TO_SEND = 2
+"""The event loop iterations that a written message needs to leave the connection's and the transport's buffers."""
+
+
+async def _refuse_write(_: Any) -> None:
+    raise TypeError("this method has one response; return it instead of writing or yielding it")
+
+
+class ServicerMethod:
+    """Runs the calls of one method as grpcio does: the interceptors choose a handler, which receives a context."""
+
+    def __init__(
+        self,
+        spec: MethodSpec,
+        written: Callable[..., Any],
+        interceptors: Sequence[Any],
+        spans: ServerSpans | None,
+    ) -> None:
+        self._grpc: Any = import_module("grpc")
+        self._spec = spec
+        self._path = f"/{spec.service}/{spec.name}"
+        self._interceptors = interceptors
+        self._spans = spans
+        kind = _kind(spec.kind.streams_in, spec.kind.streams_out)
+        create = getattr(self._grpc, f"{kind}_rpc_method_handler")
+        self._handler = create(written, spec.parameters[0].type.FromString, spec.result.SerializeToString)
+        self._is_blocking = _is_blocking(written)
+
+    async def stream(self, request: Any) -> AsyncIterator[Any]:
+        """Yield the responses of a call. The servicer waits until each one has been taken."""
+        queue: asyncio.Queue[Any] = asyncio.Queue()
+
+        async def send(item: Any) -> None:
+            queue.put_nowait(_copied(item))
+            await queue.join()
+            if not self._is_blocking:  # the servicer's next step may block the event loop
+                for _ in range(_TURNS_TO_SEND):
+                    await asyncio.sleep(0)
+
+        task = asyncio.create_task(self.run(request, send))
+        task.add_done_callback(queue.put_nowait)
+        try:
+            while (item := await queue.get()) is not task:
+                yield item
+                queue.task_done()
+            task.result()
+        finally:
+            if _cancel(task):
+                await wait_for_abandoned(task)
+            with contextlib.suppress(ValueError):  # release other tasks that are writing
+                while True:
+                    queue.task_done()
+
+    async def run(self, request: Any, send: Send = _refuse_write) -> Any:
+        """Return the response, or pass each response of a stream to `send`."""
+        context = ServicerContext(self._grpc, request if self._spec.kind.streams_in else _only(request), send)
+        handling = (
+            self._spans.trace(self._path, self._handle, context) if self._spans else self._handle(context)
+        )
+        # Cancellation waits for a thread, and the thread may wait for the context to end, so it needs its own task.
+        task = context._task = asyncio.create_task(handling)
+        try:
+            await asyncio.wait([task, context._interrupted], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            context._end(is_cancelled=not task.done())
+            await _stop_handler(task, context)
+        failure = task.exception() if task.done() and not task.cancelled() else None
+        status = context._conclude(failure)
+        _report_entry(context)
+        if status is None:
+            return task.result()
+        if failure is not None and not self._is_expected(failure, context):
+            counting_repeats(logger, self._spec.path, failure).error(
+                "%s: the servicer raised an exception", self._spec.path, exc_info=failure
+            )
+        raise status
+
+    def _is_expected(self, failure: BaseException, context: ServicerContext) -> bool:
+        """Return whether an exception only reports that the call has failed, so that it need not be logged."""
+        if context._read_error is not None and isinstance(failure, self._grpc.RpcError | RpcError):
+            return True
+        is_blocking_abort = type(failure) is Exception and not failure.args
+        return is_blocking_abort or isinstance(failure, self._grpc.aio.BaseError | NotImplementedError)
+
+    async def _handle(self, context: ServicerContext) -> Any:
+        if self._interceptors:
+            handler = await self._intercept(context)
+            self._check_handler(handler)
+            context._is_blocking = _is_blocking(_function_of(handler))
+        else:
+            handler = self._handler
+            context._is_blocking = self._is_blocking
+        request = (
+            context._request_stream() if handler.request_streaming else await context._next_request(None)
+        )
+        start = functools.partial(_function_of(handler), request, context)
+        if context._is_blocking:
+            async with _thread_for(context, handler) as thread:
+                if handler.response_streaming:
+                    return await _write_all(thread_items(thread, lambda: _copies(start())), context)
+                result = await _in_thread(thread, lambda: _copied(start()))
+        else:
+            result = start()
+        if inspect.isawaitable(result):
+            result = _copied(await result)
+        if isinstance(result, AsyncIterable):
+            return await _write_all(aiter(result), context)
+        return result
+
+    def _check_handler(self, handler: Any) -> None:
+        """Raise an error if the interceptors have returned no handler, or one that cannot be run."""
+        if handler is None:
+            raise RpcError(Code.UNIMPLEMENTED, f"{self._spec.path} is not available")
+        for name in ("request_deserializer", "response_serializer"):
+            if getattr(handler, name) not in (None, getattr(self._handler, name)):
+                raise TypeError(
+                    f"an interceptor replaced the {name}, which rpcfw does not run; wrap the handler instead"
+                )
+
+    async def _intercept(self, context: ServicerContext) -> Any:
+        """Run the interceptors, and return the handler that they choose."""
+        handler = self._handler
+        has_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
+        is_own = context._call.method.path == self._spec.path  # another method may call this one directly
+        if is_own and (has_key or hasattr(context_of(context._call), "in_guards")):
+            kind = _kind(handler.request_streaming, handler.response_streaming)
+            handler = handler._replace(**{kind: _reporting_entry(getattr(handler, kind), context)})
+            context._has_entered = False
+
+        def find(details: Any) -> Any:
+            return handler if details.method == self._path else None
+
+        async def find_async(details: Any) -> Any:
+            return find(details)
+
+        is_blocking = not is_async(self._interceptors[0].intercept_service)
+        proceed: Any = find if is_blocking else find_async
+        for each in reversed(self._interceptors):
+            proceed = functools.partial(each.intercept_service, proceed)
+        start = functools.partial(proceed, CallDetails(self._path, context.invocation_metadata()))
+        if is_blocking:
+            return await _in_thread(_guard_thread(context) or context._dispatcher.executors.threads(), start)
+        return await start()
+
+
+def _guard_thread(context: ServicerContext) -> Executor | None:
+    """Return the thread that a sync guard has reserved for the call, if there is one."""
+    owner, thread = call_thread.get()
+    return thread if owner is context._call.server_context else None
+
+
+def _thread_for(context: ServicerContext, handler: Any) -> contextlib.AbstractAsyncContextManager[Executor]:
+    """Select the executor for a sync method. A stream keeps one thread until it ends."""
+    if (thread := _guard_thread(context)) is not None:
+        return contextlib.nullcontext(thread)
+    executors: Executors = context._dispatcher.executors
+    if handler.request_streaming or handler.response_streaming:
+        return executors.servicer_threads().lend_thread()
+    return contextlib.nullcontext(executors.servicer_threads())
+
+
+def _report_entry(context: ServicerContext) -> None:
+    """Record whether the interceptors have rejected a call, in the same way as for guards."""
+    if context._has_entered is False:
+        passed_guards.set(False)  # an idempotency key must not keep an interceptor's rejection
+    if context._has_entered is not None and hasattr(own := context_of(context._call), "in_guards"):
+        own.in_guards = not context._has_entered
+
+
+def _reporting_entry(written: Any, call: ServicerContext) -> Any:
+    """Wrap a method, so that a call knows whether its interceptors let it pass. Interceptors can still inspect it."""
+
+    def enter(*arguments: Any, **named: Any) -> Any:
+        call._has_entered = True
+        return function(*arguments, **named)
+
+    async def enter_async(*arguments: Any, **named: Any) -> Any:
+        return await enter(*arguments, **named)
+
+    def enter_stream(*arguments: Any, **named: Any) -> Iterator[Any]:
+        yield from enter(*arguments, **named)
+
+    async def enter_async_stream(*arguments: Any, **named: Any) -> AsyncIterator[Any]:
+        async with aclosing(enter(*arguments, **named)) as items:
+            async for item in items:
+                yield item
+
+    function = written.__func__ if inspect.ismethod(written) else written
+    wrapper: Any = enter_async if is_async(written) else enter
+    if inspect.isasyncgenfunction(written):
+        wrapper = enter_async_stream
+    elif inspect.isgeneratorfunction(written):
+        wrapper = enter_stream
+    wrapper = functools.wraps(function)(wrapper)
+    return types.MethodType(wrapper, written.__self__) if inspect.ismethod(written) else wrapper
+
+
+def _function_of(handler: Any) -> Any:
+    return getattr(handler, _kind(handler.request_streaming, handler.response_streaming))
+
+
+def _is_blocking(function: Callable[..., Any]) -> bool:
+    return not (is_async(function) or inspect.isasyncgenfunction(function))
+
+
+def _kind(*streams: bool) -> str:
+    return "_".join("stream" if each else "unary" for each in streams)
+
+
+async def _in_thread(executor: Executor, work: Callable[[], Any]) -> Any:
+    """Run `work` in a thread, and keep the context variables that it sets."""
+    variables = contextvars.copy_context()
+    result = await run_in_thread(executor, functools.partial(variables.run, work))
+    for variable, value in variables.items():
+        variable.set(value)
+    return result
+
+
+def _copied(response: Any) -> Any:
+    """Copy a response. grpcio serializes it at once, so a servicer may reuse the message for another caller."""
+    return copy.deepcopy(response) if hasattr(response, "DESCRIPTOR") else response
+
+
+def _copies(responses: Any) -> Any:
+    def generate() -> Iterator[Any]:
+        try:
+            yield from map(_copied, responses or ())
+        finally:
+            if hasattr(responses, "close"):
+                responses.close()
+
+    return responses if isinstance(responses, AsyncIterable) else generate()
+
+
+async def _only(request: Any) -> AsyncIterator[Any]:
+    yield request
+
+
+async def _write_all(responses: AsyncIterator[Any], context: ServicerContext) -> None:
+    async with aclosing(responses) as items:
+        async for item in items:
+            await context.write(item)
+
+
+async def _stop_handler(task: asyncio.Task[Any], context: ServicerContext) -> None:
+    """Cancel a handler that is still running, and wait for its thread."""
+    if not _cancel(task):
+        return
+    if context._read_error is None:
+        await wait_for_abandoned(task)
+    else:  # the thread may wait forever for a reader thread that has failed, so only a shutdown waits for it
+        context._dispatcher.background.track(task)
+
+
+def _cancel(task: asyncio.Task[Any]) -> bool:
+    """Cancel a task, and keep asyncio from logging its exception. Returns False if it has already ended."""
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task.cancel()
