@@ -1,7 +1,7 @@
-"""The client for synchronous code: scripts, notebooks, synchronous web applications.
+"""The client and server for synchronous code: scripts, notebooks, synchronous web applications.
 
-Its event loop runs in a separate thread, and any number of threads may use its stubs. Each call costs two thread
-switches, so asynchronous code should use the asynchronous client.
+Each runs its event loop in a separate thread. Any number of threads may use a client's stubs. Each call costs two
+thread switches, so asynchronous code should use the asynchronous client.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ from rpcfw._core.metadata import MetadataChanges, MetadataPairs
 from rpcfw._core.observers.observer import Observer
 from rpcfw._imports import _keeper
 from rpcfw._protocols.calls.stub import Stub, bind_arguments, caller_for
+from rpcfw._protocols.dispatcher import ServerProtocol
 from rpcfw._protocols.native.client.options import ConnectionOptions
+from rpcfw._protocols.native.server.limits import Limits
+from rpcfw._server.blocking import BlockingServer
+from rpcfw._server.lifespan import Lifespans
 from rpcfw._server.references.proxies import Handle, Proxy, release
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, Origin, RpcError
@@ -45,7 +49,7 @@ from rpcfw.middleware import Retry
 from rpcfw.registry import Registry
 from rpcfw.transport import Transport
 
-__all__ = ["BlockingClient", "BlockingStub", "connect"]
+__all__ = ["BlockingClient", "BlockingServer", "BlockingStub", "connect", "serve"]
 
 T = TypeVar("T")
 _END = object()
@@ -525,6 +529,50 @@ def connect(  # noqa: PLR0913  # the arguments of a client
             rules=rules,
         )
     )
+
+
+@explains_names
+def serve(  # noqa: PLR0913  # mirrors the arguments of Server
+    *implementations: Any,
+    listen: str | Endpoint | Sequence[str | Endpoint] = "tcp://127.0.0.1:0",
+    middleware: Sequence[Middleware] = (),
+    limits: Limits | None = None,
+    grace_s: float = 10.0,
+    dev: bool = False,
+    transports: Mapping[str, Transport] | None = None,
+    observers: Sequence[Observer] = (),
+    lifespan: Lifespans = None,
+    protocols: Sequence[ServerProtocol] = (),
+    callback_middleware: Sequence[Middleware] = (),
+    readiness: Sequence[Callable[[], object]] = (),
+) -> BlockingServer:
+    """Create a server for synchronous code. Takes the same arguments as `rpcfw.serve`.
+
+    It starts listening when you call `start`, or enter it with `with`.
+
+    Example:
+        ```python
+        with rpcfw.blocking.serve(Shop(), listen="tcp://127.0.0.1:7000") as server:
+            server.wait_closed()
+        ```
+    """
+    from rpcfw._server.server import serve as serve_async  # a client does not need to load the server
+
+    server = serve_async(
+        *implementations,
+        listen=listen,
+        middleware=middleware,
+        limits=limits,
+        grace_s=grace_s,
+        dev=dev,
+        transports=transports,
+        observers=observers,
+        lifespan=lifespan,
+        protocols=protocols,
+        callback_middleware=callback_middleware,
+        readiness=readiness,
+    )
+    return BlockingServer(server)
 
 
 _keeper.keep(__name__)

@@ -16,6 +16,7 @@ from typing import Any
 from rpcfw._core.call import current_call
 from rpcfw._core.interface import idempotent, local, service
 from rpcfw._core.runtime.notifier import Notifier
+from rpcfw._core.runtime.running_loop import running_loop
 from rpcfw._imports import _keeper
 from rpcfw.errors import Code, RpcError
 
@@ -125,7 +126,7 @@ class Health:
     def set(self, service: str, status: Status) -> None:
         """Set the status of a service, or of all services if the name is empty.
 
-        Call this on the server's event loop. Clients receive the status through heartbeats, and send their calls to
+        You can call this from any thread. Clients receive the status through heartbeats, and send their calls to
         other servers while the service is NOT_SERVING.
 
         You can also set a name that is not a service, such as ``liveness``. It does not affect the server's status.
@@ -145,7 +146,11 @@ class Health:
                 f"unknown service {service!r} on this server; available services: {self._known()}; "
                 "for a status of your own, use a lowercase name that resembles none of them"
             )
-        self._changed.notify()
+        loop = None if self._dispatcher is None else self._dispatcher._loop
+        if loop is not None and loop.is_running() and loop is not running_loop():
+            loop.call_soon_threadsafe(self._changed.notify)
+        else:
+            self._changed.notify()
 
     @local
     def services(self) -> list[str]:
