@@ -28,7 +28,7 @@ class Endpoint:
 
     Attributes:
         scheme: The transport: ``tcp``, ``tls``, ``unix``, ``mem`` or ``udp``.
-            A client can also use ``grpc`` or ``grpcs``.
+            ``grpc`` and ``grpcs`` select gRPC over TCP and TLS.
         host: The host name or IP address. Empty for ``unix``, and the endpoint's name for ``mem``.
         port: The port. When listening, 0 picks a free port. Always 0 for ``unix`` and ``mem``.
         path: The socket path for ``unix``, and empty otherwise.

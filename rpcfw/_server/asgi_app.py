@@ -70,6 +70,7 @@ class AsgiApp:
         options = {"listen": [], **self._options, "protocols": [http, *self._options.get("protocols", ())]}
         transactions = options.pop("transactions", None)
         server = (serve if transactions is None else transactions.serve)(*self._implementations, **options)
+        server._host.is_mounted = True
         attached: Any = server.protocols[0]
         return server, attached
 

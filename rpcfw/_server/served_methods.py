@@ -58,6 +58,15 @@ class ServedMethods:
         own.compiled.extend(added.compiled[1:])
         self.by_name.update(other.by_name)
 
+    def hide_from_native_clients(self, service: str) -> None:
+        """Remove a service from the handshake, and reject its method numbers. Other protocols can still call it."""
+        table = self.table
+        _, methods = cast(dict[str, Any], table.hello.services).pop(service, ("", {}))
+        for method in methods.values():
+            table.entries[method.id] = None
+            if table.compiled:
+                table.compiled[method.id] = None
+
 
 def serve_methods(
     served: Sequence[tuple[Any, ServiceSpec]],

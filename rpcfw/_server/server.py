@@ -35,7 +35,7 @@ from rpcfw._protocols.dispatcher import Dispatcher, ServerProtocol
 from rpcfw._protocols.dispatcher.gate import Gate
 from rpcfw._protocols.dispatcher.host import BuiltinProtocol, Host
 from rpcfw._protocols.native.busy_poller import BusyPoller
-from rpcfw._protocols.native.datagram import Datagrams, has_transport
+from rpcfw._protocols.native.datagram import Datagrams
 from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.server.connections import ServerConnections
 from rpcfw._protocols.native.server.limits import Limits
@@ -43,6 +43,7 @@ from rpcfw._server.background import Background
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.executors import Executors
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, Lifespans, sources_of
+from rpcfw._server.ports import apply_reflection, check_grpc_ports, listenable
 from rpcfw._server.processes.process_calls import start_pool
 from rpcfw._server.readiness import check_readiness, polling
 from rpcfw._server.references.objects import ExportedObjects
@@ -57,7 +58,6 @@ from rpcfw.transport import (
     TlsTransport,
     Transport,
     default_transports,
-    without_overlap,
 )
 
 logger = get_logger("rpcfw")
@@ -143,7 +143,7 @@ class Server:
         self.limits, middleware = configured(limits or Limits(), middleware)
         self.grace_s = grace_s
         self._transports = dict(transports or default_transports())
-        self._listen = self._listenable(listen)
+        self._listen = listenable(listen, self._transports)
         self._own_lifespans = sources_of(lifespan)
         self._has_user_lifespan = bool(self._own_lifespans)  # `Transactions.serve` passes one of its own
         self.implementations = implementations
@@ -295,7 +295,7 @@ class Server:
                 if isinstance(transport, TcpTransport | TlsTransport):
                     self._transports[scheme] = transport.sharing_ports()
         if listen:
-            self._listen = self._listenable(listen)
+            self._listen = listenable(listen, self._transports)
         if grace_s is not None:
             self.grace_s = grace_s
         if dev:
@@ -358,6 +358,7 @@ class Server:
         return self
 
     async def _start(self) -> None:
+        check_grpc_ports(self._listen, self._host)
         if self._lifespan is None:
             await self._open()
             return
@@ -386,6 +387,7 @@ class Server:
             raise RuntimeError("this server has been shut down and cannot be restarted; create a new server")
 
     async def _open(self) -> None:
+        apply_reflection(self._listen, self._host, self._methods)
         begun: list[ServerProtocol] = []
         for monitor in self._raft_monitors():
             monitor.report_readiness(functools.partial(self.health._set_ready, monitor.address))
@@ -399,9 +401,9 @@ class Server:
             if self._local_transport is not None:
                 await self._connections.listen_locally(Endpoint.parse(LOCAL_URL), self._local_transport)
             for endpoint in self._listen:
-                if endpoint.scheme in self._transports:
+                if endpoint.transport.scheme in self._transports:
                     accept = self._host.detect(endpoint, self._connections.accept)
-                    transport = self._transports[endpoint.scheme]
+                    transport = self._transports[endpoint.transport.scheme]
                     await self._connections.listen(self._host.with_alpn(endpoint), transport, accept)
                 else:
                     await self._datagrams.listen(endpoint)
@@ -474,20 +476,6 @@ class Server:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.drain()
-
-    def _listenable(self, listen: Sequence[str | Endpoint]) -> list[Endpoint]:
-        endpoints = without_overlap([Endpoint.parse(endpoint) for endpoint in listen])
-        for endpoint in endpoints:
-            if endpoint.scheme in ("grpc", "grpcs"):
-                raise ValueError(
-                    f"cannot listen on {endpoint.address}; listen on {endpoint.transport.address}, and enable gRPC "
-                    "with --grpc or protocols=[rpcfw.grpc.Grpc()]"
-                )
-            if not has_transport(endpoint, self._transports):
-                raise ValueError(
-                    f"cannot listen on {endpoint}: no transport is configured for {endpoint.scheme}://"
-                )
-        return endpoints
 
     def _report_load(self) -> dict[str, Any]:
         load: dict[str, Any] = {
@@ -564,6 +552,7 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
     Args:
         implementations: instances of `@rpcfw.service` classes or of generated skeletons.
         listen: one or more endpoints. Port 0 selects a free port, which you can read from `server.endpoint`.
+            A ``grpc://`` or ``grpcs://`` endpoint only speaks gRPC, and requires ``protocols=[Grpc()]``.
         middleware: wraps every handler. The first item is the outermost.
         limits: resource limits and connection timeouts. See `Limits`.
         grace_s: how long a graceful shutdown waits for calls in progress, in seconds.

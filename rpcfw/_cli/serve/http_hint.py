@@ -34,7 +34,7 @@ def http_hint(http: Http, specs: list[ServiceSpec], tls_options: str, *, uses_to
     suggest = _rest_request if http.rest_only else _request
     request = next(filter(None, (suggest(spec, url, uses_tokens=uses_tokens) for spec in specs)), "")
     lines = [f"HTTP: {', '.join(http.endpoints)}", *([f"with curl: {curl} {request}"] if request else [])]
-    if http.has_docs and not is_unix:
+    if http._gateway.docs_paths and not is_unix:
         note = "" if importlib.util.find_spec("swagger_ui") else " (requires rpcfw[http])"
         lines.append(f"API docs: {url}/docs{note}")
     return lines

@@ -25,7 +25,7 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
         OSError: If the port is in use.
         CommandError: If this kind of endpoint cannot be shared between processes.
     """
-    if endpoint.scheme not in ("tcp", "tls"):
+    if endpoint.transport.scheme not in ("tcp", "tls"):
         raise CommandError(
             f"{endpoint} cannot be shared by several processes; use a tcp:// or tls:// endpoint, or omit --workers",
             Exit.USAGE,

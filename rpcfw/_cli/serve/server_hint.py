@@ -36,6 +36,8 @@ def hint_of(server: Server) -> str:
     sample = sample_call(service_schema(spec), _address(server.endpoint))
     tls, login = tls_options([str(endpoint) for endpoint in server.listen]), _login_options(server.middleware)
     lines = [sample + tls + login]
+    if not all(protocol.has_reflection for protocol in server._host.shared_protocols):
+        lines = ["use a client that has the interface, because reflection is off"]
     if server.protocols:
         from rpcfw._cli.serve.http_hint import http_hint
         from rpcfw._protocols.http.listening import HttpProtocol
@@ -87,7 +89,7 @@ def _grpc_hint(*arguments: Any, uses_tokens: bool) -> list[str]:
 def tls_options(listen: Sequence[str]) -> str:
     """Return the TLS command line options for connecting to the server, inferred from its certificate files."""
     for endpoint in map(Endpoint.parse, listen):
-        if endpoint.scheme != "tls":
+        if endpoint.transport.scheme != "tls":
             continue
         config = TlsConfig.from_endpoint(endpoint)
         roots = config.ca or (
@@ -120,5 +122,7 @@ def _each(middleware: Iterable[Any]) -> Iterator[Any]:
 
 
 def _address(endpoint: Endpoint) -> str:
+    if endpoint.is_grpc and not endpoint.port:
+        return f"{endpoint.address}?protocol=grpc"
     host = LOOPBACK.get(endpoint.host)
     return endpoint.address if host is None else f"{endpoint.scheme}://{host}:{endpoint.port}"

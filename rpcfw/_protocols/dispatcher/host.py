@@ -68,10 +68,12 @@ class BuiltinProtocol(abc.ABC):
     Attributes:
         alpn: The protocols to offer in TLS handshakes. A protocol that offers more of them sees connections first.
         listen: The protocol's own endpoint, or None if it shares the server's ports.
+        has_reflection: Whether callers may read the interfaces on the protocol's ports.
     """
 
     alpn: tuple[str, ...] = ()
     listen: Endpoint | None = None
+    has_reflection = True
 
     def with_alpn(self, endpoint: Endpoint) -> Endpoint:
         """Return a TLS endpoint with the label that makes it offer this protocol. Other endpoints are unchanged."""
@@ -83,6 +85,9 @@ class BuiltinProtocol(abc.ABC):
         """Return the object that a new server attaches."""
         return self
 
+    def _hide_interfaces(self) -> None:  # noqa: B027  # optional
+        """Stop describing the interfaces, because another protocol has turned reflection off on the same ports."""
+
     @abc.abstractmethod
     def attach(self, host: Host) -> None:
         """Store the server's resources and validate its methods. Called when the server is created."""
@@ -90,6 +95,14 @@ class BuiltinProtocol(abc.ABC):
     @abc.abstractmethod
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an asyncio protocol for a connection that starts with `first`, or None if this protocol does not."""
+
+
+class GrpcProtocol(BuiltinProtocol):
+    """The part of `Grpc` that a server uses for its ``grpc://`` addresses, without importing the grpc extra."""
+
+    @abc.abstractmethod
+    def _accept_only_grpc(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
+        """Return the asyncio protocol for a connection that rejects everything but gRPC."""
 
 
 @dataclasses.dataclass(eq=False)
@@ -103,6 +116,7 @@ class Host:
         endpoints: Returns the endpoints that the server listens on.
         native_connections: Returns the number of open connections of the native protocol.
         shares_ports: Whether other worker processes listen on the same ports.
+        is_mounted: Whether an ASGI server also passes requests to the protocols.
         protocols: The built-in protocols that are enabled.
         connections: The open connections that do not use the native protocol.
     """
@@ -117,6 +131,7 @@ class Host:
     native_connections: Callable[[], int]
     implementations: Mapping[str, object]
     shares_ports: bool = False
+    is_mounted: bool = False
     protocols: list[BuiltinProtocol] = dataclasses.field(default_factory=list)
     connections: ConnectionSet = dataclasses.field(default_factory=ConnectionSet)
 
@@ -129,6 +144,16 @@ class Host:
         """The number of further connections that the server accepts. Negative if it is over its limit."""
         return self.limits.max_connections - len(self.connections) - self.native_connections()
 
+    @property
+    def shared_protocols(self) -> list[BuiltinProtocol]:
+        """The protocols that have no address of their own."""
+        return [protocol for protocol in self.protocols if protocol.listen is None]
+
+    @property
+    def shared_grpc(self) -> GrpcProtocol | None:
+        """The protocol that serves gRPC on the server's ports, if there is one."""
+        return next((each for each in self.shared_protocols if isinstance(each, GrpcProtocol)), None)
+
     def add(self, protocol: BuiltinProtocol) -> None:
         """Enable a protocol. Raises InterfaceError if it cannot serve one of the methods."""
         protocol.attach(self)
@@ -136,15 +161,18 @@ class Host:
 
     def with_alpn(self, endpoint: Endpoint) -> Endpoint:
         """Return an endpoint of the server with the TLS options that the protocols on that port need."""
-        shared = next((protocol for protocol in self.protocols if protocol.listen is None), None)
-        return endpoint if shared is None else shared.with_alpn(endpoint)
+        shared = self.shared_protocols
+        return shared[0].with_alpn(endpoint) if shared else endpoint
 
     def detect(
         self, endpoint: Endpoint, native: Callable[[], asyncio.BufferedProtocol]
     ) -> Callable[[], asyncio.BufferedProtocol]:
         """Return a protocol factory for a listener, which selects each connection's protocol by its first bytes."""
+        only_grpc = self.shared_grpc if endpoint.is_grpc else None
 
         def select(first: bytes) -> asyncio.BufferedProtocol:
+            if only_grpc is not None:
+                return only_grpc._accept_only_grpc(endpoint)
             if first[2:4] != b"\0\0":
                 for protocol in self.protocols:
                     if (selected := protocol.accept(first, endpoint)) is not None:

@@ -14,7 +14,7 @@ from rpcfw._core.endpoint import Endpoint, plain_url
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
-from rpcfw._protocols.dispatcher.host import BuiltinProtocol, Host
+from rpcfw._protocols.dispatcher.host import BuiltinProtocol, GrpcProtocol, Host
 from rpcfw._protocols.dispatcher.tasks import may_nest
 from rpcfw._protocols.http.compiled.connection import CompiledConnection
 from rpcfw._protocols.http.compiled.plans import Planner
@@ -64,6 +64,8 @@ class HttpProtocol(BuiltinProtocol):
             endpoints: Sequence[Endpoint] = [] if self._listener is None else [self._listener.endpoint]
         else:
             endpoints = self._host.endpoints() if hasattr(self, "_host") else []
+            if not isinstance(self, GrpcProtocol):
+                endpoints = [endpoint for endpoint in endpoints if not endpoint.is_grpc]
         if self._latest is not None and (not endpoints or self._host.connections.closed):
             return self._latest.endpoints
         return [_url_of(endpoint, self.schemes) for endpoint in endpoints if endpoint.scheme != "udp"]
@@ -184,7 +186,9 @@ class HttpProtocol(BuiltinProtocol):
             *self._host.endpoints(),
             *(each.listen for each in self._host.protocols if each is not self),
         ):
-            is_same_port = other is not None and other.scheme in _TRANSPORTS and other.port == endpoint.port
+            is_same_port = (
+                other is not None and other.transport.scheme in _TRANSPORTS and other.port == endpoint.port
+            )
             if other and is_same_port and await addresses(other) & await addresses(endpoint):
                 raise ValueError(
                     f"two protocols listen at {endpoint.address}; to share a port, omit their own addresses"

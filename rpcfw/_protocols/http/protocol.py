@@ -12,6 +12,7 @@ from rpcfw._core.checks.arguments import check_function, check_objects
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec
 from rpcfw._core.interface.dependencies import warn_once
+from rpcfw._core.reflection import REFLECTION
 from rpcfw._protocols.dispatcher.compiled import compiled_dispatch
 from rpcfw._protocols.dispatcher.host import Host
 from rpcfw._protocols.http.compiled.plans import Planner
@@ -126,6 +127,12 @@ class Http(HttpProtocol):
         self._report_skipped_routes()
         docs = self._docs(host) if self.has_docs else None
         self._gateway = Gateway(host, self._encodings, docs, self._operations)
+
+    def _hide_interfaces(self) -> None:
+        def operations(method: MethodSpec) -> list[Operation]:
+            return [] if method.service == REFLECTION else self._operations(method)
+
+        self._gateway = Gateway(self._host, self._encodings, None, operations)
 
     def _docs(self, host: Host) -> Docs:
         options = self._document_options

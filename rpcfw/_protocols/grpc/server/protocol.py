@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
 from rpcfw._core.endpoint import Endpoint
@@ -10,7 +11,7 @@ from rpcfw._core.failures.public import with_advice
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._protocols.dispatcher import Dispatcher, ServedMethod
-from rpcfw._protocols.dispatcher.host import Host, ProtocolDetector
+from rpcfw._protocols.dispatcher.host import GrpcProtocol, Host, ProtocolDetector
 from rpcfw._protocols.grpc.http2.server import Http2Connection, Http2Exchange
 from rpcfw._protocols.grpc.messages import ENCODINGS
 from rpcfw._protocols.grpc.server.calls import GrpcCall
@@ -40,11 +41,12 @@ _UNKNOWN_CODEC = ConnectUnary(JSON)
 _UNKNOWN_CODEC.is_supported = False
 
 
-class Grpc(HttpProtocol):
+class Grpc(HttpProtocol, GrpcProtocol):
     """A server protocol that serves every method over gRPC, and over gRPC-Web and Connect for browsers.
 
     The server's middleware, limits, observers and graceful shutdown apply to gRPC calls too. If the server also has
-    `rpcfw.http.Http` on the same port, its routes are available over HTTP/2 as well.
+    `rpcfw.http.Http` on the same port, its routes are available over HTTP/2 as well. For a port that speaks only gRPC,
+    pass a ``grpc://`` or ``grpcs://`` address to `rpcfw.serve`.
 
     Args:
         listen: A separate address for gRPC, such as ``"127.0.0.1:50051"`` or any endpoint URL. By default, gRPC shares
@@ -53,7 +55,8 @@ class Grpc(HttpProtocol):
         allowed_hosts: The names to accept in the Host header of gRPC-Web and Connect requests. See `Http`.
         gzip: Whether to compress messages of 1 KiB or more for all clients that accept gzip. By default, a response is
             compressed only if its request was.
-        reflection: Whether to provide gRPC server reflection.
+        reflection: Whether callers can read the interfaces. On a shared port, False also turns off `rpcfw.Reflection`
+            and the OpenAPI document.
         cors_credentials: Whether the origins in `cors_origins` may send cookies.
         expose: The services and methods to serve, and to list in reflection. See `Http`.
         trusted_proxies: The proxies that may report the caller's address. See `Http`.
@@ -128,6 +131,19 @@ class Grpc(HttpProtocol):
     def accept_own(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the asyncio protocol for a new connection to the protocol's own endpoint."""
         return ProtocolDetector(self._host, lambda first: self._connection(first, endpoint))
+
+    def _accept_only_grpc(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
+        settings = dataclasses.replace(self.settings(endpoint.transport), application=self._handle_only_grpc)
+        return Http2Connection(settings, self._host.dispatcher.settings, _fail_request)
+
+    def _handle_only_grpc(self, exchange: Exchange) -> None:
+        dialect = dialect_of(exchange.headers.get("content-type", ""))
+        if dialect is None or dialect.is_for_browsers:
+            send_error(
+                exchange, HttpError(415, "this port only serves gRPC; use Content-Type: application/grpc")
+            )
+        else:
+            self.handle(exchange)
 
     def _connection(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         if first.startswith(b"PRI "):

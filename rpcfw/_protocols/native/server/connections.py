@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Callable, Iterator, Sized
+from types import MappingProxyType
 from typing import Any
 
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import ALPN, Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.native.resources import Resources
@@ -56,6 +58,7 @@ class ServerConnections:
         self._report_load = report_load
         self._others = others
         self._listeners: list[Listener] = []
+        self.endpoints: tuple[Endpoint, ...] = ()  # with their actual ports
         self._open: dict[ServerConnection, float] = {}
         self.leaving: dict[ServerConnection, float] = {}
         self._emptied = asyncio.Event()
@@ -70,14 +73,15 @@ class ServerConnections:
     def __len__(self) -> int:
         return len(self._open)
 
-    @property
-    def endpoints(self) -> tuple[Endpoint, ...]:
-        """The listening endpoints, with their actual ports."""
-        return tuple(listener.endpoint for listener in self._listeners)
-
     async def listen(self, endpoint: Endpoint, transport: Transport, accept: ReceiverFactory) -> None:
         """Listen on an additional endpoint. `accept` creates the asyncio protocol for each connection."""
-        self._listeners.append(await transport.listen(endpoint, accept))
+        listener = await transport.listen(endpoint.transport, accept)
+        self._listeners.append(listener)
+        bound = listener.endpoint
+        if endpoint.is_grpc:  # undo `endpoint.transport`, so that clients and registries get a gRPC URL
+            labels = {name: value for name, value in bound.labels.items() if name != ALPN}
+            bound = dataclasses.replace(bound, scheme=endpoint.scheme, labels=MappingProxyType(labels))
+        self.endpoints += (bound,)
 
     async def listen_locally(self, endpoint: Endpoint, transport: Transport) -> None:
         """Accept the server's calls to itself. They work until `cut_off`, because running handlers may need them."""
@@ -105,6 +109,7 @@ class ServerConnections:
             listener.close()
         if forget:
             self._listeners.clear()
+            self.endpoints = ()
 
     def send_away(self) -> None:
         """Notify all connected clients that the server is shutting down, so that they send new calls elsewhere."""
