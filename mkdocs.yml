@@ -128,6 +128,7 @@ nav:
       - reference/api.md
       - reference/messages.md
       - reference/calls.md
+      - reference/servicers.md
       - reference/command-line.md
       - reference/options.md
       - reference/configuration-keys.md

@@ -2,6 +2,8 @@
 
 import re
 import runpy
+import subprocess
+import sys
 from pathlib import Path
 
 import grpc
@@ -13,11 +15,31 @@ from examples.ports import free_port
 
 HERE = Path(__file__).parent
 TOKEN = [("authorization", "Bearer secret")]
+SYNC_PROGRAM = """
+import sys
+from concurrent import futures
+
+import grpc
+import notes_pb2, notes_pb2_grpc
+
+class Notes(notes_pb2_grpc.NotesServicer):
+    def Get(self, request, context):
+        return notes_pb2.Note(text=request.name)
+
+def serve(address):
+    server = grpc.server(futures.ThreadPoolExecutor(max_workers=10))
+    notes_pb2_grpc.add_NotesServicer_to_server(Notes(), server)
+    server.add_insecure_port(address)
+    server.start()
+    server.wait_for_termination()
+
+serve(sys.argv[1])
+"""
 
 
-def migrated(source):
+def migrated(source, diff=1):
     guide = (HERE.parents[3] / "docs/recipes/migrating-from-grpcio.md").read_text("utf-8")
-    for hunk in re.search(r"```diff\n(.*?)```", guide, re.DOTALL)[1].split("...\n"):
+    for hunk in re.findall(r"```diff\n(.*?)```", guide, re.DOTALL)[diff].split("...\n"):
         old, new = ("".join(line[1:] for line in hunk.splitlines(True) if line[0] != sign) for sign in "+-")
         assert source.count(old) == 1
         source = source.replace(old, new)
@@ -30,6 +52,23 @@ async def stub(request, notes, tmp_path):
     address = f"127.0.0.1:{free_port()}"
     async with runpy.run_path(path)["running"](address), grpc.aio.insecure_channel(address) as channel:
         yield notes.stubs.NotesStub(channel)
+
+
+@pytest.mark.slow
+def test_a_sync_program_serves_after_the_change(notes):
+    address = f"127.0.0.1:{free_port()}"
+    command = [sys.executable, "-c", migrated(SYNC_PROGRAM, diff=0), address]
+    with (
+        subprocess.Popen(command, cwd=Path(notes.pb2.__file__).parent) as program,
+        grpc.insecure_channel(address) as channel,
+    ):
+        try:
+            assert (
+                notes.stubs.NotesStub(channel).Get(notes.Note(name="a"), wait_for_ready=True, timeout=60).text
+                == "a"
+            )
+        finally:
+            program.kill()
 
 
 async def test_all_four_call_kinds(stub, notes):
