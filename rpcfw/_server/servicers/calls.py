@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import contextvars
 import copy
@@ -18,6 +19,7 @@ from rpcfw._core.idempotency_keys import PACKED_KEY
 from rpcfw._core.interface import CallKind, MethodSpec, is_async
 from rpcfw._core.items import aclosing
 from rpcfw._core.results import context_of
+from rpcfw._core.runtime.notifier import Notifier
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._imports import import_module
 from rpcfw._server.executors import Executors, wait_for_abandoned
@@ -59,28 +61,38 @@ class ServicerMethod:
 
     async def stream(self, request: Any) -> AsyncIterator[Any]:
         """Yield the responses of a call. The servicer waits until each one has been taken."""
-        queue: asyncio.Queue[Any] = asyncio.Queue()
+        loop = asyncio.get_running_loop()
+        pending = collections.deque[
+            tuple[Any, asyncio.Future[None]]
+        ]()  # each response, and its writer's future
+        changed = Notifier()
 
-        async def send(item: Any) -> None:
-            queue.put_nowait(_copied(item))
-            await queue.join()
-            if not self._is_blocking:  # the servicer's next step may block the event loop
-                for _ in range(_TURNS_TO_SEND):
-                    await asyncio.sleep(0)
+        def send(response: Any) -> asyncio.Future[None]:
+            sent = loop.create_future()
+            pending.append((_copied(response), sent))
+            changed.notify()
+            return sent
 
+        turns = (
+            0 if self._is_blocking else _TURNS_TO_SEND
+        )  # an async method's next step may block the event loop
         task = asyncio.create_task(self.run(request, send))
-        task.add_done_callback(queue.put_nowait)
+        task.add_done_callback(lambda _: changed.notify())
         try:
-            while (item := await queue.get()) is not task:
-                yield item
-                queue.task_done()
+            while pending or not task.done():
+                if not pending:
+                    await changed.next_change()
+                    continue
+                response, sent = pending[0]
+                yield response
+                pending.popleft()
+                _complete_after(turns, sent)
             task.result()
         finally:
             if _cancel(task):
                 await wait_for_abandoned(task)
-            with contextlib.suppress(ValueError):  # release other tasks that are writing
-                while True:
-                    queue.task_done()
+            for _, sent in pending:  # other tasks may still be writing
+                _complete_after(0, sent)
 
     async def run(self, request: Any, send: Send = _refuse_write) -> Any:
         """Return the response, or pass each response of a stream to `send`."""
@@ -125,6 +137,8 @@ class ServicerMethod:
             context._request_stream() if handler.request_streaming else await context._next_request(None)
         )
         start = functools.partial(_function_of(handler), request, context)
+        if context._is_blocking and _sends_by_callback(handler):
+            return await _run_with_callback(start, context)
         if context._is_blocking:
             async with _thread_for(context, handler) as thread:
                 if handler.response_streaming:
@@ -174,6 +188,28 @@ class ServicerMethod:
         return await start()
 
 
+def _sends_by_callback(handler: Any) -> bool:
+    """Return whether a sync method can stream without holding a thread, as `HealthServicer.Watch` does."""
+    return (
+        bool(handler.response_streaming)
+        and getattr(_function_of(handler), "experimental_non_blocking", False) is True
+    )
+
+
+async def _run_with_callback(start: Callable[..., object], context: ServicerContext) -> None:
+    """Call a method with a third argument, to which any thread can pass responses, and None at the end."""
+    responses = asyncio.Queue[Any]()
+
+    def send(response: Any) -> None:
+        if context.is_active():
+            context._loop.call_soon_threadsafe(responses.put_nowait, _copied(response))
+
+    threads = _guard_thread(context) or context._dispatcher.executors.servicer_threads()
+    await _in_thread(threads, lambda: start(send))
+    while (response := await responses.get()) is not None:
+        await context.write(response)
+
+
 def _guard_thread(context: ServicerContext) -> Executor | None:
     """Return the thread that a sync guard has reserved for the call, if there is one."""
     owner, thread = call_thread.get()
@@ -192,17 +228,20 @@ def _thread_for(context: ServicerContext, handler: Any) -> contextlib.AbstractAs
 
 def _report_entry(context: ServicerContext) -> None:
     """Record whether the interceptors have rejected a call, in the same way as for guards."""
-    if context._has_entered is False:
+    if context._has_entered is None:  # nothing needs to know
+        return
+    if not context._has_entered:
         passed_guards.set(False)  # an idempotency key must not keep an interceptor's rejection
-    if context._has_entered is not None and hasattr(own := context_of(context._call), "in_guards"):
+    own = context_of(context._call)
+    if hasattr(own, "in_guards"):  # MCP asks its client to sign in only if the method has not started
         own.in_guards = not context._has_entered
 
 
-def _reporting_entry(written: Any, call: ServicerContext) -> Any:
+def _reporting_entry(written: Any, context: ServicerContext) -> Any:
     """Wrap a method, so that a call knows whether its interceptors let it pass. Interceptors can still inspect it."""
 
     def enter(*arguments: Any, **named: Any) -> Any:
-        call._has_entered = True
+        context._has_entered = True
         return function(*arguments, **named)
 
     async def enter_async(*arguments: Any, **named: Any) -> Any:
@@ -271,6 +310,14 @@ async def _write_all(responses: AsyncIterator[Any], context: ServicerContext) ->
     async with aclosing(responses) as items:
         async for item in items:
             await context.write(item)
+
+
+def _complete_after(turns: int, future: asyncio.Future[None]) -> None:
+    """Complete a future after a number of event loop iterations, unless it has been cancelled."""
+    if turns:
+        future.get_loop().call_soon(_complete_after, turns - 1, future)
+    elif not future.done():
+        future.set_result(None)
 
 
 async def _stop_handler(task: asyncio.Task[Any], context: ServicerContext) -> None:

@@ -114,6 +114,7 @@ class ServicerContext:
         self._has_entered: bool | None = None
         self._variables = contextvars.copy_context()  # the handler of another call may use this object
         self._task: asyncio.Task[Any] | None = None
+        # Cancelling this future ends the call, even if its handler has not returned.
         self._interrupted: asyncio.Future[None] = self._loop.create_future()
 
     @property
@@ -253,12 +254,16 @@ class ServicerContext:
         self.set_trailing_metadata(trailing_metadata or self._trailers)
         self.set_details(details or self._details)
         self._aborted = self._aborted or (code, self._details, self._trailers)
-        is_on_loop = threading.get_ident() == self._thread
-        if asyncio.current_task() is not self._task if is_on_loop else serving() is None:
+        if not self._is_in_handler():  # the exception below will not end the handler
             self._loop.call_soon_threadsafe(self._interrupt_later)
         if self._is_blocking:
             raise Exception  # as in grpcio, because interceptors recognize an abort by this exact class
         raise self._grpc.aio.AbortError("the servicer aborted the call")
+
+    def _is_in_handler(self) -> bool:
+        if threading.get_ident() == self._thread:
+            return asyncio.current_task() is self._task
+        return serving() is not None
 
     def abort_with_status(self, status: Any) -> NoReturn:
         self.abort(status.code, status.details, status.trailing_metadata)
@@ -275,7 +280,11 @@ class ServicerContext:
     # The end of the call
 
     def cancel(self) -> None:
-        self._aborted = self._aborted or (Code.CANCELLED, "the servicer cancelled the call", ())
+        self._aborted = self._aborted or (
+            Code.CANCELLED,
+            "CANCELLED",
+            (),
+        )  # the text that grpcio's callers see
         self._loop.call_soon_threadsafe(self._interrupted.cancel)
 
     def is_active(self) -> bool:

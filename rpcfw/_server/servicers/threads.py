@@ -118,5 +118,6 @@ def _release_threads() -> None:
         thread.shutdown()
 
 
+# These hooks run in reverse order, so a `BlockingServer` still has its threads while it closes.
 with contextlib.suppress(RuntimeError):  # the interpreter is already exiting
     threading._register_atexit(_release_threads)  # type: ignore[attr-defined]  # as concurrent.futures does

@@ -7,6 +7,7 @@ import threading
 import grpc
 import pytest
 import trustme
+from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 import rpcfw
 import rpcfw.blocking
@@ -138,6 +139,23 @@ async def test_a_call_that_waits_for_open_streams_is_reported_and_can_be_cancell
         unary = stub.Get(notes.Note(name="a"))
         await first.done_writing()
         assert (await unary).name == "a"
+
+
+async def test_watchers_of_grpcios_health_servicer_hold_no_thread():
+    servicer = health.HealthServicer()
+    request, statuses = health_pb2.HealthCheckRequest(), health_pb2.HealthCheckResponse
+    async with (
+        rpcfw.serve(
+            from_servicer(servicer, health_pb2), protocols=[Grpc()], limits=rpcfw.Limits(threads=1)
+        ) as server,
+        grpc.aio.insecure_channel(f"127.0.0.1:{server.endpoint.port}") as channel,
+    ):
+        stub = health_pb2_grpc.HealthStub(channel)
+        watches = [stub.Watch(request, timeout=30) for _ in range(3)]
+        assert [(await watch.read()).status for watch in watches] == [statuses.SERVING] * 3
+        servicer.set("", statuses.NOT_SERVING)
+        assert [(await watch.read()).status for watch in watches] == [statuses.NOT_SERVING] * 3
+        assert (await stub.Check(request)).status == statuses.NOT_SERVING
 
 
 @pytest.mark.both_loops
