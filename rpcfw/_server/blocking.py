@@ -53,7 +53,7 @@ class BlockingServer:
         self._closed = Future[None]()
 
     def __repr__(self) -> str:
-        return f"<Blocking{repr(self.server)[1:]}"
+        return repr(self.server).replace("<Server", "<BlockingServer", 1)
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
@@ -114,7 +114,7 @@ class BlockingServer:
         self._stop(grace_s, is_immediate=False)
 
     def close(self) -> None:
-        """Stop the server immediately, even during a graceful shutdown. Running calls fail with UNAVAILABLE."""
+        """Cancel the running calls and stop the server, even during a graceful shutdown. See `rpcfw.Server.close`."""
         self._stop(0.0, is_immediate=True)
 
     def __enter__(self) -> Self:
@@ -128,7 +128,7 @@ class BlockingServer:
     def _stop(self, grace_s: float | None, *, is_immediate: bool) -> None:
         def begin_shutdown() -> None:
             if is_immediate:
-                self.server._drain.cut.set()
+                self.server._drain.cut.set()  # ends the grace period
             self.server._begin_drain(grace_s)
 
         if self._pid not in (None, os.getpid()):
@@ -190,7 +190,7 @@ def _new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-@functools.cache
+@functools.cache  # only register the hook once
 def _close_servers_at_exit() -> None:
     """Close the running servers when the main thread ends.
 

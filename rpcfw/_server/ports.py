@@ -14,6 +14,7 @@ from rpcfw._protocols.dispatcher.host import GrpcProtocol, Host
 from rpcfw._protocols.native.datagram import has_transport
 from rpcfw._server.served_methods import ServedMethods
 from rpcfw.transport import Transport, without_overlap
+from rpcfw.transport.certificates import TLS_LABELS
 
 
 def listenable(listen: Sequence[str | Endpoint], transports: Mapping[str, Transport]) -> list[Endpoint]:
@@ -23,6 +24,11 @@ def listenable(listen: Sequence[str | Endpoint], transports: Mapping[str, Transp
         if not has_transport(endpoint, transports):
             raise ValueError(
                 f"cannot listen on {endpoint}: no transport is configured for {endpoint.transport.scheme}://"
+            )
+        tls_options = [name for name in TLS_LABELS if name in endpoint.labels]
+        if endpoint.scheme == "grpc" and tls_options:
+            raise ValueError(
+                f"{endpoint.address} is not encrypted, but has the option {tls_options[0]}=; use grpcs://"
             )
     return endpoints
 
@@ -37,17 +43,17 @@ def check_grpc_ports(endpoints: Sequence[Endpoint], host: Host) -> None:
             f"cannot listen on {addresses[0]}; enable gRPC on the server's own addresses with --grpc or "
             "protocols=[rpcfw.grpc.Grpc()]"
         )
-    has_shared_port = host.is_mounted or len(addresses) < len(endpoints)
+    are_others_reachable = host.is_mounted or len(addresses) < len(endpoints)
     for protocol in host.shared_protocols:
-        if not has_shared_port and not isinstance(protocol, GrpcProtocol):
+        if not are_others_reachable and not isinstance(protocol, GrpcProtocol):
             name = type(protocol).__name__
             raise ValueError(
                 f"{name} has no port, because {addresses[0]} only serves gRPC; give it an address, as in "
-                f'{name}("127.0.0.1:8080"), or listen on a tcp:// or tls:// address'
+                f'{name}("127.0.0.1:8080") or --{name.lower()}-listen, or listen on a tcp:// or tls:// address'
             )
 
 
-def apply_reflection(endpoints: Sequence[Endpoint], host: Host, methods: ServedMethods) -> None:
+def hide_disabled_reflection(endpoints: Sequence[Endpoint], host: Host, methods: ServedMethods) -> None:
     """If one protocol on the shared ports turns reflection off, turn it off for the others too."""
     has_shared_port = not all(endpoint.is_grpc for endpoint in endpoints)
     if has_shared_port and not all(protocol.has_reflection for protocol in host.shared_protocols):

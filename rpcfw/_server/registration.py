@@ -194,7 +194,13 @@ class ServiceRegistration:
                 "rpcfw.register(server, registry)`"
             )
         endpoints = self._endpoints or server.endpoints
+        only_speaks_grpc = all(endpoint.is_grpc for endpoint in server.endpoints)
         for endpoint in endpoints:
+            if only_speaks_grpc and not endpoint.is_grpc:
+                raise ValueError(
+                    f"cannot advertise {endpoint.address}, because the server only speaks gRPC; "
+                    "advertise a grpc:// or grpcs:// address"
+                )
             if endpoint.host in _WILDCARDS and endpoint.scheme in NETWORK_SCHEMES:
                 raise ValueError(
                     f"{endpoint.address} is a wildcard address that clients cannot connect to; use the advertise "

@@ -43,7 +43,7 @@ from rpcfw._server.background import Background
 from rpcfw._server.drain import ENDING_S, PARTING_S, Drain
 from rpcfw._server.executors import Executors
 from rpcfw._server.lifespan import PATIENCE_S, Lifespan, Lifespans, sources_of
-from rpcfw._server.ports import apply_reflection, check_grpc_ports, listenable
+from rpcfw._server.ports import check_grpc_ports, hide_disabled_reflection, listenable
 from rpcfw._server.processes.process_calls import start_pool
 from rpcfw._server.readiness import check_readiness, polling
 from rpcfw._server.references.objects import ExportedObjects
@@ -387,7 +387,7 @@ class Server:
             raise RuntimeError("this server has been shut down and cannot be restarted; create a new server")
 
     async def _open(self) -> None:
-        apply_reflection(self._listen, self._host, self._methods)
+        hide_disabled_reflection(self._listen, self._host, self._methods)
         begun: list[ServerProtocol] = []
         for monitor in self._raft_monitors():
             monitor.report_readiness(functools.partial(self.health._set_ready, monitor.address))

@@ -358,3 +358,31 @@ async def test_what_is_no_async_context_manager_yet_is_told_how_to_become_one(
     (tmp_path / "opening.py").write_text(OPEN)
     with pytest.raises(CommandError, match=fix):
         await served(f"opening.py:{thing}")
+
+
+BLOCKING_MODULE = """
+import rpcfw
+from rpcfw.blocking import serve
+
+@rpcfw.service
+class Till:
+    async def total(self) -> int:
+        return 3
+
+def create():
+    return serve(Till(), middleware=[lambda handler: handler])
+"""
+
+
+@pytest.mark.parametrize("target", ["till.py", "till.py:server", "till.py:create"])
+async def test_a_blocking_server_is_served_with_its_middleware(target, tmp_path):
+    (tmp_path / "till.py").write_text(BLOCKING_MODULE + "server = create()")
+    async with opened(load(target)) as found:
+        assert type(found.served) is rpcfw.Server
+        assert len(found.served.middleware) == 1
+
+
+def test_the_middleware_of_a_blocking_server_in_a_function_is_not_dropped(tmp_path):
+    (tmp_path / "till.py").write_text(BLOCKING_MODULE)
+    with pytest.raises(CommandError, match="would ignore the middleware"):
+        load("till.py")

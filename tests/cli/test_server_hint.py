@@ -66,3 +66,13 @@ async def test_a_server_with_middleware_of_its_own_says_how_to_log_in_if_that_wa
     ):
         async with rpcfw.serve(Users(), middleware=middleware) as server:
             assert hint_of(server) == f"rpcfw call shop.Users.get --endpoint {server.endpoint.address}{note}"
+
+
+async def test_the_hint_for_a_grpc_address_depends_on_reflection():
+    async with rpcfw.serve(Users(), listen="grpc://127.0.0.1:0", protocols=[rpcfw.grpc.Grpc()]) as server:
+        assert hint_of(server).splitlines()[0] == f"rpcfw describe {server.endpoint}"
+    async with rpcfw.serve(
+        Users(), protocols=[rpcfw.grpc.Grpc(reflection=False), rpcfw.http.Http()]
+    ) as server:
+        assert "rpcfw call" not in hint_of(server)
+        assert "/docs" not in hint_of(server)

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from rpcfw._cli.notation import DEFAULT_ENDPOINT
 from rpcfw._cli.output import CommandError, Exit, say
-from rpcfw._cli.serve.module_server import dropped_settings, server_of
+from rpcfw._cli.serve.module_server import dropped_settings, server_of, unwrapped
 from rpcfw._core.hints import is_protocol, signature_of
 from rpcfw._core.interface import spec_of, specs_of
 from rpcfw._core.text.module_files import is_path, make_importable, split_target
@@ -122,7 +122,7 @@ async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_
             if is_manager(thing) and not isinstance(thing, Server) and not _is_service(thing):
                 thing = await stack.enter_async_context(entered(thing, patience_s))
                 is_new, is_around = False, True
-        found = _served(thing)
+        found = _served(unwrapped(thing))
         if isinstance(found, Server):
             implementations, has_lifespan = found.implementations, found.has_lifespan
             is_new = is_new and not found._has_user_lifespan
@@ -274,7 +274,7 @@ async def _made(factory: Any) -> tuple[Any, bool]:
             "use a factory without required parameters"
         )
         raise CommandError(message, Exit.USAGE) from None
-    made = factory()
+    made = unwrapped(factory())
     if inspect.isasyncgen(made):
         message = (
             f"{_name(factory)} is an async generator function; decorate it with "

@@ -8,15 +8,28 @@ from __future__ import annotations
 
 import ast
 import inspect
+import sys
 from collections.abc import Iterator, Sequence
 from types import ModuleType
 from typing import Any
 
 from rpcfw._cli.output import CommandError, Exit
+from rpcfw._server.blocking import BlockingServer
 from rpcfw._server.server import Server, serve
 
 _MAKERS = (Server.__name__, serve.__name__)
 _LISTS = ("middleware", "middlewares")
+
+
+def unwrapped(value: Any) -> Any:
+    """Return the `Server` of a `BlockingServer`, and any other value unchanged."""
+    if not isinstance(value, BlockingServer):
+        return value
+    if value.endpoints:
+        raise CommandError(
+            f'{value!r} has already started; move its start() below `if __name__ == "__main__":`', Exit.USAGE
+        )
+    return value.server
 
 
 def server_of(module: ModuleType) -> tuple[str, Server] | None:
@@ -27,8 +40,9 @@ def server_of(module: ModuleType) -> tuple[str, Server] | None:
     """
     found: dict[int, tuple[str, Server]] = {}
     for name, value in vars(module).items():
-        if isinstance(value, Server):
-            found.setdefault(id(value), (name, value))
+        server = unwrapped(value)
+        if isinstance(server, Server):
+            found.setdefault(id(server), (name, server))
     if len(found) > 1:
         names = [name for name, _ in found.values()]
         raise CommandError(
@@ -90,7 +104,10 @@ def _makes_server(called: ast.expr, module: ModuleType) -> bool:
     known: Any = getattr(module, called.id, None)
     if known is None:  # it may be imported within the function
         return called.id in _MAKERS
-    return known is serve or (isinstance(known, type) and issubclass(known, Server))
+    blocking_serve = getattr(sys.modules.get("rpcfw.blocking"), "serve", None)
+    return (
+        known is serve or known is blocking_serve or (isinstance(known, type) and issubclass(known, Server))
+    )
 
 
 def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:

@@ -34,6 +34,8 @@ def hint_of(server: Server) -> str:
     if spec is None:
         return ""
     sample = sample_call(service_schema(spec), _address(server.endpoint))
+    if server.endpoint.is_grpc:  # gRPC has its own names for methods and parameters
+        sample = shlex.join(["rpcfw", "describe", _address(server.endpoint)])
     tls, login = tls_options([str(endpoint) for endpoint in server.listen]), _login_options(server.middleware)
     lines = [sample + tls + login]
     if not all(protocol.has_reflection for protocol in server._host.shared_protocols):

@@ -102,6 +102,18 @@ async def test_a_grpc_address_requires_the_protocol():
             await rpcfw.serve(Stock(), listen=GRPC, protocols=protocols).start()
 
 
+def test_a_certificate_on_an_unencrypted_address_is_an_error():
+    with pytest.raises(ValueError, match="has the option cert=; use grpcs://"):
+        rpcfw.serve(Stock(), listen=f"{GRPC}?cert=own.pem", protocols=[Grpc()])
+
+
+async def test_a_grpc_server_cannot_advertise_a_native_address():
+    async with rpcfw.serve(Stock(), listen=GRPC, protocols=[Grpc()]) as server:
+        with pytest.raises(ValueError, match="advertise a grpc:// or grpcs:// address"):
+            async with rpcfw.register(server, MemoryRegistry(), advertise="tcp://127.0.0.1:7000"):
+                pass
+
+
 async def test_a_protocol_without_a_port_is_an_error():
     with pytest.raises(ValueError, match=r"Http has no port, because grpc://127.0.0.1:0 only serves gRPC"):
         await rpcfw.serve(Stock(), listen=GRPC, protocols=[Grpc(), Http()]).start()
