@@ -17,6 +17,7 @@ from rpcfw._protocols.http.errors import JSON_HEADERS, HttpError, send_error
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.mcp.tools import Tool
 from rpcfw.auth.login import Login, logins_of
+from rpcfw.auth.rules import AccessRule
 from rpcfw.errors import Code, RpcError
 
 _Callers = dict[tuple[int, str], Principal | RpcError]
@@ -24,6 +25,8 @@ _Callers = dict[tuple[int, str], Principal | RpcError]
 _WELL_KNOWN: Final = "/.well-known/oauth-protected-resource"
 _URL: Final = re.compile(r"https?://[\w.:\[\]-]+(/[\w.~%/:@+=-]*)?", re.ASCII)
 _SCOPE: Final = re.compile(r"[!#-\[\]-~]+")
+_OPENID_SCOPES: Final = ("openid", "profile", "email", "address", "phone", "offline_access")
+"""These scopes request claims or a refresh token from the identity provider, so no tool needs to require them."""
 
 
 class ProtectedResource:
@@ -60,6 +63,21 @@ class ProtectedResource:
                 "Mcp has scopes, but the tokens' issuer is not a URL; pass authorization_servers=[...]"
             )
 
+    def report_unused_scopes(self, methods: Iterable[MethodSpec]) -> None:
+        """Warn about each scope that none of the methods requires, because listing a scope does not enforce it."""
+        required: set[str] = set()
+        for method in methods:
+            required.update(*(rule.roles for rule in method.markers if isinstance(rule, AccessRule)))
+            for login in logins_of(self._middleware, method):
+                if isinstance(login, Login):
+                    required.update(*login._find_roles(method) or ())
+        for scope in self._scopes:
+            if scope not in required and scope not in _OPENID_SCOPES:
+                warn_once(
+                    f"Mcp(scopes=...) lists {scope!r}, but no tool requires it; "
+                    f"add @requires({scope!r}) to the tools that it protects, or remove it from the list"
+                )
+
     def serve(self, exchange: Exchange) -> None:
         """Respond to a request for the metadata."""
         if exchange.method not in ("GET", "HEAD"):
@@ -72,23 +90,27 @@ class ProtectedResource:
         } | ({"scopes_supported": self._scopes} if self._scopes else {})
         exchange.respond(200, JSON_HEADERS, msgspec.json.encode(document))
 
-    def challenge(self, exchange: Exchange, status: int, method: MethodSpec) -> str:
+    def challenge(self, exchange: Exchange, status: int, missing_roles: Sequence[Collection[str]]) -> str:
         """Return the WWW-Authenticate header for a response with status 401 or 403."""
-        fields = {"error": "invalid_token"} if status == 401 and "authorization" in exchange.headers else {}
-        if status == 403:
-            logins = [each for each in logins_of(self._middleware, method) if isinstance(each, Login)]
-            needed = [
-                {*roles} & {*self._scopes} for each in logins for roles in each._find_roles(method) or ()
-            ]
-            if scope := " ".join(
-                dict.fromkeys(min(roles, key=self._scopes.index) for roles in needed if roles)
-            ):
-                fields = {"error": "insufficient_scope", "scope": scope}
+        fields: dict[str, str] = {}
+        if status == 401 and "authorization" in exchange.headers:
+            fields = {"error": "invalid_token"}
+        elif status == 403 and (scopes := self._scopes_for(missing_roles)):
+            fields = {"error": "insufficient_scope", "scope": " ".join(scopes)}
         if self._servers:
             root = quote(exchange.root_path)  # a mounted application only receives the paths below it
             path = urlsplit(self._url).path.rstrip("/") if self._url and not root else self._path
             fields["resource_metadata"] = f"{self._origin(exchange)}{root}{_WELL_KNOWN}{path}"
         return ("Bearer " + ", ".join(f'{name}="{value}"' for name, value in fields.items())).rstrip()
+
+    def _scopes_for(self, missing_roles: Sequence[Collection[str]]) -> list[str]:
+        """Return the first listed scope in each group of alternative roles."""
+        chosen: list[str] = []
+        for roles in missing_roles:
+            listed = [scope for scope in self._scopes if scope in roles]
+            if listed and listed[0] not in chosen:
+                chosen.append(listed[0])
+        return chosen
 
     def _origin(self, exchange: Exchange) -> str:
         if self._url:

@@ -46,7 +46,7 @@ class Mcp(HttpProtocol):
         instructions: Advice for the model about all tools. Clients show it to anyone who may list tools.
         url: The URL at which clients reach the endpoint, for OAuth. By default, it follows from each request.
         authorization_servers: The URLs from which clients get tokens. Defaults to the issuers of `JwtTokens`.
-        scopes: The OAuth scopes that clients request.
+        scopes: The OAuth scopes that clients request. To enforce one, use ``@requires``.
         cors_origins: The origins that may call the endpoint from a browser. Defaults to those that an `Http` on the
             same port lists, without ``"*"``.
         allowed_hosts: The names to accept in the Host header. They have the same default as `cors_origins`.
@@ -126,16 +126,16 @@ class Mcp(HttpProtocol):
             raise InterfaceError(
                 f"MCP has no tools to serve; mark at least one{exposed} method with @rpcfw.mcp.tool"
             )
-        self._resource.attach(host.middleware, [tool.spec for tool in tools.values()])
-        services = [
-            each for each in self._specs if any(tool.spec.service == each.name for tool in tools.values())
-        ]
+        methods = [tool.spec for tool in tools.values()]
+        reflection = host.dispatcher.methods[f"{REFLECTION}/list"]
+        self._resource.attach(host.middleware, methods)
+        self._resource.report_unused_scopes([*methods, reflection.spec])
+        services = [each for each in self._specs if any(method.service == each.name for method in methods)]
         server_info = {
             "name": self._name or ", ".join(each.name for each in services),
             "version": ", ".join(dict.fromkeys(each.version for each in services if each.version)) or "0",
         }
         self._catalog = Catalog(tools, self._resource, server_info, self._instructions)
-        reflection = host.dispatcher.methods[f"{REFLECTION}/list"]
         self._reflection = OperationCodec(next(operations_of(reflection.spec)), reflection, {})
 
     def _marker_of(self, method: MethodSpec) -> ToolMarker | None:

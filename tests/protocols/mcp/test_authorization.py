@@ -1,5 +1,6 @@
 """A caller only sees the tools that it may call, and learns where to get a token."""
 
+import re
 import time
 
 import jwt
@@ -81,7 +82,7 @@ async def test_the_list_has_exactly_the_tools_that_the_caller_may_call(name):
     ],
 )
 async def test_an_anonymous_caller_only_learns_where_to_get_a_token(sent):
-    async with serving(Orders(), http=Mcp(scopes=["orders:read"]), middleware=[login()]) as site:
+    async with serving(Orders(), http=Mcp(scopes=["orders:write"]), middleware=[login()]) as site:
         response = await site.ask(*sent)
         assert (response.status, error_of(response.json())["code"]) == (401, "UNAUTHENTICATED")
         assert (
@@ -91,14 +92,15 @@ async def test_an_anonymous_caller_only_learns_where_to_get_a_token(sent):
             "resource": "http://localhost/mcp",
             "authorization_servers": [ISSUER],
             "bearer_methods_supported": ["header"],
-            "scopes_supported": ["orders:read"],
+            "scopes_supported": ["orders:write"],
         }
 
 
 async def test_a_missing_scope_is_named():
     mcp = Mcp(url="https://shop.example/v1/mcp", scopes=["orders:read", "orders:write"])
     path = "/.well-known/oauth-protected-resource/v1/mcp"
-    async with serving(Orders(), http=mcp, middleware=[login()]) as site:
+    check = login(rules={Orders: requires("orders:read")})
+    async with serving(Orders(), http=mcp, middleware=[check]) as site:
         response = await site.ask(*tool_call("refund", {}, bearer()))
         assert (await site.ask(f"GET {path}")).json()["resource"] == "https://shop.example/v1/mcp"
     assert response.status == 403
@@ -245,3 +247,54 @@ async def test_a_missing_scope_for_connecting_is_named():
     async with serving(Orders(), http=Mcp(scopes=["mcp"]), middleware=[check]) as site:
         response = await site.ask(*message("server/discover", {}, bearer()))
     assert 'error="insufficient_scope", scope="mcp"' in response.headers["www-authenticate"]
+
+
+def owns_order(order_id: int) -> bool:
+    if order_id == 0:
+        raise rpcfw.RpcError(rpcfw.Code.UNAUTHENTICATED, "sign in again")
+    if order_id < 0:
+        raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "not your order", executed=False)
+    return order_id == 7
+
+
+@rpcfw.service
+class Returns:
+    @tool
+    @requires("read")
+    @requires("admin", "write")
+    @rpcfw.guard(owns_order)
+    async def cancel(self, order_id: int) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("order_id", "status", "code"),
+    [(77, 200, "PERMISSION_DENIED"), (-1, 200, "PERMISSION_DENIED"), (0, 401, "UNAUTHENTICATED")],
+)
+async def test_a_guard_gives_a_tool_error_unless_it_asks_for_authentication(order_id, status, code):
+    async with serving(Returns(), http=Mcp(scopes=["read", "write"]), middleware=[login()]) as site:
+        response = await site.ask(*tool_call("cancel", {"order_id": order_id}, bearer("read write")))
+    assert (response.status, error_of(response.json())["code"]) == (status, code)
+    assert ("www-authenticate" in response.headers) == (status == 401)
+
+
+@pytest.mark.parametrize(
+    ("granted", "asked"),
+    [("", ["read write"]), ("read", ["write"]), ("admin", ["read"]), ("read write", [])],
+)
+async def test_a_challenge_only_asks_for_scopes_that_the_token_lacks(granted, asked):
+    async def block(call):
+        raise rpcfw.RpcError(rpcfw.Code.PERMISSION_DENIED, "this account is blocked", executed=False)
+
+    middleware = [login(), lambda handler: block]
+    async with serving(Returns(), http=Mcp(scopes=["read", "write"]), middleware=middleware) as site:
+        response = await site.ask(*tool_call("cancel", {"order_id": 7}, bearer(granted)))
+    assert response.status == 403
+    assert re.findall(r'scope="(.*?)"', response.headers["www-authenticate"]) == asked
+
+
+def test_a_scope_that_no_tool_requires_is_reported(caplog):
+    warn_once.cache_clear()
+    mcp = Mcp(scopes=["openid", "offline_access", "connect", "orders:read", "orders:write"])
+    rpcfw.serve(Orders(), middleware=[login(rules={rpcfw.Reflection: requires("connect")})], protocols=[mcp])
+    (warning,) = caplog.messages
+    assert "add @requires('orders:read')" in warning
