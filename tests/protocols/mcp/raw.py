@@ -2,10 +2,11 @@
 
 import json
 
+import rpcfw
 from rpcfw._protocols.mcp.markers import ToolMarker
 from rpcfw._protocols.mcp.tools import Tool
 from rpcfw.errors import InterfaceError
-from rpcfw.mcp import Mcp
+from rpcfw.mcp import Mcp, tool
 
 CURRENT, EARLIER = "2026-07-28", "2025-11-25"
 PREFIX = "io.modelcontextprotocol/"
@@ -29,6 +30,11 @@ class EveryMethod(Mcp):
         return marker
 
 
+def service_with(function, **options):
+    """Return a service whose only method is the tool "run"."""
+    return rpcfw.service(type("Api", (), {function.__name__: tool(name="run", **options)(function)}))()
+
+
 def message(method, params=None, headers=None, *, version=CURRENT, meta=None):
     params, meta = {**(params or {})}, {**(meta or {})}
     own = {"content-type": "application/json", "accept": "application/json, text/event-stream"}
@@ -45,6 +51,10 @@ def tool_call(name, arguments=b"{}", headers=None, **options):
     path, body, headers = message("tools/call", {"name": name, "arguments": "\0"}, headers, **options)
     data = arguments if isinstance(arguments, bytes) else json.dumps(arguments).encode()
     return path, body.replace(rb'"\u0000"', data, 1), headers
+
+
+def events(body):
+    return [json.loads(line[6:]) for line in body.splitlines() if line.startswith(b"data: ")]
 
 
 def error_of(response):

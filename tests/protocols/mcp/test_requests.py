@@ -3,7 +3,6 @@
 import asyncio
 import gzip
 import itertools
-import json
 from collections.abc import AsyncIterator
 
 import fastapi
@@ -21,7 +20,7 @@ from rpcfw.http import Http
 from rpcfw.mcp import Mcp, tool
 from tests.protocols.calls.place import limits, until
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
-from tests.protocols.mcp.raw import CURRENT, EARLIER, PREFIX, error_of, message, tool_call
+from tests.protocols.mcp.raw import CURRENT, EARLIER, PREFIX, error_of, events, message, tool_call
 
 SMALL = limits(connection=rpcfw.ConnectionLimits(max_message_bytes=100_000))
 
@@ -52,10 +51,6 @@ class Jobs:
                 await asyncio.Event().wait()
         finally:
             self.closed += 1
-
-
-def events(body):
-    return [json.loads(line[6:]) for line in body.splitlines() if line.startswith(b"data: ")]
 
 
 async def test_a_current_client_discovers_the_server():
