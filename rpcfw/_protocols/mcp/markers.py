@@ -22,16 +22,21 @@ class ToolMarker(Marker):
     read_only: bool | None
     destructive: bool | None
     max_items: int
+    title: str | None = None
+    description: str | None = None
+    idempotent: bool | None = None
+    open_world: bool | None = None
     _is_enforced = True
 
     def __post_init__(self) -> None:
         if self.name is not None and not (isinstance(self.name, str) and NAME.fullmatch(self.name)):
             raise InterfaceError(f"{self!r}: {NAME_RULE}, got {self.name!r}")
-        for hint in (self.read_only, self.destructive):
-            if not isinstance(hint, bool | None):
-                raise InterfaceError(
-                    f"{self!r}: read_only and destructive must be True or False, got {hint!r}"
-                )
+        for option in ("title", "description"):
+            if not isinstance(text := getattr(self, option), str | None):
+                raise InterfaceError(f"{self!r}: {option} must be a string, got {text!r}")
+        for option in ("read_only", "destructive", "idempotent", "open_world"):
+            if not isinstance(hint := getattr(self, option), bool | None):
+                raise InterfaceError(f"{self!r}: {option} must be True or False, got {hint!r}")
         if self.read_only and self.destructive:
             raise InterfaceError(f"{self!r}: a tool cannot be both read_only and destructive")
         if type(self.max_items) is not int or self.max_items < 1:
@@ -55,8 +60,12 @@ def tool(function: F, /) -> F: ...
 def tool(
     *,
     name: str | None = None,
+    title: str | None = None,
+    description: str | None = None,
     read_only: bool | None = None,
     destructive: bool | None = None,
+    idempotent: bool | None = None,
+    open_world: bool | None = None,
     max_items: int = 1000,
 ) -> Callable[[F], F]: ...
 def tool(
@@ -64,8 +73,12 @@ def tool(
     /,
     *,
     name: str | None = None,
+    title: str | None = None,
+    description: str | None = None,
     read_only: bool | None = None,
     destructive: bool | None = None,
+    idempotent: bool | None = None,
+    open_world: bool | None = None,
     max_items: int = 1000,
 ) -> Any:
     """Make a method a tool of the server's `Mcp` protocol. Its docstring tells the model what the tool does.
@@ -73,9 +86,15 @@ def tool(
     Args:
         function: The method.
         name: The name of the tool. Defaults to the name of the method.
+        title: The name that clients show to people.
+        description: The description for the model. Defaults to the docstring.
         read_only: Whether to tell clients that the tool changes nothing. Defaults to True for a method with a GET route
             or ``@rpcfw.raft.reads``.
         destructive: Whether to tell clients that the tool may delete or overwrite data. By default, they assume so.
+        idempotent: Whether to tell clients that repeating a call has no further effect. Defaults to True for a method
+            with ``@rpcfw.idempotent``. Unlike that decorator, it does not affect retries.
+        open_world: Whether to tell clients that the tool reaches outside systems, as a web search does. By default,
+            they assume so.
         max_items: The number of items that a stream may produce. With more, the call fails.
 
     Example:
@@ -86,5 +105,5 @@ def tool(
     """
     if isinstance(function, str):
         raise InterfaceError(f"pass the name of a tool by keyword, as in @rpcfw.mcp.tool(name={function!r})")
-    marker = ToolMarker(name, read_only, destructive, max_items)
+    marker = ToolMarker(name, read_only, destructive, max_items, title, description, idempotent, open_world)
     return marker if function is None else marker(function)

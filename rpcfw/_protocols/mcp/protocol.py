@@ -116,8 +116,8 @@ class Mcp(HttpProtocol):
         tools: dict[str, Tool] = {}
         for service, spec in ((each, method) for each in self._specs for method in each.methods.values()):
             if (marker := self._marker_of(spec)) is not None:
-                description = _description(service, spec, host.implementations[service.name])
-                tool = Tool(host.dispatcher.methods[spec.path], marker, description)
+                docstring = _docstring(service, spec, host.implementations[service.name])
+                tool = Tool(host.dispatcher.methods[spec.path], marker, docstring)
                 if (other := tools.setdefault(tool.name, tool)) is not tool:
                     problem = f"{other.spec.path} and {spec.path} are both the tool {tool.name!r}"
                     raise InterfaceError(f"{problem}; rename one with {marker!r}(name=...)")
@@ -209,7 +209,7 @@ class Mcp(HttpProtocol):
             call.begin()
 
 
-def _description(service: ServiceSpec, method: MethodSpec, implementation: object) -> str:
+def _docstring(service: ServiceSpec, method: MethodSpec, implementation: object) -> str:
     """Return the docstring of the definition that is marked as a tool, or else that of the other one."""
     function = getattr(implementation, method.attribute, None)
     own = inspect.cleandoc(function.__doc__ or "") if inspect.isroutine(function) else ""

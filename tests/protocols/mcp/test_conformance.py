@@ -30,6 +30,7 @@ SCENARIOS = [
 class address:  # the suite expects this name
     street: str
     city: str
+    forward_to: "address | None" = None  # the suite expects `$defs`, which only a recursive type has
 
 
 @rpcfw.service
