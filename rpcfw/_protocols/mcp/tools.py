@@ -10,10 +10,12 @@ import msgspec
 from rpcfw._core.codec import MessageError
 from rpcfw._core.interface import MethodSpec
 from rpcfw._protocols.dispatcher import ServedMethod
+from rpcfw._protocols.http.encodings import JSON
 from rpcfw._protocols.http.gateway import codec_class
 from rpcfw._protocols.http.parts.values import raw_struct
 from rpcfw._protocols.http.routing.routes import Route, operations_of
 from rpcfw._protocols.http.schemas.json_schema import Json
+from rpcfw._protocols.mcp.field_names import FieldNames
 from rpcfw._protocols.mcp.markers import NAME, NAME_RULE, ToolMarker
 from rpcfw._protocols.mcp.schemas import input_schema, output_schema
 from rpcfw.errors import InterfaceError
@@ -48,6 +50,7 @@ class Tool:
         self._keys: msgspec.json.Decoder[Any] = msgspec.json.Decoder(
             raw_struct(tuple(self._names), is_closed=True)
         )
+        self._field_names = FieldNames(operation.in_body)
         self.listed: Json = {
             "name": self.name,
             "description": marker.description or docstring or spec.path,
@@ -58,15 +61,18 @@ class Tool:
             self.listed["title"] = marker.title
         self.listed["outputSchema"], self._is_wrapped = output_schema(spec)
 
-    def check_names(self, arguments: bytes) -> None:
-        """Raise MessageError for an unknown argument. Models misspell names, and must learn that they have."""
+    def arguments(self, data: bytes) -> tuple[Any, ...]:
+        """Decode the arguments. Raises MessageError for an unknown name, and RpcError for an invalid value."""
         try:
-            self._keys.decode(arguments)
+            self._keys.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             expected = ", ".join(self._names) or "none"
             raise MessageError(
                 f"invalid arguments ({error!s:.200}); the parameters are: {expected}"
             ) from None
+        arguments = self.codec.arguments((), "", data, (JSON, ""))
+        self._field_names.check(data)
+        return arguments
 
     def result(self, data: bytes) -> Json:
         """Return the result of ``tools/call``, given the JSON of the method's result or of its list of items."""

@@ -1,0 +1,124 @@
+"""A field that the decoder would drop is an error at any depth, so that a model learns of its misspelling."""
+
+import dataclasses
+from typing import Annotated, Any, NamedTuple
+
+import msgspec
+import pydantic
+import pytest
+from google.protobuf.type_pb2 import Type
+from typing_extensions import TypedDict
+
+from rpcfw.http import Http
+from rpcfw.mcp import Mcp
+from tests.protocols.http.raw import serving
+from tests.protocols.mcp.raw import error_of, service_with, tool_call
+
+
+@dataclasses.dataclass
+class Line:
+    count: int = 1
+    parts: "list[Line] | None" = None
+
+
+class Tagged(msgspec.Struct, tag=True, rename="camel"):
+    unit_price: int = 0
+
+
+class Options(TypedDict, total=False):
+    gift: bool
+
+
+class Pair(NamedTuple):
+    name: str
+    line: Line
+
+
+class Order(pydantic.BaseModel):
+    first_line: Line | None = pydantic.Field(None, alias="firstLine")
+    city: str = pydantic.Field(
+        "", validation_alias=pydantic.AliasChoices("town", pydantic.AliasPath("to", "city"))
+    )
+
+    @pydantic.computed_field
+    def total(self) -> int:
+        return 0
+
+
+class ByName(Order, populate_by_name=True): ...
+
+
+class Extensible(Order, extra="allow"): ...
+
+
+class Lenient(Order, extra="ignore"): ...
+
+
+class Migrated(Order):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"town": data["place"]}
+
+
+class Shouting(pydantic.BaseModel, alias_generator=str.upper):
+    line: Line
+
+
+@dataclasses.dataclass
+class Parcel:
+    weight_g: Annotated[int, pydantic.Field(alias="grams")] = 0
+
+
+class Shipment(pydantic.BaseModel):
+    parcel: Parcel
+
+
+async def error_for(declared, value):
+    async def put(self, value: declared) -> None: ...
+
+    async with serving(service_with(put), protocols=[Mcp(), Http()]) as site:
+        assert (await site.ask("/Api/put", {"value": value})).status == 200
+        return error_of((await site.ask(*tool_call("run", {"value": value}))).json())
+
+
+@pytest.mark.parametrize(
+    ("declared", "value", "problem"),
+    [
+        (Line, {"cont": 2}, "value: unknown field 'cont'; the fields are: count, parts"),
+        (Line, {"parts": [{}, {"cont": 2}]}, "value.parts[1]: unknown field 'cont'"),
+        (dict[str, Line], {"a": {"cont": 2}}, "value.a: unknown"),
+        (tuple[int, Line], [1, {"cont": 2}], "value[1]: unknown"),
+        (Pair, ["a", {"cont": 2}], "value[1]: unknown"),
+        (Tagged, {"type": "Tagged", "unit_price": 2}, "'unit_price'"),
+        (Options | str, {"gif": True}, "'gif'"),
+        (Order, {"first_line": {}}, "'first_line'"),
+        (Order | Shipment, {"twon": ""}, "'twon'"),
+        (ByName, {"first_line": {"cont": 2}}, "value.first_line: unknown"),
+        (pydantic.RootModel[list[Order]], [{"twon": ""}], "value[0]: unknown"),
+        (Type, {"sourceContext": {"fileNam": ""}}, "fileNam"),
+    ],
+)
+async def test_a_misspelled_field_is_a_tool_error(declared, value, problem):
+    error = await error_for(declared, value)
+    assert error["code"] == "INVALID_ARGUMENT"
+    assert problem in error["message"]
+
+
+@pytest.mark.parametrize(
+    ("declared", "value"),
+    [
+        (tuple[Any, Line], [{"other": 1}, {}]),
+        (Order | dict[str, int], {"other": 1}),
+        (Order, {"firstLine": {"count": 2}, "to": {"city": "Oslo"}, "total": 0}),
+        (Extensible, {"other": {"a": 1}}),
+        (Lenient, {"other": 1}),
+        (Migrated, {"place": "Oslo"}),
+        (Annotated[Order, pydantic.BeforeValidator(lambda data: data["order"])], {"order": {}}),
+        (Shouting, {"LINE": {"COUNT": 2}}),
+        (Shipment, {"parcel": {"grams": 2}}),
+        (Type, {"source_context": {"fileName": ""}}),
+    ],
+)
+async def test_a_name_that_the_type_may_read_is_accepted(declared, value):
+    assert await error_for(declared, value) is None
