@@ -8,8 +8,11 @@ Example:
 
 from rpcfw._imports import _keeper
 from rpcfw._protocols.mcp.markers import tool
+from rpcfw._protocols.mcp.media import Media
 from rpcfw._protocols.mcp.protocol import Mcp
 
-__all__ = ["Mcp", "tool"]
+__all__ = ["Mcp", "Media", "tool"]
+
+Media.__module__ = __name__  # generated code imports a class from its module
 
 _keeper.keep(__name__)

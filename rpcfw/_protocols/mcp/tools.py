@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from types import GenericAlias
 from typing import Any
 
 import msgspec
 
 from rpcfw._core.codec import MessageError
 from rpcfw._core.interface import MethodSpec
+from rpcfw._core.tree import node_of
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.http.encodings import JSON
 from rpcfw._protocols.http.gateway import codec_class
@@ -17,6 +19,7 @@ from rpcfw._protocols.http.routing.routes import Route, operations_of
 from rpcfw._protocols.http.schemas.json_schema import Json
 from rpcfw._protocols.mcp.field_names import FieldNames
 from rpcfw._protocols.mcp.markers import NAME, NAME_RULE, ToolMarker
+from rpcfw._protocols.mcp.media import check_media, content_blocks, holds_media
 from rpcfw._protocols.mcp.schemas import input_schema, output_schema
 from rpcfw.errors import InterfaceError
 
@@ -37,11 +40,11 @@ class Tool:
         if not NAME.fullmatch(self.name):
             raise InterfaceError(f"{spec.path}: {NAME_RULE}; use {marker!r}(name=...)")
         *_, operation = operations_of(spec)
+        self._result = node_of(GenericAlias(list, spec.result) if spec.kind.streams_out else spec.result)
+        self._has_media = holds_media(self._result)
         try:
-            if spec.kind.streams_in:
-                raise TypeError("it takes a stream")
-            if any(hasattr(each, "_is_internal") for each in spec.markers):
-                raise TypeError("only a transaction can call it")
+            _check_method(spec)
+            check_media(self._result)
             self.codec = codec_class(operation)(operation, method, {})
         except TypeError as error:
             fix = f"remove {marker!r}, or mark another method that calls this one"
@@ -59,7 +62,8 @@ class Tool:
         }
         if marker.title:
             self.listed["title"] = marker.title
-        self.listed["outputSchema"], self._is_wrapped = output_schema(spec)
+        if not self._has_media:  # clients would show structured content to the model as text
+            self.listed["outputSchema"], self._is_wrapped = output_schema(spec)
 
     def arguments(self, data: bytes) -> tuple[Any, ...]:
         """Decode the arguments. Raises MessageError for an unknown name, and RpcError for an invalid value."""
@@ -76,9 +80,18 @@ class Tool:
 
     def result(self, data: bytes) -> Json:
         """Return the result of ``tools/call``, given the JSON of the method's result or of its list of items."""
+        if self._has_media:
+            return {"content": [*content_blocks(self._result, msgspec.json.decode(data))]}
         structured = b'{"result":%b}' % data if self._is_wrapped else data
         text = json.loads(data) if self.codec.is_text and data[:1] == b'"' else data.decode()
         return {"content": [{"type": "text", "text": text}], "structuredContent": msgspec.Raw(structured)}
+
+
+def _check_method(spec: MethodSpec) -> None:
+    if spec.kind.streams_in:
+        raise TypeError("it takes a stream")
+    if any(hasattr(each, "_is_internal") for each in spec.markers):
+        raise TypeError("only a transaction can call it")
 
 
 def _hints(spec: MethodSpec, marker: ToolMarker) -> Json:
