@@ -1,6 +1,6 @@
 """Finds unknown fields inside the arguments of a tool.
 
-The decoders drop such fields, so that old servers accept new clients. But a model that misspells an optional field
+The decoders drop such fields, so that old servers accept new clients. But an agent that misspells an optional field
 would never learn that its value was lost.
 """
 
@@ -34,7 +34,7 @@ from rpcfw._core.tree import (
     node_of,
 )
 from rpcfw._core.tree.classes import config_of, decorators_of, reads_input
-from rpcfw._core.tree.traits import takes_input
+from rpcfw._core.tree.traits import has_note, takes_input
 from rpcfw._protocols.mcp.messages import quoted
 
 _Type = Hashable
@@ -183,7 +183,7 @@ def _node_contents(node: Node) -> Iterator[_Contents]:
 
 def _reads_raw_input(node: Node) -> bool:
     """Return whether a program's own code receives the JSON of a type, and so may read any name."""
-    if takes_input(node):
+    if takes_input(node) or has_note(node, "SkipValidation"):
         return True
     if isinstance(node, PydanticClass):
         return reads_input(node.cls) or getattr(node.cls, "__pydantic_custom_init__", False)
@@ -199,7 +199,7 @@ def _record_contents(record: Record) -> _Contents:
             declared = _UNCHECKED if inner_keys else _field_type(record, field)
             if fields.setdefault(name, declared) is not declared:  # two fields read the same key
                 fields[name] = _UNCHECKED
-    if isinstance(record, PydanticClass):  # a model may send back a result, including its computed fields
+    if isinstance(record, PydanticClass):  # an agent may send back a result, including its computed fields
         for name, computed in decorators_of(record.cls).computed_fields.items():
             fields.setdefault(computed.info.alias or name, _UNCHECKED)
     other = _UNCHECKED if _accepts_extra(record) else None

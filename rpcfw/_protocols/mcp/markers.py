@@ -68,7 +68,7 @@ def tool(
     open_world: bool | None = None,
     max_items: int = 1000,
 ) -> Callable[[F], F]: ...
-def tool(
+def tool(  # noqa: PLR0913  # independent options
     function: Any = None,
     /,
     *,

@@ -115,6 +115,7 @@ async def test_a_misspelled_field_is_a_tool_error(declared, value, problem):
         (Lenient, {"other": 1}),
         (Migrated, {"place": "Oslo"}),
         (Annotated[Order, pydantic.BeforeValidator(lambda data: data["order"])], {"order": {}}),
+        (pydantic.create_model("Raw", order=pydantic.SkipValidation[Order]), {"order": {"other": 1}}),
         (Shouting, {"LINE": {"COUNT": 2}}),
         (Shipment, {"parcel": {"grams": 2}}),
         (Type, {"source_context": {"fileName": ""}}),
