@@ -129,6 +129,7 @@ nav:
       - reference/messages.md
       - reference/calls.md
       - reference/servicers.md
+      - reference/mcp.md
       - reference/command-line.md
       - reference/options.md
       - reference/configuration-keys.md
