@@ -53,6 +53,18 @@ class Meta(msgspec.Struct):
     tracestate: str | None = None
     baggage: str | None = None
 
+    def added_to(self, headers: Mapping[str, str]) -> dict[str, str]:
+        """Return a copy of a request's headers with this trace context."""
+        merged = dict(headers)
+        if self.traceparent:
+            merged["traceparent"] = self.traceparent
+            merged.pop("tracestate", None)
+        if self.tracestate:
+            merged["tracestate"] = self.tracestate
+        if self.baggage:
+            merged["baggage"] = ",".join(filter(None, [headers.get("baggage"), self.baggage]))
+        return merged
+
 
 class Params(msgspec.Struct):
     """The parameters of all supported methods."""
@@ -138,7 +150,7 @@ def _unescaped(header: str | None) -> str | None:
 
 
 def encode_message(**members: Any) -> bytes:
-    """Encode a JSON-RPC message without the members that are UNSET."""
-    return msgspec.json.encode(
-        {"jsonrpc": "2.0"} | {name: value for name, value in members.items() if value is not msgspec.UNSET}
-    )
+    """Encode a JSON-RPC message. An ID that is UNSET is omitted."""
+    if members.get("id") is msgspec.UNSET:
+        del members["id"]
+    return msgspec.json.encode({"jsonrpc": "2.0", **members})

@@ -157,6 +157,11 @@ class Mcp(HttpProtocol):
             self._catalog.forwarded.update(http._gateway.proto_services)
         await super().start(dispatcher)
 
+    async def close(self) -> None:
+        """Stop listening, and stop the keepalive timer."""
+        self._catalog.keepalives.close()
+        await super().close()
+
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection, unless `Http` or `Grpc` shares the ports and passes on the requests."""
         is_alone = all(other.paths for other in self._on_same_ports())

@@ -61,6 +61,19 @@ async def test_a_slow_tool_sends_whitespace_before_its_json(name, meta):
 
 
 @virtual_time
+async def test_each_call_has_its_own_interval():
+    async def answered_at(start_s, wait_s):
+        await asyncio.sleep(start_s)
+        connection = await site.send(request(*tool_call("build", {"wait_s": wait_s})))
+        await connection.head()
+        return now()
+
+    async with serving(Reports(), http=Mcp()) as site:
+        calls = [answered_at(0, 1), answered_at(4, 40), answered_at(10, 20), answered_at(100, 20)]
+        assert await asyncio.gather(*calls) == [1, 19, 25, 115]
+
+
+@virtual_time
 async def test_a_stream_still_reports_progress_after_a_slow_start():
     async with serving(Reports(), http=Mcp()) as site:
         response = await site.ask(*tool_call("pages", {"wait_s": 40}, meta=PROGRESS))
@@ -107,7 +120,7 @@ async def test_a_slow_tool_that_a_shutdown_cancels_has_an_unknown_outcome():
 
 @pytest.mark.integration
 async def test_the_whitespace_passes_through_nginx(tmp_path, monkeypatch):
-    monkeypatch.setattr("rpcfw._protocols.mcp.calls.KEEPALIVE_S", 0.02)
+    monkeypatch.setattr("rpcfw._protocols.mcp.keepalives.KEEPALIVE_S", 0.02)
     reports, mcp, address = Reports(), Mcp(), f"127.0.0.1:{free_port()}"
     path, body, headers = tool_call("wait")
     received = b""
