@@ -36,7 +36,9 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
         for name in names:
             code, message = await server.send(protocol, name)
             assert code == expected, (name, message)
-            assert "rpcfw.set_message_limits(max_decoded_bytes=...)" in message, name
+            assert "decoding the message could use more than" in message, name
+            if protocol == "native":  # other clients get public messages, without advice about options
+                assert "rpcfw.set_message_limits(max_decoded_bytes=...)" in message, name
 
 
 @pytest.mark.long_cases
