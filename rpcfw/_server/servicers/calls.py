@@ -62,9 +62,8 @@ class ServicerMethod:
     async def stream(self, request: Any) -> AsyncIterator[Any]:
         """Yield the responses of a call. The servicer waits until each one has been taken."""
         loop = asyncio.get_running_loop()
-        pending = collections.deque[
-            tuple[Any, asyncio.Future[None]]
-        ]()  # each response, and its writer's future
+        # Each response, and the future that its writer waits for.
+        pending = collections.deque[tuple[Any, asyncio.Future[None]]]()
         changed = Notifier()
 
         def send(response: Any) -> asyncio.Future[None]:
@@ -73,9 +72,8 @@ class ServicerMethod:
             changed.notify()
             return sent
 
-        turns = (
-            0 if self._is_blocking else _TURNS_TO_SEND
-        )  # an async method's next step may block the event loop
+        # The next step of an async method may block the event loop.
+        turns = 0 if self._is_blocking else _TURNS_TO_SEND
         task = asyncio.create_task(self.run(request, send))
         task.add_done_callback(lambda _: changed.notify())
         try:

@@ -280,11 +280,7 @@ class ServicerContext:
     # The end of the call
 
     def cancel(self) -> None:
-        self._aborted = self._aborted or (
-            Code.CANCELLED,
-            "CANCELLED",
-            (),
-        )  # the text that grpcio's callers see
+        self._aborted = self._aborted or (Code.CANCELLED, "CANCELLED", ())  # the same text as in grpcio
         self._loop.call_soon_threadsafe(self._interrupted.cancel)
 
     def is_active(self) -> bool:

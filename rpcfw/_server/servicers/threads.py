@@ -57,23 +57,20 @@ class ServicerPool(ThreadPool):
                 yield thread
             finally:
                 self._lent -= 1
-                self._cancel_warning()
 
     def _schedule_warning(self) -> None:
         if self._warning is None and not self._has_warned:
             self._warning = asyncio.get_running_loop().call_later(_LONG_WAIT_S, self._warn)
 
-    def _cancel_warning(self) -> None:
-        if self._warning is not None:
-            self._warning.cancel()
-            self._warning = None
-
     def _warn(self) -> None:
+        """Warn if calls are still waiting for streams. A short wait is normal under load."""
+        self._warning = None
+        if self._lent < self._size or not self._queued:
+            return
         self._has_warned = True
         logger.warning(
-            "a call has waited %g s because open streams hold all %d threads for sync servicers; "
+            "calls are waiting because open streams hold all %d threads for sync servicers; "
             "increase Limits.threads, or use async methods for streams",
-            _LONG_WAIT_S,
             self._size,
         )
 
