@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+import gc
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Final, TypeGuard
 
 import msgspec
 
@@ -23,6 +24,7 @@ from rpcfw._core.tree import (
     Custom,
     Entries,
     Items,
+    Model,
     Node,
     Positions,
     PydanticClass,
@@ -37,19 +39,34 @@ from rpcfw._core.tree.classes import config_of, decorators_of, reads_input
 from rpcfw._core.tree.traits import has_note, takes_input
 from rpcfw._protocols.mcp.messages import quoted
 
-_Type = Hashable
-"""A `Node`, the descriptor of a protobuf message, or `_UNCHECKED`."""
-_UNCHECKED: Final = object()
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Message:
+    """The type of a protobuf message, which has no `Node` if it is inside another message."""
+
+    descriptor: Any
+
+
+_Type = Node | _Message
+_UNCHECKED: Final = node_of(Any)
 _parse: Final = msgspec.json.Decoder(float_hook=float).decode  # a Decimal can exceed the range of a float
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Contents:
-    """The types inside a JSON value: those of an object's `fields` and its `other` keys, or of an array's `items`."""
+    """The types inside a JSON object or array.
+
+    Attributes:
+        fields: The type of each field of an object.
+        other: The type of the values of all other keys, or None if there must be no other keys.
+        items: The possible types of an array's items.
+        tags: The allowed values of each field that can identify the class in a union.
+    """
 
     fields: Mapping[str, _Type] = dataclasses.field(default_factory=dict)
     other: _Type | None = None
     items: Sequence[_Type] = ()
+    tags: Mapping[str, Sequence[object]] = dataclasses.field(default_factory=dict)
 
 
 _ANY_CONTENTS: Final = _Contents(other=_UNCHECKED, items=[_UNCHECKED])
@@ -65,53 +82,86 @@ class FieldNames:
     def __init__(self, parameters: Sequence[Parameter]) -> None:
         nodes = {each.name: node_of(each.type) for each in parameters}
         self._checkers = {
-            name: _Checker([node], {}) for name, node in nodes.items() if node.holds(_has_fields)
+            name: _checker_of([node], {}) for name, node in nodes.items() if node.holds(_has_fields)
         }
 
     def check(self, data: bytes) -> None:
         """Raise MessageError if arguments that the decoder has accepted contain an unknown field."""
         if not self._checkers:
             return
-        check_json(data)  # unlike the decoder, this creates objects for unknown fields
+        # The decoder skipped unknown fields, so their size has not been checked against the limits yet.
+        check_json(data)
+        was_enabled = gc.isenabled()
+        gc.disable()  # the temporary copy has no cycles, and traversing it would take longer than parsing it
+        try:
+            problem = self._find_problem(data)
+        finally:
+            if was_enabled:
+                gc.enable()
+        if problem:
+            raise MessageError(problem)
+
+    def _find_problem(self, data: bytes) -> str | None:
+        """Return an error message, if any. An exception would keep the parsed copy alive in its traceback."""
         try:
             arguments = _parse(data)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise MessageError(f"invalid JSON ({error!s:.200})") from None
+            return f"invalid JSON ({error!s:.200})"
         for name, checker in self._checkers.items():
             try:
                 checker.check(arguments.get(name))
             except _UnknownFieldError as error:
-                raise MessageError(f"{name}{error.path}: {error}") from None
+                return f"{name}{error.path}: {error}"
+        return None
 
 
 class _Checker:
-    """Checks a value that has one of several types. It accepts the fields of all, so it visits each value once.
+    """Checks a value that has one of several types. Unless a tag selects one, it accepts the fields of all.
 
     Args:
-        types: The possible types.
+        contents: The contents of each possible type.
         cache: The checkers of the same parameter, which recursive types reuse.
     """
 
-    def __init__(self, types: Iterable[_Type], cache: dict[frozenset[_Type], _Checker]) -> None:
-        self._contents = [contents for each in types for contents in _contents_of(each)]
-        self._is_unchecked = _ANY_CONTENTS in self._contents
+    def __init__(self, contents: Sequence[_Contents], cache: dict[frozenset[_Type], _Checker]) -> None:
+        self._contents = contents
         self._cache = cache
+        self._is_unchecked = _ANY_CONTENTS in contents
+        self._accepts_other = any(each.other is not None for each in contents)
+        self._tag_field = _tag_field_of(contents)
 
     def check(self, value: object) -> None:
         if self._is_unchecked:
             return
         if isinstance(value, dict):
-            for name, part in value.items():
-                checker = self._fields.get(name, self._other)
-                if checker is None:
-                    expected = ", ".join(self._fields) or "none"
-                    raise _UnknownFieldError(f"unknown field {quoted(name)}; the fields are: {expected}")
-                if type(part) in (dict, list):
-                    checker._check_at(name, part)
-        elif isinstance(value, list) and self._items:
-            for index, item in enumerate(value):
-                if type(item) in (dict, list):
-                    self._items._check_at(index, item)
+            self._select_member(value)._check_object(value)
+        elif isinstance(value, list):
+            self._items._check_each(value)
+
+    def _select_member(self, value: dict[str, object]) -> _Checker:
+        if self._tag_field is not None:
+            tag = value.get(self._tag_field)
+            if isinstance(tag, str | int):
+                return self._members.get(tag, self)
+        return self
+
+    def _check_object(self, value: dict[str, object]) -> None:
+        for name, part in value.items():
+            if name not in self._fields and not self._accepts_other:
+                expected = ", ".join(self._fields) or "none"
+                raise _UnknownFieldError(f"unknown field {quoted(name)}; the fields are: {expected}")
+            if type(part) in (dict, list):
+                self._fields.get(name, self._other)._check_at(name, part)
+
+    def _check_each(self, items: list[object]) -> None:
+        if self._is_unchecked:
+            return
+        is_flat_row = self._flat_fields.issuperset
+        for index, item in enumerate(items):
+            if type(item) is dict and is_flat_row(item):
+                continue
+            if type(item) in (dict, list):
+                self._check_at(index, item)
 
     def _check_at(self, key: str | int, value: object) -> None:
         try:
@@ -122,28 +172,61 @@ class _Checker:
             raise
 
     @functools.cached_property
-    def _fields(self) -> dict[str, _Checker | None]:
+    def _fields(self) -> dict[str, _Checker]:
         names = [name for each in self._contents for name in each.fields]
-        return {
-            name: self._of(each.fields.get(name, each.other) for each in self._contents) for name in names
-        }
+        return {name: self._field_checker(name) for name in names}
+
+    def _field_checker(self, name: str) -> _Checker:
+        types = [each.fields.get(name, each.other) for each in self._contents]
+        return _checker_of(filter(None, types), self._cache)
 
     @functools.cached_property
-    def _other(self) -> _Checker | None:
-        return self._of(each.other for each in self._contents)
+    def _flat_fields(self) -> frozenset[str]:
+        """The fields that are always accepted, and whose values need no check."""
+        if self._tag_field is not None:
+            return frozenset()
+        return frozenset(name for name, checker in self._fields.items() if checker._is_unchecked)
 
     @functools.cached_property
-    def _items(self) -> _Checker | None:
-        return self._of(item for each in self._contents for item in each.items)
+    def _other(self) -> _Checker:
+        return _checker_of([each.other for each in self._contents if each.other], self._cache)
 
-    def _of(self, types: Iterable[_Type | None]) -> _Checker | None:
-        possible = [each for each in types if each is not None]
-        if not possible:
-            return None
-        key = frozenset(possible)
-        if key not in self._cache:
-            self._cache[key] = _Checker(dict.fromkeys(possible), self._cache)
-        return self._cache[key]
+    @functools.cached_property
+    def _items(self) -> _Checker:
+        return _checker_of([item for each in self._contents for item in each.items], self._cache)
+
+    @functools.cached_property
+    def _members(self) -> dict[object, _Checker]:
+        """The checker for each value of the tag. A type without that tag always remains possible."""
+        assert self._tag_field is not None
+        untagged = [each for each in self._contents if self._tag_field not in each.tags]
+        members = {}
+        for member in self._contents:
+            for tag in member.tags.get(self._tag_field, ()):
+                members[tag] = _Checker([member, *untagged], self._cache)
+        return members
+
+
+def _checker_of(types: Iterable[_Type], cache: dict[frozenset[_Type], _Checker]) -> _Checker:
+    """Return the checker for a value that has one of several types."""
+    distinct = list(dict.fromkeys(types))
+    if not any(isinstance(each, _Message) or each.holds(_has_fields) for each in distinct):
+        distinct = [_UNCHECKED]
+    key = frozenset(distinct)
+    if key not in cache:
+        contents = [part for each in distinct for part in _contents_of(each)]
+        cache[key] = _Checker(contents, cache)
+    return cache[key]
+
+
+def _tag_field_of(contents: Sequence[_Contents]) -> str | None:
+    """Return the first tag field that several classes have, each with different values."""
+    for name in [name for each in contents for name in each.tags]:
+        tagged = [each for each in contents if name in each.tags]
+        values = [value for each in tagged for value in each.tags[name]]
+        if len(tagged) > 1 and len(set(values)) == len(values):
+            return name
+    return None
 
 
 def _has_fields(node: Node) -> bool:
@@ -152,12 +235,10 @@ def _has_fields(node: Node) -> bool:
 
 def _contents_of(declared: _Type) -> Iterator[_Contents]:
     """Yield the contents of each array or object that a type accepts."""
-    if declared is _UNCHECKED:
-        yield _ANY_CONTENTS
-    elif isinstance(declared, Node):
+    if isinstance(declared, Node):
         yield from _node_contents(declared)
     else:
-        yield _message_contents(declared)
+        yield _message_contents(declared.descriptor)
 
 
 def _node_contents(node: Node) -> Iterator[_Contents]:
@@ -186,25 +267,51 @@ def _reads_raw_input(node: Node) -> bool:
     if takes_input(node) or has_note(node, "SkipValidation"):
         return True
     if isinstance(node, PydanticClass):
-        return reads_input(node.cls) or getattr(node.cls, "__pydantic_custom_init__", False)
+        return reads_input(node.cls) or _has_own_init(node.cls)
     return isinstance(node, Record) and bool(config_of(node.cls).get("alias_generator"))
 
 
+def _has_own_init(cls: type[object]) -> bool:
+    """Return whether a model has an `__init__` other than that of pydantic or SQLModel."""
+    if not getattr(cls, "__pydantic_custom_init__", False):
+        return False
+    init = getattr(cls.__init__, "_sa_original_init", cls.__init__)  # SQLAlchemy wraps that of a table
+    return not init.__module__.startswith("sqlmodel.")
+
+
 def _record_contents(record: Record) -> _Contents:
-    fields: dict[str, _Type] = {}
-    if tag := record.shape.tag:
-        fields[tag[0]] = _UNCHECKED
-    for field in record.fields:
-        for name, *inner_keys in _input_paths(record, field):
-            declared = _UNCHECKED if inner_keys else _field_type(record, field)
-            if fields.setdefault(name, declared) is not declared:  # two fields read the same key
-                fields[name] = _UNCHECKED
+    fields = _input_fields(record)
+    tags = {name: node.values for name, node in fields.items() if _is_tag(node)}
+    if record.shape.tag:  # a Struct's tag is not one of its declared fields
+        tag_field, tag = record.shape.tag
+        fields[tag_field] = _UNCHECKED
+        tags[tag_field] = (tag,)
+    for name in getattr(record.cls, "__sqlmodel_relationships__", ()):
+        fields[name] = _UNCHECKED
     if isinstance(record, PydanticClass):  # an agent may send back a result, including its computed fields
         for name, computed in decorators_of(record.cls).computed_fields.items():
             fields.setdefault(computed.info.alias or name, _UNCHECKED)
     other = _UNCHECKED if _accepts_extra(record) else None
     items = record.children if record.shape.layout == "array" else ()
-    return _Contents(fields, other, items)
+    return _Contents(fields, other, items, tags)
+
+
+def _input_fields(record: Record) -> dict[str, Node]:
+    """Return the type of each key from which a class reads a field."""
+    fields: dict[str, Node] = {}
+    for field in record.fields:
+        declared = _field_type(record, field)
+        for name, *inner_keys in _input_paths(record, field):
+            has_two_types = name in fields and fields[name] is not declared
+            if inner_keys or has_two_types:
+                fields[name] = _UNCHECKED
+            else:
+                fields[name] = declared
+    return fields
+
+
+def _is_tag(node: Node) -> TypeGuard[Choice]:
+    return isinstance(node, Choice) and node.is_literal and not _reads_raw_input(node)
 
 
 def _accepts_extra(record: Record) -> bool:
@@ -217,7 +324,10 @@ def _input_paths(record: Record, field: TypedField) -> Iterator[list[str]]:
         infos = [record.cls.__pydantic_fields__[field.name]]
         config = config_of(record.cls)
         accepts_name = config.get("validate_by_name", config.get("populate_by_name"))
-    else:  # its aliases only apply inside a pydantic class
+        if isinstance(record, Model) and record.is_table:
+            accepts_name = True
+    else:
+        # A standard class is read by alias inside a pydantic class, and by name elsewhere, so accept both.
         infos = [*field.node.notes, field.default]
         accepts_name = True
     aliases = [alias for info in infos if (alias := getattr(info, "validation_alias", None))]
@@ -228,9 +338,11 @@ def _input_paths(record: Record, field: TypedField) -> Iterator[list[str]]:
         yield [field.name]
 
 
-def _field_type(record: Record, field: TypedField) -> _Type:
+def _field_type(record: Record, field: TypedField) -> Node:
+    """Return the type of a field, or `_UNCHECKED` if the class changes the names that this type accepts."""
     if isinstance(record, PydanticClass) and reads_input(record.cls, field.name):
         return _UNCHECKED
+    # pydantic also applies these two settings to the standard dataclasses and TypedDicts inside a class.
     changes_names = _accepts_extra(record) or config_of(record.cls).get("alias_generator")
     if changes_names and field.node.holds(_inherits_config, Reach.OUTSIDE_CLASSES):
         return _UNCHECKED
@@ -247,7 +359,10 @@ def _message_contents(descriptor: Any) -> _Contents:
         return _ANY_CONTENTS
     fields: dict[str, _Type] = {}
     for field in all_fields(descriptor):
-        fields[json_name(field)] = fields[field.name] = field.message_type or _UNCHECKED
+        declared = _Message(field.message_type) if field.message_type else _UNCHECKED
+        fields[json_name(field)] = declared
+        fields[field.name] = declared
     if descriptor.GetOptions().map_entry:
         return _Contents(other=fields["value"])
-    return _Contents(fields, items=[descriptor])
+    # A repeated field has the same descriptor as a single one, so the value may be an array of these messages.
+    return _Contents(fields, items=[_Message(descriptor)])

@@ -1,11 +1,13 @@
 """A field that the decoder would drop is an error at any depth, so that a model learns of its misspelling."""
 
 import dataclasses
-from typing import Annotated, Any, NamedTuple
+import gc
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 import pydantic
 import pytest
+import sqlmodel
 from google.protobuf.type_pb2 import Type
 from typing_extensions import TypedDict
 
@@ -74,6 +76,40 @@ class Shipment(pydantic.BaseModel):
     parcel: Parcel
 
 
+class Hero(sqlmodel.SQLModel):
+    age: int = 0
+
+
+class Veteran(Hero):
+    def __init__(self, years=0):
+        super().__init__(age=years)
+
+
+class McpPlayer(Hero, table=True):
+    id: int | None = sqlmodel.Field(None, primary_key=True)
+    team_id: int | None = sqlmodel.Field(None, foreign_key="mcpteam.id", alias="teamId")
+
+
+class McpTeam(sqlmodel.SQLModel, table=True):
+    id: int | None = sqlmodel.Field(None, primary_key=True)
+    players: list[McpPlayer] = sqlmodel.Relationship()
+
+
+class Cat(pydantic.BaseModel):
+    kind: Literal["cat", "kitten"]
+
+
+class Dog(pydantic.BaseModel):
+    kind: Literal["dog"] = "dog"
+    breed: str = ""
+
+
+class Free(msgspec.Struct, tag=True): ...
+
+
+Pet = Annotated[Cat | Dog, pydantic.Field(discriminator="kind")]
+
+
 async def error_for(declared, value):
     async def put(self, value: declared) -> None: ...
 
@@ -96,6 +132,12 @@ async def error_for(declared, value):
         (Order | Shipment, {"twon": ""}, "'twon'"),
         (ByName, {"first_line": {"cont": 2}}, "value.first_line: unknown"),
         (pydantic.RootModel[list[Order]], [{"twon": ""}], "value[0]: unknown"),
+        (Hero, {"agee": 1}, "'agee'"),
+        (McpPlayer, {"agee": 1}, "'agee'"),
+        (Pet, {"kind": "cat", "breed": ""}, "'breed'"),
+        (list[Cat | Dog], [{"kind": "kitten", "breed": ""}], "value[0]: unknown field 'breed'"),
+        (Tagged | Free, {"type": "Free", "unitPrice": 2}, "'unitPrice'"),
+        (list[Line], [{"count": 1}, {"parts": [{"cont": 2}]}], "value[1].parts[0]: unknown"),
         (Type, {"sourceContext": {"fileNam": ""}}, "fileNam"),
     ],
 )
@@ -103,6 +145,7 @@ async def test_a_misspelled_field_is_a_tool_error(declared, value, problem):
     error = await error_for(declared, value)
     assert error["code"] == "INVALID_ARGUMENT"
     assert problem in error["message"]
+    assert gc.isenabled()
 
 
 @pytest.mark.parametrize(
@@ -118,6 +161,11 @@ async def test_a_misspelled_field_is_a_tool_error(declared, value, problem):
         (pydantic.create_model("Raw", order=pydantic.SkipValidation[Order]), {"order": {"other": 1}}),
         (Shouting, {"LINE": {"COUNT": 2}}),
         (Shipment, {"parcel": {"grams": 2}}),
+        (Veteran, {"years": 1}),
+        (McpTeam, {"id": 1, "players": []}),
+        (list[McpPlayer], [{"teamId": 1}, {"team_id": 1}]),
+        (list[Pet], [{"kind": "cat"}, {"kind": "dog", "breed": ""}]),
+        (Cat | Dog, {"breed": ""}),
         (Type, {"source_context": {"fileName": ""}}),
     ],
 )
