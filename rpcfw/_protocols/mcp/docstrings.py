@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from typing import Final
 
 _HEADING: Final = re.compile(r"(Keyword |Other )?(Args|Arguments|Parameters|Params):?", re.IGNORECASE)
-_GOOGLE_ENTRY: Final = re.compile(r"(?P<name>\w+) *(\(.*?\))? *:(?P<text>.*)", re.DOTALL)
+_GOOGLE_ENTRY: Final = re.compile(r"([-*] +)?(?P<name>\w+) *(\(.*?\))? *:(?P<text>.*)", re.DOTALL)
+_GOOGLE_HEADING: Final = re.compile(r"[A-Z][A-Za-z ]*:")
 _SPHINX_ENTRY: Final = re.compile(r":param +([^:]+ )?(?P<name>\w+):(?P<text>.*)", re.DOTALL)
 _NUMPY_HEADING: Final = re.compile(r"^(.+)\n-{3,} *$", re.MULTILINE)
 
@@ -20,10 +21,17 @@ def parameter_descriptions(docstring: str) -> dict[str, str]:
 
 
 def _google(docstring: str) -> Iterator[tuple[str, str]]:
+    in_flush_section = False  # its entries are not indented, as when a docstring starts with "Args:"
     for block in _blocks(docstring):
         heading, _, body = inspect.cleandoc(block).partition("\n")
-        if _HEADING.fullmatch(heading.rstrip()):
+        heading = heading.rstrip()
+        if _HEADING.fullmatch(heading):
+            in_flush_section = heading.endswith(":") and not body
             yield from _entries(body, _GOOGLE_ENTRY)
+        elif _GOOGLE_HEADING.fullmatch(heading):
+            in_flush_section = False
+        elif in_flush_section:
+            yield from _entries(block, _GOOGLE_ENTRY)
 
 
 def _numpy(docstring: str) -> Iterator[tuple[str, str]]:

@@ -83,6 +83,22 @@ async def test_an_annotation_takes_precedence_over_the_docstring(note):
     assert descriptions(await described(search)) == ["Words", "Words"]
 
 
+@pytest.mark.parametrize(
+    "docstring",
+    [
+        "Args:\n        text: Words\n        limit: Size\n    ",
+        "Find.\n\nArgs:\ntext: Words\nlimit: Size\n\nReturns:\ntext: Other",
+        "Find.\n\nArgs:\n  - text: Words\n  * limit (int): Size",
+    ],
+    ids=["no summary", "flush", "bullets"],
+)
+async def test_variants_of_the_google_style_describe_parameters(docstring):
+    async def search(self, text: str, limit: int) -> None: ...
+
+    search.__doc__ = docstring
+    assert descriptions(await described(search)) == ["Words", "Size"]
+
+
 async def test_a_tool_sets_its_title_description_and_hints():
     async def search(self, limit: int) -> None: ...
 
