@@ -67,14 +67,17 @@ class ProtectedResource:
         """Warn about each scope that none of the methods requires, because listing a scope does not enforce it."""
         required: set[str] = set()
         for method in methods:
-            required.update(*(rule.roles for rule in method.markers if isinstance(rule, AccessRule)))
+            role_groups = [rule.roles for rule in method.markers if isinstance(rule, AccessRule)]
             for login in logins_of(self._middleware, method):
                 if isinstance(login, Login):
-                    required.update(*login._find_roles(method) or ())
+                    role_groups.extend(login._find_roles(method) or ())  # None for a public method
+            for roles in role_groups:
+                required.update(roles)
         for scope in self._scopes:
             if scope not in required and scope not in _OPENID_SCOPES:
                 warn_once(
-                    f"Mcp(scopes=...) lists {scope!r}, but no tool requires it; "
+                    f"Mcp(scopes=...) lists {scope!r}, but no tool requires it "
+                    "(checks inside guards are not detected); "
                     f"add @requires({scope!r}) to the tools that it protects, or remove it from the list"
                 )
 

@@ -11,6 +11,7 @@ import msgspec
 
 from rpcfw._core.tree import Entries, Items, Node, Positions, Reach, Record
 from rpcfw._protocols.http.schemas.json_schema import Json
+from rpcfw.errors import InterfaceError
 
 _MEDIA_TYPE: Final = re.compile(r"(image|audio)/\S.*")
 
@@ -43,13 +44,13 @@ def holds_media(node: Node) -> bool:
     return node.holds(_is_media)
 
 
-def check_media(result: Node) -> None:
-    """Raise TypeError if a result has `Media` inside a JSON object, where a model would only see its base64 text."""
+def check_media(result: Node, method_path: str) -> None:
+    """Raise InterfaceError if a result has `Media` inside a JSON object, where a model would only see base64."""
     for node in result.walk(Reach.OUTSIDE_CLASSES):
         if isinstance(node, Record | Entries) and not _is_media(node) and holds_media(node):
-            raise TypeError(
-                f"its result has Media inside {node.cls.__name__}, but a tool can only return Media on its own or in "
-                "a list or tuple, as in list[str | Media]"
+            raise InterfaceError(
+                f"the result of {method_path} has Media inside {node.cls.__name__}; "
+                "return Media on its own or in a tuple or list, as in tuple[Model, Media] or list[str | Media]"
             )
 
 

@@ -44,11 +44,11 @@ class Tool:
         self._has_media = holds_media(self._result)
         try:
             _check_method(spec)
-            check_media(self._result)
             self.codec = codec_class(operation)(operation, method, {})
         except TypeError as error:
             fix = f"remove {marker!r}, or mark another method that calls this one"
             raise InterfaceError(f"{spec.path} cannot be a tool: {error}; {fix}") from None
+        check_media(self._result, spec.path)
         self._names = [each.name for each in operation.in_body]
         self._keys: msgspec.json.Decoder[Any] = msgspec.json.Decoder(
             raw_struct(tuple(self._names), is_closed=True)
@@ -62,6 +62,7 @@ class Tool:
         }
         if marker.title:
             self.listed["title"] = marker.title
+        self._is_wrapped = False
         if not self._has_media:  # clients would show structured content to the model as text
             self.listed["outputSchema"], self._is_wrapped = output_schema(spec)
 

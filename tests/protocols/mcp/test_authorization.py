@@ -298,3 +298,4 @@ def test_a_scope_that_no_tool_requires_is_reported(caplog):
     rpcfw.serve(Orders(), middleware=[login(rules={rpcfw.Reflection: requires("connect")})], protocols=[mcp])
     (warning,) = caplog.messages
     assert "add @requires('orders:read')" in warning
+    assert "inside guards" in warning

@@ -104,7 +104,7 @@ def test_generated_code_imports_the_public_name():
 def test_media_that_a_model_would_receive_as_text_is_rejected_at_startup(declared):
     async def get(self) -> declared: ...
 
-    with pytest.raises(rpcfw.InterfaceError, match=r"has Media inside (Page|dict).*list\[str \| Media\]"):
+    with pytest.raises(rpcfw.InterfaceError, match=r"has Media inside (Page|dict).*list\[str \| Media\]$"):
         rpcfw.serve(service_with(get), protocols=[Mcp()])
 
 
