@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import itertools
+from collections import OrderedDict
 from collections.abc import Callable
 
 from rpcfw._protocols.http.calls import KEEPALIVE_S
@@ -14,7 +15,7 @@ class Keepalives:
     """Calls each added function every `KEEPALIVE_S` seconds, until it is discarded."""
 
     def __init__(self) -> None:
-        self._due: dict[Callable[[], None], float] = {}  # the earliest is first
+        self._due: OrderedDict[Callable[[], None], float] = OrderedDict()  # the earliest is first
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, send: Callable[[], None]) -> None:
@@ -44,8 +45,8 @@ class Keepalives:
         now = max(due, asyncio.get_running_loop().time())  # a timer can fire slightly early
         ready = list(itertools.takewhile(lambda send: self._due[send] <= now, self._due))
         for send in ready:
-            del self._due[send]
             self._due[send] = now + KEEPALIVE_S
+            self._due.move_to_end(send)
         self._schedule()
         for send in ready:
             send()

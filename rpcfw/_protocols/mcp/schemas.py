@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -13,11 +12,12 @@ from rpcfw._protocols.mcp.docstrings import parameter_descriptions
 
 _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
 _DEFINITIONS: Final = "#/$defs/"
-_NAMED_PARTS: Final = ("$defs", "properties", "patternProperties")
-_PARTS: Final = ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf")
-_CONSTRAINING_PARTS: Final = ("propertyNames", "contentSchema", "contains", "not", "if", "then", "else")
+# The values of these three groups of keywords contain subschemas.
+_MAPPING_KEYWORDS: Final = ("$defs", "properties", "patternProperties")
+_STRUCTURE_KEYWORDS: Final = ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf")
+_CONSTRAINT_KEYWORDS: Final = ("propertyNames", "contentSchema", "contains", "not", "if", "then", "else")
 _PLAIN_KEYWORDS: Final = ("$ref", "type", "const", "enum", "title", "description", "contentEncoding")
-_PORTABLE_KEYWORDS: Final = (*_PLAIN_KEYWORDS, *_PARTS, "$defs", "properties")
+_PORTABLE_KEYWORDS: Final = (*_PLAIN_KEYWORDS, *_STRUCTURE_KEYWORDS, "$defs", "properties")
 
 
 def input_schema(parameters: Sequence[Parameter], docstring: str) -> Json:
@@ -36,14 +36,18 @@ def input_schema(parameters: Sequence[Parameter], docstring: str) -> Json:
 
 
 def output_schema(spec: MethodSpec) -> tuple[Json, bool]:
-    """Return the schema of a method's result, and whether it is wrapped. Before 2026-07-28, it must be an object."""
+    """Return the schema of a method's result, and whether the result is wrapped in ``{"result": ...}``.
+
+    Any result other than an object is wrapped, because MCP versions before 2026-07-28 require an object.
+    """
     schemas = Schemas(guesses_serializers=False)
     result = schemas.of(spec.result, "serialization")
     if spec.kind.streams_out:
         result = {"type": "array", "items": result}
     whole = _resolved(schemas, result)
-    if reference := whole.pop("$ref", None):
-        whole = whole["$defs"][reference.removeprefix(_DEFINITIONS)] | whole
+    if "$ref" in whole:  # clients look for "type" at the root, even if the class is recursive
+        name = whole.pop("$ref").removeprefix(_DEFINITIONS)
+        whole = whole["$defs"][name] | whole
     is_wrapped = whole.get("type") != "object"
     if is_wrapped:
         whole = _resolved(schemas, object_of({"result": result}))
@@ -55,9 +59,15 @@ def _annotated_description(parameter: Parameter) -> str:
     node = node_of(parameter.type)
     if len(node.members) == 1:  # as in `Annotated[str, "..."] | None`
         node = node.members[0]
-    explicit = [getattr(note, name, None) for note in node.notes for name in ("documentation", "description")]
-    texts = [each for each in (*node.notes, *explicit) if isinstance(each, str)]
-    return texts[-1] if texts else ""
+    for note in reversed(node.notes):
+        for attribute in ("description", "documentation"):  # `Doc` has the latter
+            text = getattr(note, attribute, None)
+            if isinstance(text, str):
+                return text
+    for note in reversed(node.notes):
+        if isinstance(note, str):
+            return note
+    return ""
 
 
 def _resolved(schemas: Schemas, root: Json) -> Json:
@@ -73,7 +83,7 @@ def _inlined(root: Json) -> Json:
     replacements = {_DEFINITIONS + name: each for name, each in definitions.items() if name not in recursive}
 
     def inline(schema: Json) -> Json:
-        own = _map_parts(schema, inline)
+        own = _map_subschemas(schema, inline)
         own.pop("discriminator", None)  # OpenAPI's keyword, which only works with references
         if own.get("$ref") not in replacements:
             return own
@@ -87,15 +97,25 @@ def _inlined(root: Json) -> Json:
 
 def _recursive_names(definitions: Json) -> list[str]:
     """Return the definitions that refer to themselves, directly or through others."""
-    reachable: dict[str, set[str]] = {}
-    for name, schema in definitions.items():
-        text = json.dumps(schema)
-        reachable[name] = {other for other in definitions if f'"{_DEFINITIONS}{other}"' in text}
+    reachable = {name: _referenced_names(schema) for name, schema in definitions.items()}
     for step, further in reachable.items():  # Warshall's transitive closure
         for names in reachable.values():
             if step in names:
                 names.update(further)
     return [name for name in definitions if name in reachable[name]]
+
+
+def _referenced_names(root: Json) -> set[str]:
+    """Return the names of the definitions that a schema or its subschemas refer to."""
+    names: set[str] = set()
+
+    def collect(schema: Json) -> Json:
+        if "$ref" in schema:
+            names.add(schema["$ref"].removeprefix(_DEFINITIONS))
+        return _map_subschemas(schema, collect)
+
+    collect(root)
+    return names
 
 
 def _portable(schema: Json) -> Json:
@@ -109,10 +129,10 @@ def _portable(schema: Json) -> Json:
         del kept["additionalProperties"]
     if "oneOf" in kept:
         kept["anyOf"] = kept.pop("oneOf")
-    return _map_parts(kept, _portable)
+    return _map_subschemas(kept, _portable)
 
 
-def _map_parts(schema: Json, convert: Callable[[Json], Json]) -> Json:
+def _map_subschemas(schema: Json, convert: Callable[[Json], Json]) -> Json:
     """Return a copy of a schema in which each direct subschema is converted."""
 
     def converted(part: object) -> object:
@@ -122,8 +142,8 @@ def _map_parts(schema: Json, convert: Callable[[Json], Json]) -> Json:
 
     copy = dict(schema)
     for keyword, value in schema.items():
-        if keyword in _NAMED_PARTS:
+        if keyword in _MAPPING_KEYWORDS:
             copy[keyword] = {name: converted(part) for name, part in value.items()}
-        elif keyword in _PARTS or keyword in _CONSTRAINING_PARTS:
+        elif keyword in _STRUCTURE_KEYWORDS or keyword in _CONSTRAINT_KEYWORDS:
             copy[keyword] = converted(value)
     return copy
