@@ -32,13 +32,14 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
     ):  # they share their decoders with JSON and the native protocol
         names = ["wide_model", "wide_struct", "enum"]
     expected = "RESOURCE_EXHAUSTED" if protocol in ("grpc", "connect") else "INVALID_ARGUMENT"
+    advice = "would use too much memory; send less data at a time"
+    if protocol == "native":  # other callers get public messages, without advice about options
+        advice = "rpcfw.set_message_limits(max_decoded_bytes=...)"
     async with capped_server(*names) as server:
         for name in names:
             code, message = await server.send(protocol, name)
             assert code == expected, (name, message)
-            assert "decoding the message could use more than" in message, name
-            if protocol == "native":  # other clients get public messages, without advice about options
-                assert "rpcfw.set_message_limits(max_decoded_bytes=...)" in message, name
+            assert advice in message, name
 
 
 @pytest.mark.long_cases

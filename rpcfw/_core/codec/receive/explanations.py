@@ -79,7 +79,7 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
         case RecursionError():
             return MessageError("the message is nested too deeply; flatten it or send it as a stream")
         case LimitError():
-            return MessageError(str(error))
+            return MessageTooLarge(str(error))
         case msgspec.ValidationError():
             return _explain_msgspec(error, data, _rationed(decode, node), node)
     if problems := _pydantic_problems(error):
