@@ -28,6 +28,8 @@ _NOT_RETRIED = "not retried"
 """Prefix of the message that explains why a failed call was not retried."""
 _MIN_DEADLINE_RETRY_S = 0.1
 """Minimum delay in seconds between retries of a call that is retried until its deadline."""
+_FAILOVER_S = 10.0
+"""How long a call of a replicated service waits for a new leader if it has no deadline."""
 _MAX_REDIRECTS = 5
 _STREAM_CONSUMED = "the request stream has already been read"
 
@@ -79,8 +81,9 @@ class Attempts:
         source: The request stream, if the call has one.
     """
 
-    __slots__ = ("_began", "_call", "_first_began", "_is_replicated", "_last", "_loop", "_may_have_run", "_memory",
-                 "_number", "_paid", "_redirect_hint_s", "_route", "_rules", "_source", "_unreachable")  # fmt: skip
+    __slots__ = ("_began", "_call", "_failed_at", "_first_began", "_is_replicated", "_last", "_loop", "_may_have_run",
+                 "_memory", "_number", "_paid", "_redirect_hint_s", "_route", "_rules", "_source",
+                 "_unreachable")  # fmt: skip
 
     def __init__(self, rules: RetryRules, call: Call, began: float, source: RepeatableSource | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -92,6 +95,7 @@ class Attempts:
         self._last = by_rule or rules.attempts_at(call.method)
         self._began = began  # start time of the latest attempt
         self._first_began = began
+        self._failed_at = self._loop.time()
         self._is_replicated = any(marker.schema_name == REPLICATED for marker in call.method.markers) and (
             call.method.idempotent or KEY in call.metadata
         )
@@ -112,34 +116,21 @@ class Attempts:
         # A call that was moved may still run on the original node.
         if error.executed is not False or (route is not None and route.moved):
             self._may_have_run = True
-        now, wait_s, hint_s = self._loop.time(), 0.0, 0.0
+        now = self._loop.time()
+        hint_s = 0.0
         if is_unsent and route is not None and route.redirects and route.pinned is not None:
             self._unreachable[route.pinned] = error.message
             hint_s = self._redirect_hint_s
         if isinstance(error, Redirect) and error.to and self._follow(error, error.to, now):
             return 0.0
-        why_not = self._why_not(error)
-        if not why_not:
-            least_s = max(_retry_after_s(error), hint_s)
-            if self._number > 1 or error.code is Code.RESOURCE_EXHAUSTED or least_s:
-                wait_s = rules.backoff_s(self._number)
-            wait_s += least_s + (_MIN_DEADLINE_RETRY_S if self._number >= self._last else 0.0)
-            is_pinned = self._memory and self._call.deadline != math.inf  # no other server knows the outcome
-            if least_s > rules.max_wait_s and not is_pinned:
-                why_not = f"the required delay of {least_s:.1f} s exceeds max_wait_s"
-            elif self._call.deadline - now <= wait_s:
-                why_not = "not enough time remains before the deadline"
-            elif not rules.budget.withdraw(now):
-                why_not = "the retry budget is exhausted because too many recent calls failed; see Retry(budget=...)"
-                _explain(error, why_not, unless=_NOT_RETRIED)
-        if why_not:
-            self._note(now, f"{_NOT_RETRIED}: {why_not}")
-            if self._may_have_run and (error.executed is False or error.details.get("outcome") == "unknown"):
-                error.executed = None  # this attempt did not run, but an earlier one may have
-                if not self._call.method.idempotent:
-                    error.details = {**error.details, "outcome": "unknown"}
+        if why_not := self._why_not(error):
+            self._give_up(error, why_not, now)
             return None
-        self._paid = True
+        least_s = max(_retry_after_s(error), hint_s)
+        wait_s = self._delay_s(error, least_s)
+        if why_not := self._why_too_late(wait_s, least_s, now) or self._pay(error, now):
+            self._give_up(error, why_not, now)
+            return None
         self._number += 1
         when = f"in {wait_s:.2f} s" if wait_s else "immediately"
         of = f" of {self._last}" if self._number <= self._last else " (retrying until the deadline)"
@@ -154,6 +145,49 @@ class Attempts:
             age = f"{self._began - self._first_began + 0.001:.3f}" if self._may_have_run else None
             return self._call.with_metadata({REDIRECTS: None, AGE: age})
         return self._call
+
+    def _delay_s(self, error: RpcError, least_s: float) -> float:
+        """Return the delay before the next attempt. `least_s` is the delay that a server has requested."""
+        wait_s = least_s
+        if self._number >= self._last:
+            wait_s += _MIN_DEADLINE_RETRY_S
+        if self._number > 1 or error.code is Code.RESOURCE_EXHAUSTED or least_s:
+            wait_s += self._rules.backoff_s(self._number)
+        return wait_s
+
+    def _why_too_late(self, wait_s: float, least_s: float, now: float) -> str:
+        """Return the reason why the call cannot wait for its next attempt, or an empty string."""
+        is_pinned = self._memory and self._call.deadline != math.inf  # no other server knows the outcome
+        if least_s > self._rules.max_wait_s and not is_pinned:
+            return f"the required delay of {least_s:.1f} s exceeds max_wait_s"
+        if self._call.deadline - now <= wait_s:
+            return "not enough time remains before the deadline"
+        return ""
+
+    def _pay(self, error: RpcError, now: float) -> str:
+        """Charge the next attempt to the retry budget. Returns the reason if that fails, or an empty string."""
+        if self._is_failover(error):  # every call in flight needs a retry, which no budget would cover
+            return ""
+        self._paid = self._rules.budget.withdraw(now)
+        if self._paid:
+            return ""
+        why = "the retry budget is exhausted because too many recent calls failed; see Retry(budget=...)"
+        _explain(error, why, unless=_NOT_RETRIED)
+        return why
+
+    def _is_failover(self, error: RpcError) -> bool:
+        """Return whether a replicated service has failed a call only because a member or its leadership was lost."""
+        if not self._is_replicated or error.code is not Code.UNAVAILABLE:
+            return False
+        return error.executed is not True or error.details.get("outcome") == "unknown"
+
+    def _give_up(self, error: RpcError, why: str, now: float) -> None:
+        """Record why the call is not retried, and make its error describe all attempts."""
+        self._note(now, f"{_NOT_RETRIED}: {why}")
+        if self._may_have_run and (error.executed is False or error.details.get("outcome") == "unknown"):
+            error.executed = None  # this attempt did not run, but an earlier one may have
+            if not self._call.method.idempotent:
+                error.details = {**error.details, "outcome": "unknown"}
 
     def _why_not(self, error: RpcError) -> str:
         """Return the reason why the call cannot be retried, or an empty string if it can be.
@@ -197,8 +231,10 @@ class Attempts:
         Calls of replicated services are retried in the same way, to outlast an election.
         """
         call = self._call
-        if self._last == 1 or call.deadline == math.inf:
+        if self._last == 1:
             return False
+        if call.deadline == math.inf:
+            return self._is_failover(error) and self._loop.time() - self._failed_at < _FAILOVER_S
         if self._is_replicated or call.method.idempotent:
             return self._is_replicated
         return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))

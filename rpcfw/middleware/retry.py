@@ -61,6 +61,7 @@ class Retry:
     has a deadline, it is retried until the deadline, regardless of `attempts`.
 
     A `Redirect` to a known node is followed up to five times. Redirects do not count as attempts or use the budget.
+    Calls of a replicated service do not use the budget while they wait for a new leader.
 
     Args:
         attempts: The maximum number of attempts per call, including the first. Use 1 to disable retries.
