@@ -5,21 +5,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Concatenate, ParamSpec, Protocol, Self, TypeVar
 
 from rpcfw._client.client import connect
 from rpcfw._core.call import Call, Handler, outside_call
-from rpcfw._core.checks.arguments import check_function, check_number, check_object
+from rpcfw._core.checks.arguments import check_function, check_instance, check_number, check_object
 from rpcfw._core.interface import MethodSpec, spec_of, specs_of
 from rpcfw._core.runtime.backoff import Backoff
+from rpcfw._protocols.calls.stub import as_coroutine_function
 from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.server import Limits, Server, configured, serve
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._block import run_block
 from rpcfw.transactions._branches import branches_of, extend_logins
+from rpcfw.transactions._context import current_block
 from rpcfw.transactions._enlisting import Place
 from rpcfw.transactions._instance import Instance
 from rpcfw.transactions._link import Link
@@ -171,7 +173,9 @@ class Transactions:
             guard_implementation(*each)
         return server
 
-    def saga(self, *, id: str | None = None, timeout_s: float = 30.0) -> AbstractAsyncContextManager[str]:
+    def saga(
+        self, *, id: str | None = None, timeout_s: float = 30.0, retry_aborted: bool = False
+    ) -> AbstractAsyncContextManager[str]:
         """Return a context manager that runs a transaction and yields its ID. It can have steps and reservations.
 
         The transaction commits when the block ends. It aborts if the block or any step raises. An inner block joins
@@ -180,18 +184,23 @@ class Transactions:
         Args:
             id: A unique ID, such as an order number, which prevents the block from running twice.
             timeout_s: The time after which the block is cancelled.
+            retry_aborted: Whether the block runs again if the saga with this ID has aborted. It first waits up to
+                `timeout_s` for that attempt to be undone.
 
         Raises:
-            Aborted: The block timed out, raised `RpcError`, or caught the error of a step.
+            Aborted: The block timed out, raised `RpcError`, caught the error of a step, or did not await one.
             AlreadyStarted: The ID has been used.
             OutcomeUnknown: The database failed during the commit.
         """
         check_number(timeout_s, "timeout_s")
         if id is not None:
             check_name(id, "id")
+        check_instance(retry_aborted, "retry_aborted", bool, "True")
         if self._running is None:
             raise RuntimeError("not started; use transactions.serve(...) or `async with transactions`")
-        return run_block(self, self._instance.active, self._instance.log, id, timeout_s)
+        self._participant.use_own_pool()
+        instance = self._instance
+        return run_block(self, instance.active, instance.log, id, timeout_s, retry_aborted=retry_aborted)
 
     async def status(self, id: str) -> Status | None:
         """Return the status of a transaction, or None if it has not started or has been pruned."""
@@ -240,8 +249,13 @@ class Transactions:
             async with time_limit():  # PostgreSQL would silently roll back after a caught error
                 await connection.fetch("SELECT 1", {})
 
-    async def send(self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
+    @as_coroutine_function
+    def send(
+        self, session: Any, topic: Topic[T], message: T, *, key: str | None = None
+    ) -> Coroutine[Any, Any, str]:
         """Add a message to the outbox, and return its ID. It is delivered if the session commits.
+
+        If you do not await the call, neither the session nor the enclosing saga commits.
 
         Args:
             session: Any session on this application's database.
@@ -249,8 +263,25 @@ class Transactions:
             message: The message.
             key: Messages with the same key are delivered one at a time, in the order of their commits.
         """
-        async with time_limit():
-            return await self._instance.outbox.send(session, topic, message, key)
+
+        async def send() -> str:
+            async with time_limit():
+                return await self._instance.outbox.send(session, topic, message, key)
+
+        name = f"send() to {topic.name!r}"
+        sending = send()
+        if expect := getattr(self._store, "_expect_before_commit", None):
+            expect(session, name, sending)
+        if (block := current_block.get()) is not None and not block.is_closed:
+            block.expected.add(name, sending)
+        return sending
+
+    def send_sync(self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
+        """Add a message to the outbox through a sync SQLAlchemy `Session`, and return its ID. See `send`.
+
+        You can call this in any thread, and in a process that has not started this object.
+        """
+        return self._instance.outbox.send_sync(session, topic, message, key)
 
     def route(self, topic: Topic[T], sink: Sink[T]) -> None:
         """Deliver a topic's messages to a stub's method or another async function. A topic can have several sinks."""
@@ -278,7 +309,7 @@ class Transactions:
         self._check_stopped()
         async with contextlib.AsyncExitStack() as stack:
             stack.push_async_callback(self._store.close)
-            stack.callback(self._participant.close)
+            stack.push_async_callback(self._participant.close)
             stack.callback(self._served.clear)
             stack.push_async_callback(self._close_clients)
             for link in [*self._links.values()]:

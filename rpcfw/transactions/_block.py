@@ -9,11 +9,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.dispatcher.outages import reports_outage
 from rpcfw.crash_points import crash_point
-from rpcfw.errors import Code, Origin, RpcError, ServiceError
+from rpcfw.errors import Code, Origin, RpcError, ServiceError, error_info
+from rpcfw.transactions._awaiting import ExpectedCalls, NeverAwaited
 from rpcfw.transactions._context import (
     OUTAGE,
     Aborted,
@@ -23,14 +25,15 @@ from rpcfw.transactions._context import (
     current_block,
     setting,
 )
-from rpcfw.transactions._log import SqlLog
+from rpcfw.transactions._log import SagaState, SqlLog
 from rpcfw.transactions._methods import COMPLETE, UNDO
 from rpcfw.transactions._store import describe, new_id
 from rpcfw.transactions.coordinator import machine
-from rpcfw.transactions.coordinator.active import ActiveTransactions
+from rpcfw.transactions.coordinator.active import ActiveTransactions, seen_by
 from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Lock, Message, Outcome, State
 
 _ABORT_S = 1.0
+_OUTAGE_CODES = Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED
 _logger = get_logger("rpcfw.transactions")
 
 
@@ -69,10 +72,18 @@ class Block:
         is_closed: Whether it accepts no more calls.
         holds_keys: Whether it has run a step with a chosen idempotency key, so that other sagas may wait for it.
         before_abort: Events that only need to be logged if it aborts.
+        branches: The IDs of its steps.
+        expected: The steps and messages that it has created.
     """
 
-    def __init__(self, owner: Any, active: ActiveTransactions, id: str) -> None:
-        self.owner, self.active, self.id = owner, active, id
+    def __init__(self, owner: Any, active: ActiveTransactions, state: SagaState) -> None:
+        self.owner = owner
+        self.active = active
+        self.id = state.gid
+        self.is_retry = state.attempt > 1
+        self.branches: set[str] = set()
+        self.expected = ExpectedCalls()
+        self._token = state.owner
         self.is_closed = self.holds_keys = False
         self.before_abort: list[Event] = []
         self._failure: BaseException | None = None
@@ -82,7 +93,27 @@ class Block:
     def new_branch(self) -> str:
         """Return an ID for a step, which sorts after those of the earlier steps."""
         self._last_branch = max(int(new_id(), 16), self._last_branch + 1)
-        return f"{self._last_branch:032x}"
+        branch = f"{self._last_branch:032x}"
+        self.branches.add(branch)
+        return branch
+
+    def post(self, event: Event) -> asyncio.Future[State]:
+        """Log an event of this attempt. It has no effect on a later attempt with the same ID."""
+        return self.active.post(self.id, event, self._token)
+
+    def abort(self) -> asyncio.Future[State]:
+        """Log the abort, and return the first write. While the database is down, retry in the background."""
+
+        def retry(written: asyncio.Future[State]) -> None:
+            error = written.exception()
+            if isinstance(error, RpcError) and error.code is Code.UNAVAILABLE and not self.active.has_stopped:
+                written.get_loop().call_later(_ABORT_S, self.abort)
+
+        for event in self.before_abort:
+            self.post(event)
+        written = self.post(Decide(False))
+        written.add_done_callback(retry)
+        return written
 
     @contextlib.contextmanager
     def part(self) -> Iterator[None]:
@@ -100,17 +131,29 @@ class Block:
                 self._idle.set()
 
     async def finish(self) -> None:
-        """Wait for the calls in progress. Raises Aborted if any call has failed."""
+        """Wait for the calls in progress. Raises Aborted if any call has failed or was never awaited."""
         await asyncio.sleep(0)  # let tasks start that were created just before the end of the block
         while self._running:
             await self._idle.wait()
         if self._failure:
             raise _aborted(self.id, self._failure) from self._failure
+        try:
+            self.expected.check()
+        except NeverAwaited as error:
+            # Applications treat `Aborted` as a normal outcome, so this bug also needs a log record.
+            counting_repeats(_logger, None, error).error("%r was aborted: %s", self.id, error)
+            raise Aborted(self.id, str(error)) from None
 
 
 @contextlib.asynccontextmanager
 async def run_block(
-    owner: object, active: ActiveTransactions, log: SqlLog, id: str | None, timeout_s: float
+    owner: object,
+    active: ActiveTransactions,
+    log: SqlLog,
+    id: str | None,
+    timeout_s: float,
+    *,
+    retry_aborted: bool,
 ) -> AsyncIterator[str]:
     """Run a transaction. See `Transactions.saga`."""
     outer: Block | None = current_block.get()
@@ -127,12 +170,12 @@ async def run_block(
             f"this call is part of the transaction {remote!r}, so it cannot start another one, which would survive "
             "an abort; call all steps from the outer block"
         )
-    state = State(id or new_id(), timeout_s, owner=new_id())
+    state = SagaState(id or new_id(), timeout_s, owner=new_id())
     if id is not None:
-        await _claim(active, log, state)
+        state = await _claim(active, log, state, retry_aborted=retry_aborted)
     log.new.add(state.gid)
     active.post(state.gid, state)  # it is written together with the first step
-    block, timeout = Block(owner, active, state.gid), asyncio.timeout(timeout_s)
+    block, timeout = Block(owner, active, state), asyncio.timeout(timeout_s)
     try:
         with setting(current_block, block):
             async with timeout:
@@ -140,9 +183,7 @@ async def run_block(
                 await block.finish()
     except BaseException as error:
         block.is_closed = True
-        await asyncio.wait(
-            [active.post(block.id, each) for each in (*block.before_abort, Decide(False))], timeout=_ABORT_S
-        )
+        await asyncio.wait([block.abort()], timeout=_ABORT_S)
         if isinstance(error, TimeoutError) and timeout.expired():
             raise Aborted(block.id, f"it was open for longer than {timeout_s:g} s{OUTAGE}") from error
         if isinstance(error, RpcError):
@@ -156,28 +197,70 @@ async def run_block(
 
 def _aborted(id: str, error: BaseException) -> Aborted:
     """Return the error for a failed block. It may reach outside callers, so internal details are only logged."""
-    cause, is_outage = describe(error), isinstance(error, TimeoutError | ConnectionError)
+    cause = describe(error)
     if isinstance(error, RpcError):
-        is_outage = error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
-        is_outage |= error.code is Code.UNKNOWN and reports_outage(error)
         if error.names_nodes or error.origin is Origin.CONNECTION or "://" in cause:
             cause = f"{error.code.name}: a downstream call failed; see the server's log for details"
     elif not isinstance(error, ServiceError):
         cause = f"{type(error).__name__}; see the server's log for details"
     if cause != describe(error):
         counting_repeats(_logger, None, error).warning("%r was aborted: %s", id, describe(error))
-    return Aborted(id, cause + OUTAGE * is_outage)
+    if _is_outage(error):
+        cause += OUTAGE
+    elif cause.endswith(OUTAGE):  # the error's own text must not decide the status
+        cause += "."
+    return Aborted(id, cause)
 
 
-async def _claim(active: ActiveTransactions, log: SqlLog, state: State) -> None:
-    try:
+def _is_outage(error: BaseException) -> bool:
+    if isinstance(error, RpcError):
+        return error.code in _OUTAGE_CODES or (error.code is Code.UNKNOWN and reports_outage(error))
+    if isinstance(error, ServiceError):
+        return error_info(type(error)).code in _OUTAGE_CODES
+    return isinstance(error, TimeoutError | ConnectionError)
+
+
+async def _claim(
+    active: ActiveTransactions, log: SqlLog, state: SagaState, *, retry_aborted: bool
+) -> SagaState:
+    """Store a transaction whose ID the caller chose, and return its state. Raises AlreadyStarted."""
+    with _reloading_on_error(active):
         if await log.claim(state):
-            return
+            return state
+    now = asyncio.get_running_loop().time
+    deadline = now() + state.timeout_s
+    backoff = Backoff(0.01, 0.5)
+    while found := await log.read(state.gid):
+        if not retry_aborted or found.outcome != "aborted" or found.is_stuck:
+            raise AlreadyStarted(state.gid, found.outcome)
+        if found.is_over:  # until then, its compensations could undo the changes of the new attempt
+            await _wait_for_writes(active, found)
+            state = replace(state, attempt=found.attempt + 1)
+            with _reloading_on_error(active):
+                if await log.restart(found, state):
+                    return state
+        if now() >= deadline:
+            raise Aborted(state.gid, f"its previous attempt is still being undone{OUTAGE}")
+        await asyncio.sleep(backoff.next_s())
+    raise AlreadyStarted(state.gid, "open")
+
+
+async def _wait_for_writes(active: ActiveTransactions, aborted: State) -> None:
+    """Wait until this coordinator can no longer retry its last write of an aborted attempt."""
+    try:
+        await active.post(aborted.gid, Decide(False), aborted.owner)  # it changes nothing, but takes its turn
+    except RpcError as error:
+        if error.code is not Code.NOT_FOUND:  # that means that another caller is starting the next attempt
+            raise _aborted(aborted.gid, error) from error
+
+
+@contextlib.contextmanager
+def _reloading_on_error(active: ActiveTransactions) -> Iterator[None]:
+    try:
+        yield
     except BaseException:
         active.reload()  # if the row was written, it must time out
         raise
-    found = await log.read(state.gid)
-    raise AlreadyStarted(state.gid, "open" if found is None else found.outcome)
 
 
 async def _commit(active: ActiveTransactions, log: SqlLog, state: State) -> Outcome:
@@ -186,9 +269,9 @@ async def _commit(active: ActiveTransactions, log: SqlLog, state: State) -> Outc
             while True:
                 with contextlib.suppress(Exception):  # the coordinator logs the database's errors
                     if active.has_stopped:  # the instance that adopts the transaction decides it
-                        found = await log.read(state.gid)
+                        found = seen_by(state.owner, await log.read(state.gid))
                     else:
-                        found = await active.post(state.gid, Decide(True))
+                        found = await active.post(state.gid, Decide(True), state.owner)
                     if found is not None and found.outcome != "open":
                         return found.outcome
                 await asyncio.sleep(0.1)

@@ -90,8 +90,8 @@ class _StepCall:
                 database, send = place.database, self.send
             if place != self.place or not self.is_logged:
                 self.place, self.is_logged, id = place, False, self.block.id
-                enlisted = self.block.active.post(id, self.event)
-                state = await self.block.active.post(id, Lock(self.event.branch, tuple(place)))
+                enlisted = self.block.post(self.event)
+                state = await self.block.post(Lock(self.event.branch, tuple(place)))
                 await enlisted
                 if state.outcome != "open":
                     raise _aborted(id)
@@ -125,7 +125,7 @@ class _StepCall:
                     )
                 return result
             self.record("")  # the database has no record of a replay, which an undo must accept
-            if id == self.block.id or await self._stays(id, branch, call):
+            if await self._stays(id, branch, call):
                 break
             if branch in aborted or KEY not in call.metadata:  # a middleware sets the key
                 raise self._conflict(id, "which has been aborted; use another key")
@@ -133,14 +133,18 @@ class _StepCall:
             call = call.with_metadata({KEY: f"after {branch}"})  # each later saga derives the same key
         if self.event.note != "step":  # it has a follow-up after the commit
             event = Lock(self.event.branch, tuple(self.place._replace(has_run=REPLAYED)))
-            await self.block.active.post(self.block.id, event)
+            await self.block.post(event)
         return result
 
     async def _stays(self, id: str, branch: str, call: Call) -> bool:
         """Wait until a replayed step is committed or undone, and return whether it is committed."""
         backoff, block = Backoff(0.01, 0.5), self.block
+        if id == block.id:
+            return branch in block.branches or not block.is_retry
         while status := await block.owner.status(id):
             if not (found := [step for step in status.steps if step.name == branch]):
+                if status.attempt > 1:  # it ran in an earlier attempt
+                    return False
                 break
             if status.outcome == "committed":
                 return True
@@ -197,7 +201,7 @@ class Enlisting:
                 own = _StepCall(block, path, step.kind)
                 self._calls[key := f"{step.kind} {own.event.branch}"] = own
                 if self._may_divert:
-                    block.active.post(block.id, own.event)
+                    block.post(own.event)
                 try:
                     result = await own.run(
                         handler, call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key})

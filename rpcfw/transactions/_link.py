@@ -19,7 +19,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import as_coroutine_function, stub_class, with_options
 from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._branches import branches_of
-from rpcfw.transactions._context import DATABASE_KEY, in_trace
+from rpcfw.transactions._context import DATABASE_KEY, current_block, in_trace
 from rpcfw.transactions._enlisting import NEVER, REPLAYED, SEVERAL, UNSENT, Enlisting, Place, reply_of
 from rpcfw.transactions._markers import STEP_TIMEOUT_S, Step
 from rpcfw.transactions._methods import COMPLETE
@@ -66,14 +66,14 @@ class Link:
 
     def handler(self, call: Call) -> Awaitable[Any]:
         """Make a call with the current client."""
-        return self.client.handler(call)
+        return _expected(self.client.handler, call)
 
     def with_timeouts(self, handler: Handler) -> Handler:
         """Wrap a handler in the traffic rules of the current client."""
 
         def ruled(call: Call) -> Awaitable[Any]:
             rules = self.client.rules
-            return handler(call) if rules is None else rules.with_timeouts(handler)(call)
+            return handler(call) if rules is None else _expected(rules.with_timeouts(handler), call)
 
         return ruled
 
@@ -170,6 +170,20 @@ class Link:
                 "check its data", message.gid, message.method,
             )  # fmt: skip
         return reason
+
+
+def _expected(handler: Handler, call: Call) -> Awaitable[Any]:
+    """Make a call. If it is a step, its saga only commits if the result is awaited."""
+    block = current_block.get()
+    if block is None or block.is_closed or call.method.marker(Step) is None:
+        return handler(call)
+
+    async def send() -> Any:
+        return await handler(call)
+
+    sending = send()
+    block.expected.add(call.method.path, sending)
+    return sending
 
 
 def _conclusion(place: Place, replies: set[str], errors: list[RpcError]) -> str:

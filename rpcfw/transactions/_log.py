@@ -36,6 +36,17 @@ _KEY = "id, application"
 _MINE = "FROM rpcfw_transactions WHERE delete_at IS NULL AND instance = :instance"
 
 
+class SagaState(State, frozen=True):
+    """The stored state of a saga. `attempt` counts how often its ID has been started."""
+
+    attempt: int = 1
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a follow-up is no longer retried."""
+        return any(step.is_pending and step.trouble for step in self.branches)
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Status:
     """The status of a transaction.
@@ -48,6 +59,7 @@ class Status:
         error: The latest error of a follow-up that has not succeeded.
         started_at: A Unix timestamp.
         steps: The steps in call order.
+        attempt: How often the ID has been started. The other attributes describe the latest attempt.
     """
 
     id: str
@@ -58,6 +70,7 @@ class Status:
     error: str
     started_at: float
     steps: tuple[Branch, ...]
+    attempt: int = 1
 
 
 async def statuses(store: Store | Reserved, condition: str, **values: Any) -> list[Status]:
@@ -67,9 +80,8 @@ async def statuses(store: Store | Reserved, condition: str, **values: Any) -> li
     found = []
     for version, text, application, error, started_at in await fetch(store, query, **values):
         state = _decode(version, text)
-        is_stuck = any(step.is_pending and step.trouble for step in state.branches)
-        facts = state.outcome, state.is_over, is_stuck, error, started_at / 1000, state.branches
-        found.append(Status(state.gid, application, *facts))
+        facts = state.outcome, state.is_over, state.is_stuck, error, started_at / 1000, state.branches
+        found.append(Status(state.gid, application, *facts, state.attempt))
     return found
 
 
@@ -132,8 +144,10 @@ class SqlLog:
         latest = {state.gid: state for state, _ in changes}
         self.new -= latest.keys()
         rows = [self._row(state) for state in latest.values()]
+        # When the last write of an aborted saga is retried, another instance may have started its ID again.
+        columns = "state", "error", "delete_at"
         upsert = insert(
-            self._store, "rpcfw_transactions", rows[0], key=_KEY, update=("state", "error", "delete_at")
+            self._store, "rpcfw_transactions", rows[0], key=_KEY, update=columns, if_same="instance"
         )
 
         async def write(connection: Connection) -> None:
@@ -149,7 +163,17 @@ class SqlLog:
             return True
         return await self.read(state.gid) == state  # an attempt may have succeeded without a reply
 
-    async def read(self, gid: str) -> State | None:
+    async def restart(self, aborted: SagaState, state: SagaState) -> bool:
+        """Replace a finished attempt with the next one. Return False if another caller has replaced it first."""
+        row = self._row(state)
+        update = """UPDATE rpcfw_transactions SET instance = :instance, format = :format, state = :state, error = '',
+            started_at = :started_at, request = NULL, delete_at = NULL
+            WHERE id = :id AND application = :application AND state LIKE :with_owner"""
+        if await execute(self._store, update, with_owner=f'%"{aborted.owner}"%', **row):
+            return True
+        return await self.read(state.gid) == state  # the update may have succeeded without a reply
+
+    async def read(self, gid: str) -> SagaState | None:
         """Return the state of a transaction, or None."""
         if gid in self.new:
             self.new.remove(gid)
@@ -279,6 +303,6 @@ class SqlLog:
         }
 
 
-def _decode(version: int, text: str) -> State:
+def _decode(version: int, text: str) -> SagaState:
     check_format(version)
-    return msgspec.json.decode(text, type=State)
+    return msgspec.json.decode(text, type=SagaState)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, TypeVar
@@ -17,6 +18,7 @@ from rpcfw.transactions._store import (
     Connection,
     Reserved,
     Store,
+    Values,
     check_name,
     insert,
     listed,
@@ -27,12 +29,15 @@ from rpcfw.transactions._store import (
 
 T = TypeVar("T")
 Sink = Callable[[T], Awaitable[object]]
+_Statement = tuple[str, Values]
 
 PARKED = "\t"
 """The prefix of the application of a parked message, which hides it from every relay. No name can contain it."""
 MAY_DROP = "may drop fields"
 _MAX_BYTES = 4 << 20
 _KEEP_NOTES_S = 30 * 86_400.0
+_INSERT = """INSERT INTO rpcfw_outbox (id, application, format, topic, message_key, body, sent_at, due_at, error)
+    VALUES (:id, :application, :format, :topic, :key, :body, :now, 0, '')"""
 
 
 class Topic(Generic[T]):
@@ -77,9 +82,13 @@ class Notes(msgspec.Struct):
 
 async def save_notes(store: Store | Reserved, connection: Connection, id: str, **columns: Any) -> None:
     """Create or update the row with the notes of a message."""
+    await connection.execute(*_notes_statement(store, id, **columns))
+
+
+def _notes_statement(store: Store | Reserved, id: str, **columns: Any) -> _Statement:
     row = {"id": id, "format": FORMAT, "transaction_id": id, "state": "message", "busy_until": 0, **columns}
     row["delete_at"] = columns.get("delete_at", now_ms(_KEEP_NOTES_S))
-    await connection.execute(insert(store, "rpcfw_steps", row, update=[*columns]), row)
+    return insert(store, "rpcfw_steps", row, update=[*columns]), row
 
 
 class Outbox:
@@ -88,11 +97,39 @@ class Outbox:
     def __init__(self, store: Store, application: str, routes: dict[str, list[Route]]) -> None:
         self._store, self.application, self.routes = store, application, routes
         self.has_sent = asyncio.Event()
+        self.relay_loop: asyncio.AbstractEventLoop | None = None
 
     async def send(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
         """Add a message to the session's transaction, and return its ID."""
-        plan = plan_of(topic.type, reveal=True, stored=True, names_members=False)
         id = new_id()
+        statements = self._statements(id, topic, message, key)
+        connection = await self._store.join(session)
+        for statement, values in statements:
+            await connection.execute(statement, values)
+        if asyncio.get_running_loop() is self.relay_loop:
+            self.has_sent.set()
+        return id
+
+    def send_sync(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
+        """Add a message to the transaction of a sync session, from any thread, and return its ID."""
+        join = getattr(self._store, "_join_sync", None)
+        if join is None:
+            raise TypeError(
+                f"send_sync requires a SqlAlchemyStore, not {type(self._store).__name__}; use send"
+            )
+        id = new_id()
+        statements = self._statements(id, topic, message, key)
+        connection = join(session)
+        for statement, values in statements:
+            connection.run(statement, values)
+        if self.relay_loop is not None:
+            with contextlib.suppress(RuntimeError):  # the loop may be closed
+                self.relay_loop.call_soon_threadsafe(self.has_sent.set)
+        return id
+
+    def _statements(self, id: str, topic: Topic[T], message: T, key: str | None) -> list[_Statement]:
+        """Validate a message, and return the statements that store it."""
+        plan = plan_of(topic.type, reveal=True, stored=True, names_members=False)
         try:
             plan.decode(body := joined(plan.encode(message)))
         except Exception as error:
@@ -101,23 +138,26 @@ class Outbox:
             raise ValueError(
                 f"the message has {len(body):,} bytes, above the limit of 4 MiB; send a reference to it"
             )
-        connection = await self._store.join(session)
+        statements: list[_Statement] = []
         if key is not None:  # this lock makes the order of a key's numbers the order of the commits
             check_name(key, "key")
             lock = {"id": key, "delete_at": now_ms(3600)}
-            await connection.execute(
-                insert(self._store, "rpcfw_outbox_keys", lock, update=["delete_at"]), lock
-            )
-        await connection.execute(
-            """INSERT INTO rpcfw_outbox (id, application, format, topic, message_key, body, sent_at, due_at, error)
-            VALUES (:id, :application, :format, :topic, :key, :body, :now, 0, '')""",
-            {"id": id, "application": self.application, "format": FORMAT, "topic": topic.name, "key": key or id,
-             "body": body, "now": now_ms()},
-        )  # fmt: skip
+            statements.append((insert(self._store, "rpcfw_outbox_keys", lock, update=["delete_at"]), lock))
+        row = {
+            "id": id,
+            "application": self.application,
+            "format": FORMAT,
+            "topic": topic.name,
+            "key": key or id,
+            "body": body,
+            "now": now_ms(),
+        }
+        statements.append((_INSERT, row))
         if trace := current_trace():
-            await save_notes(self._store, connection, id, metadata=msgspec.msgpack.encode(Notes(trace)))
-        self.has_sent.set()
-        return id
+            statements.append(
+                _notes_statement(self._store, id, metadata=msgspec.msgpack.encode(Notes(trace)))
+            )
+        return statements
 
 
 async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_drop: bool) -> None:

@@ -82,6 +82,7 @@ class Relay:
         self.is_paused = False
         self._outbox, self._store, self._id = outbox, store, new_id()
         self._wake = outbox.has_sent = asyncio.Event()
+        outbox.relay_loop = asyncio.get_running_loop()
         self._recording, self._reading = asyncio.Lock(), asyncio.Lock()
         self._versions: dict[Route, TypeVersion] = {}
         self._sending: dict[str, tuple[_Row, int]] = {}

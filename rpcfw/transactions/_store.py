@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Literal, Protocol, TypeVar
@@ -25,6 +26,8 @@ TIMEOUT_S = 60.0
 """The longest time for which the library waits for the database."""
 _logger = get_logger("rpcfw.transactions")
 _ATTEMPTS = 10
+_WITHOUT_WARNINGS = "/*M! SET STATEMENT max_error_count = 0 FOR */"
+"""A prefix that only MariaDB reads. Drivers would log a warning for each duplicate that `INSERT IGNORE` skips."""
 _MARK = int.from_bytes(b"rpcf")
 _END_STALLED = f"""SELECT (
     SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pid = waiting.pid AND locktype = 'advisory'
@@ -195,15 +198,32 @@ async def execute(store: Store | Reserved, statement: str, **values: Any) -> int
 
 
 def insert(
-    store: Store | Reserved, table: str, row: Values, *, key: str = "id", update: Sequence[str] = ()
+    store: Store | Reserved,
+    table: str,
+    row: Values,
+    *,
+    key: str = "id",
+    update: Sequence[str] = (),
+    if_same: str = "",
 ) -> str:
-    """Return a statement that inserts a row. If the row exists, it sets the columns in `update`, if there are any."""
+    """Return a statement that inserts a row.
+
+    If the row exists, the statement sets the columns in `update`, unless the rows differ in the column `if_same`.
+    """
     into = f"INTO {table} ({', '.join(row)}) VALUES ({', '.join(f':{name}' for name in row)})"
     if store.dialect == "mysql":
-        changes = ", ".join(f"{name} = VALUES({name})" for name in update)
-        return f"INSERT {into} ON DUPLICATE KEY UPDATE {changes}" if update else f"INSERT IGNORE {into}"
+        if not update:
+            return f"{_WITHOUT_WARNINGS} INSERT IGNORE {into}"
+        values = {name: f"VALUES({name})" for name in update}
+        if if_same:
+            values = {name: f"IF({if_same} = VALUES({if_same}), {values[name]}, {name})" for name in update}
+        changes = ", ".join(f"{name} = {value}" for name, value in values.items())
+        return f"INSERT {into} ON DUPLICATE KEY UPDATE {changes}"
+    if not update:
+        return f"INSERT {into} ON CONFLICT ({key}) DO NOTHING"
     changes = ", ".join(f"{name} = excluded.{name}" for name in update)
-    return f"INSERT {into} ON CONFLICT ({key}) DO {f'UPDATE SET {changes}' if update else 'NOTHING'}"
+    condition = f" WHERE {table}.{if_same} = excluded.{if_same}" if if_same else ""
+    return f"INSERT {into} ON CONFLICT ({key}) DO UPDATE SET {changes}{condition}"
 
 
 def listed(items: Iterable[Any]) -> tuple[str, dict[str, Any]]:
@@ -214,7 +234,10 @@ def listed(items: Iterable[Any]) -> tuple[str, dict[str, Any]]:
 
 def now_ms(after_s: float = 0.0) -> int:
     """Return a Unix timestamp in milliseconds. On a simulated loop, it follows the virtual time."""
-    loop = asyncio.get_running_loop()
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:  # `send_sync` needs no event loop
+        return int((time.time() + after_s) * 1000)
     is_virtual = hasattr(loop, "new_rng") and not hasattr(loop, "wall_clock")
     return int(((1_800_000_000 + loop.time() if is_virtual else wall_clock()) + after_s) * 1000)
 

@@ -7,6 +7,7 @@ import contextlib
 import copy
 import functools
 import re
+import weakref
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Literal
 
@@ -25,7 +26,7 @@ from sqlalchemy import (
     text,
 )
 from sqlalchemy.dialects import mysql
-from sqlalchemy.engine import make_url
+from sqlalchemy.engine import ExceptionContext, make_url
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import (
     AsyncConnection,
@@ -40,6 +41,7 @@ from sqlalchemy.util import greenlet_spawn
 from rpcfw._core import interface as _interface  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.runtime.shielding import shielded
+from rpcfw.transactions._sessions import SyncConnection, expect_before_commit, sync_session_of
 from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, stall_limit, time_limit
 
 __all__ = ["SqlAlchemyStore", "metadata"]
@@ -111,6 +113,9 @@ _TRANSIENT: dict[str, set[object]] = {
     "mysql": {1020, 1205, 1213},  # row changed since it was read, lock wait timeout, deadlock
     "sqlite": {5, 261, 517},  # SQLITE_BUSY and its extended codes
 }
+_READ_ONLY = ("25006", 1290, 1836)
+"""The errors of a write on a standby, in PostgreSQL and MariaDB."""
+_FAIL_ON_STANDBY = "CASE WHEN pg_is_in_recovery() THEN txid_current() END"
 _LOCK_TIMEOUT_S = 30.0
 _TABLES = re.compile(rf"\b(?:INTO|FROM|JOIN|UPDATE) (?=(?:{'|'.join(metadata.tables)})\b)")
 _SCHEMA = {
@@ -155,6 +160,8 @@ class SqlAlchemyStore:
         ```
     """
 
+    _expect_before_commit = staticmethod(expect_before_commit)
+
     def __init__(
         self, database: str | AsyncEngine | async_sessionmaker[Any], *, create_tables: bool = True
     ) -> None:
@@ -189,7 +196,11 @@ class SqlAlchemyStore:
         self._finding, self._location = asyncio.Lock(), ""
         if engine.dialect.driver == "psycopg":
             event.listen(engine.pool, "checkout", _detect_pooler)
+        event.listen(engine.sync_engine, "handle_error", _disconnect_from_standby)
         self._pool: sqlalchemy.Pool | None = None
+        self._own_pools = weakref.WeakSet[sqlalchemy.Pool]()  # of this store and its copies
+        self._is_reserved = False
+        self._sync_prefix: str | None = None
         self._first_statement = ""
 
     @contextlib.asynccontextmanager
@@ -218,19 +229,33 @@ class SqlAlchemyStore:
                 finally:
                     await _uninterrupted(current.close)
         except DBAPIError as error:
+            if error.connection_invalidated:  # SQLAlchemy only renews the engine's pool
+                for pool in self._own_pools:
+                    pool._invalidate(None)  # type: ignore[arg-type]
             if getattr(error.orig, "sqlstate", None) in _PREPARED_STATEMENT_ERRORS:
                 error.add_detail("behind pgbouncer, use the psycopg driver, or disable prepared statements")
             raise
 
-    def _reserve(self, idle_s: float) -> SqlAlchemyStore:
-        """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`."""
+    def _with_own_pool(self) -> SqlAlchemyStore:
         own = copy.copy(self)
         own._pool = self.engine.pool.recreate()
+        self._own_pools.add(own._pool)
+        return own
+
+    def _for_steps(self) -> SqlAlchemyStore:
+        """Return a store whose connections the application's own transactions cannot take."""
+        return self if self.dialect == "sqlite" else self._with_own_pool()
+
+    def _reserve(self, idle_s: float) -> SqlAlchemyStore:
+        """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`."""
+        own = self._with_own_pool()
+        own._is_reserved = True
         if self.dialect == "postgresql" and self._prefix:
             schema, own._prefix = self._prefix.removesuffix(".").replace("'", "''"), ""
             own._first_statement = (
                 f"SELECT set_config('search_path', '{schema}', true), {stall_limit(min(idle_s, 3600))}, "
-                f"set_config('idle_in_transaction_session_timeout', '{min(idle_s, 3600) * 1000:.0f}', true)"
+                f"set_config('idle_in_transaction_session_timeout', '{min(idle_s, 3600) * 1000:.0f}', true), "
+                f"{_FAIL_ON_STANDBY}"
             )
         elif getattr(self.engine.dialect, "is_mariadb", False):
             own._first_statement = f"SET SESSION idle_transaction_timeout = {min(idle_s, 3600):.0f}"
@@ -240,8 +265,10 @@ class SqlAlchemyStore:
         if self._pool is None:
             return await self.engine.connect()
         failure = self.engine.dialect.loaded_dbapi.Error
+        # A step may be queued for a connection, and its cancellation must not wait for that.
+        run = _uninterrupted if self._is_reserved else greenlet_spawn
         try:
-            raw = await _uninterrupted(self._pool.connect)
+            raw = await run(self._pool.connect)
         except failure as error:
             raise DBAPIError.instance(None, None, error, failure) from error
         return AsyncConnection(
@@ -250,35 +277,53 @@ class SqlAlchemyStore:
 
     async def _find_tables(self) -> None:
         """Set the schema of the library's tables, using a new connection with the default search path."""
-
-        def find(connection: sqlalchemy.Connection) -> str | None:
-            quote = self.engine.dialect.identifier_preparer.quote_schema
-            schema = connection.scalar(text(_SCHEMA[self.dialect])) or self._mapped
-            # Release 0.3.0 used the tables on the search path, so those have priority unless the others are in use.
-            if self._mapped and sqlalchemy.inspect(connection).has_table("rpcfw_instances", self._mapped):
-                is_used = connection.execute(metadata.tables["rpcfw_instances"].select().limit(1)).first()
-                schema = self._mapped if is_used else schema
-            return f"{quote(schema)}." if schema else None
-
         async with time_limit(), self._finding, contextlib.AsyncExitStack() as stack:
             if self._prefix is None:
                 stack.push_async_callback((own := self._reserve(TIMEOUT_S)).close)
                 stack.push_async_callback((connection := await own._connect()).close)
-                self._prefix = await connection.run_sync(find)
+                self._prefix = await connection.run_sync(self._find_prefix)
+
+    def _find_prefix(self, connection: sqlalchemy.Connection) -> str | None:
+        quote = self.engine.dialect.identifier_preparer.quote_schema
+        schema = connection.scalar(text(_SCHEMA[self.dialect])) or self._mapped
+        # Release 0.3.0 used the tables on the search path, so those have priority unless the others are in use.
+        if self._mapped and sqlalchemy.inspect(connection).has_table("rpcfw_instances", self._mapped):
+            instances = _statement("SELECT 1 FROM rpcfw_instances LIMIT 1", f"{quote(self._mapped)}.")
+            if connection.scalar(instances):
+                schema = self._mapped
+        return f"{quote(schema)}." if schema else None
 
     async def join(self, session: Any) -> Connection:
-        """Return the transaction of an `AsyncSession`."""
+        """Return the transaction of an `AsyncSession` or a sync `Session`."""
         if not isinstance(session, AsyncSession):
-            raise TypeError(f"expected an AsyncSession, got {type(session).__name__}")
+            return self._join_sync(session)
         if self._prefix is None:
             await self._find_tables()
         connection = await session.connection()
-        if self.dialect != "mysql" and (name := connection.engine.url.database) != self.engine.url.database:
+        self._check_database(connection.engine.url)
+        return _Connection(connection, self._sessions, self._prefix)
+
+    def _join_sync(self, session: object) -> SyncConnection:
+        if isinstance(session, AsyncSession):
+            raise TypeError("send_sync got an AsyncSession; use `await transactions.send(...)`")
+        sync = sync_session_of(session)
+        engine = sync.connection().engine
+        self._check_database(engine.url)
+        if self._prefix is None and self._sync_prefix is None:  # a sync process never opens the store
+            pool = engine.pool.recreate()  # a new connection has the default search path
+            try:
+                with sqlalchemy.Connection(engine, pool.connect()) as connection:
+                    self._sync_prefix = self._find_prefix(connection)
+            finally:
+                pool.dispose()
+        return SyncConnection(sync, self._prefix or self._sync_prefix, _statement)
+
+    def _check_database(self, url: sqlalchemy.URL) -> None:
+        if self.dialect != "mysql" and (name := url.database) != self.engine.url.database:
             warn_once(
                 f"a session uses the database {name!r}, but this application only relays the messages in "
                 f"{self.engine.url.database!r}; create a Transactions object for each database"
             )
-        return _Connection(connection, self._sessions, self._prefix)
 
     async def _join_tenant(self, session: Any, consumer: str) -> Connection:
         """Return the transaction of a session, with the tables of its own schema if it has any."""
@@ -289,27 +334,20 @@ class SqlAlchemyStore:
                 "is_new ignores a session's schema_translate_map; if tenants share message IDs, "
                 "name the tenant in `consumer`"
             )
-        if self._prefix and not self._mapped and await connection.fetch(_SCHEMA[self.dialect], {}):
+        if connection.prefix and not self._mapped and await connection.fetch(_SCHEMA[self.dialect], {}):
             connection.prefix = ""
         return connection  # type: ignore[no-any-return]
 
     def _is_unreachable(self, error: Exception) -> bool:
-        return isinstance(error, sqlalchemy.exc.OperationalError) and (
-            error.statement is None or error.connection_invalidated
-        )
+        if isinstance(error, DBAPIError) and error.connection_invalidated:
+            return True
+        return isinstance(error, sqlalchemy.exc.OperationalError) and error.statement is None
 
     def is_transient(self, error: Exception) -> bool:
         """Return whether an error is a deadlock, a serialization failure or a lost connection."""
         if not isinstance(error, DBAPIError) or error.orig is None:
             return False
-        cause = error.orig
-        code = (
-            getattr(cause, "sqlstate", None) if self.dialect == "postgresql" else next(iter(cause.args), None)
-        )
-        return (
-            error.connection_invalidated
-            or getattr(cause, "sqlite_errorcode", code) in _TRANSIENT[self.dialect]
-        )
+        return error.connection_invalidated or _code_of(error.orig, self.dialect) in _TRANSIENT[self.dialect]
 
     async def open(self) -> None:
         """Create the tables that are missing, and check that transactions can roll back."""
@@ -481,6 +519,19 @@ async def _uninterrupted(function: Callable[[], Any]) -> Any:
             if (opened := await asyncio.wait_for(task, 2.0)) is not None:
                 await greenlet_spawn(opened.close)
         raise
+
+
+def _code_of(error: BaseException, dialect: str) -> object:
+    """Return the database's code for a driver's error."""
+    if dialect == "postgresql":
+        return getattr(error, "sqlstate", None)
+    return getattr(error, "sqlite_errorcode", next(iter(error.args), None))
+
+
+def _disconnect_from_standby(context: ExceptionContext) -> None:
+    """Treat a read-only connection as lost, because after a failover only a new one reaches the primary."""
+    if _code_of(context.original_exception, context.dialect.name) in _READ_ONLY:
+        context.is_disconnect = True
 
 
 def _detect_pooler(connection: Any, record: Any, _: object) -> None:

@@ -7,14 +7,17 @@ import sys
 
 import pytest
 
+import rpcfw
 from rpcfw import transactions as tx
-from tests.transactions.shop import App, Order, eventually, raising
+from rpcfw.transactions._held import held_steps
+from rpcfw.transactions._store import new_id
+from tests.transactions.shop import App, Order, Shop, eventually, raising
 
 pytestmark = pytest.mark.slow
 
 
-async def command(*arguments):
-    line = [sys.executable, "-m", "rpcfw", "transactions", *arguments]
+async def command(*arguments, group="transactions"):
+    line = [sys.executable, "-m", "rpcfw", group, *arguments]
     return await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, check=False)
 
 
@@ -49,3 +52,18 @@ async def test_stuck_transactions_are_listed_resumed_and_abandoned(tmp_path):
 async def test_missing_database_is_not_created(tmp_path):
     result = await command("list", "-d", f"sqlite:///{tmp_path}/typo.db")
     assert (result.returncode, "does not exist" in result.stderr, [*tmp_path.iterdir()]) == (1, True, [])
+
+
+async def test_a_reservation_without_a_transaction_is_listed_and_can_be_cancelled(file, tmp_path):
+    async with App(file, tmp_path) as app:
+        branch = new_id()
+        forgotten = {"saga-id": "order 17", "saga-step": f"reservation {branch}"}
+        async with rpcfw.connect(app.address) as client:
+            await rpcfw.with_options(client.stub(Shop), metadata=forgotten).hold(30)
+        assert "order 17" in (await command("list", "-d", file)).stdout
+        [held] = json.loads((await command("held", "-d", file, "--json")).stdout)
+        assert (held["id"], held["branch"], held["parameters"]) == ("order 17", branch, ["cents"])
+        arguments = "id=order 17", f"branch={branch}", "step=Shop/hold", "action=undo"
+        undone = await command(app.address, "Shop.Transactions/act", *arguments, group="call")
+        assert await app.value() == 100, undone.stderr
+        assert await held_steps(app.store) == []

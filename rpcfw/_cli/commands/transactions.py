@@ -14,6 +14,7 @@ import typer
 from rpcfw._cli.help_page import EXIT_CODES_SHORT, Command, command_group
 from rpcfw._cli.options import JsonOption
 from rpcfw._cli.output import CommandError, put, put_table, reporting, to_json
+from rpcfw.transactions._held import held_steps
 from rpcfw.transactions._log import Status, request, statuses
 from rpcfw.transactions._outbox import PARKED, change_messages
 from rpcfw.transactions._store import Store, describe, fetch
@@ -37,13 +38,29 @@ app = command_group("Inspect and repair sagas and the outbox.")
 
 @app.command("list", cls=Command, epilog=EXIT_CODES_SHORT)
 def list_unfinished(database: Database, as_json: JsonOption = False) -> None:
-    """List up to 1,000 unfinished transactions, starting with those that have errors."""
+    """List up to 1,000 unfinished transactions, starting with those that have errors, and held reservations."""
     with reporting(as_json=as_json):
         found = _run(database, lambda store: statuses(store, "delete_at IS NULL"))
         rows = [
             [each.id, each.application, _state(each), _time(each.started_at), each.error] for each in found
         ]
+        if not as_json:
+            listed = {step.name for each in found for step in each.steps}
+            rows += [
+                [step.id, "", "held", _time(step.started_at), ""]
+                for step in _run(database, held_steps)
+                if step.branch not in listed
+            ]
         _show(as_json, found, ["ID", "Application", "State", "Started", "Error"], rows)
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def held(database: Database, as_json: JsonOption = False) -> None:
+    """List up to 1,000 reservations and after-commit steps that wait for their coordinator, oldest first."""
+    with reporting(as_json=as_json):
+        found = _run(database, held_steps)
+        rows = [[step.id, step.branch, _time(step.started_at), ", ".join(step.parameters)] for step in found]
+        _show(as_json, found, ["ID", "Branch", "Started", "Parameters"], rows)
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

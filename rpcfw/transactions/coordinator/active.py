@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 from types import TracebackType
-from typing import Any, Protocol, Self
+from typing import Any, NamedTuple, Protocol, Self
 
 from rpcfw._core.runtime.shielding import shielded
 from rpcfw._core.text.logs import get_logger
@@ -26,10 +26,17 @@ MOST_AT_ONCE = 1000
 _RECOVERY_S = 1.0
 _logger = get_logger("rpcfw.transactions")
 
-Posted = tuple[str, Event | State, asyncio.Future[State]]
-"""A gid, an event (or the initial state of a new transaction) and a future that resolves once it is logged."""
 Tell = Callable[[Message, Any], Coroutine[Any, Any, None]]
 """A function that sends a message to a branch and retries until the branch replies."""
+
+
+class Posted(NamedTuple):
+    """An event, or the initial state of a new transaction, with a future that resolves once it is logged."""
+
+    gid: str
+    event: Event | State
+    written: asyncio.Future[State]
+    owner: str | None = None
 
 
 class Superseded(Exception):
@@ -107,14 +114,17 @@ class ActiveTransactions:
         self._stop()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def post(self, gid: str, event: Event | State) -> asyncio.Future[State]:
-        """Apply an event, and return a future for the logged state. Cancelling the future does not stop the write."""
+    def post(self, gid: str, event: Event | State, owner: str | None = None) -> asyncio.Future[State]:
+        """Apply an event, and return a future for the logged state. Cancelling the future does not stop the write.
+
+        If an aborted gid can be started again, pass the `owner` of the attempt that the event belongs to.
+        """
         self._scheme(gid)
         written: asyncio.Future[State] = asyncio.get_running_loop().create_future()
         if self.has_stopped:
             _fail(written, taken_over())
         else:
-            self._posted.put_nowait((gid, event, written))
+            self._posted.put_nowait(Posted(gid, event, written, owner))
         return written
 
     def reload(self) -> None:
@@ -153,7 +163,7 @@ class ActiveTransactions:
         self._is_unsure = False
         self.epoch, unfinished = await self._log.start()
         stale = self.states.keys() - {state.gid for state in unfinished}
-        read = [await self._log.read(gid) for gid in stale]
+        read = [seen_by(self.states[gid].owner, await self._log.read(gid)) for gid in stale]
         for number, state in enumerate([*unfinished, *filter(None, read)]):
             if number % 100 == 0:
                 await asyncio.sleep(0)  # yield to the event loop during a long recovery
@@ -189,19 +199,20 @@ class ActiveTransactions:
                     "the log of transactions cannot be written: %r", error
                 )
                 self._is_unsure = True
-                for _, _, written in batch:
-                    _fail(written, RpcError(Code.UNAVAILABLE, "the log cannot be written"))
+                for each in batch:
+                    _fail(each.written, RpcError(Code.UNAVAILABLE, "the log cannot be written"))
             finally:
-                for _, _, written in batch:
-                    _fail(written, taken_over())
+                for each in batch:
+                    _fail(each.written, taken_over())
 
     async def _write_batch(self, batch: Sequence[Posted]) -> None:
         states: dict[str, State] = {}
         changes: list[tuple[State, Event | None]] = []
         messages: list[Message] = []
         results: list[tuple[asyncio.Future[State], State]] = []
-        for gid, event, written in batch:
-            before = states.get(gid) or self.states.get(gid) or await self._log.read(gid)
+        for gid, event, written, owner in batch:
+            latest = states.get(gid) or self.states.get(gid) or await self._log.read(gid)
+            before = seen_by(owner, latest)
             if isinstance(event, State):
                 after = before or event
             elif before is None:
@@ -238,18 +249,20 @@ class ActiveTransactions:
                 timer.cancel()
         elif state.gid not in self._timers:
             self._timers[state.gid] = asyncio.get_running_loop().call_later(
-                state.timeout_s, self._expire, state.gid
+                state.timeout_s, self._expire, state.gid, state.owner
             )
         changed = self._changed.pop(state.gid, None)
         if changed is not None:
             changed.set_result(None)
 
-    def _expire(self, gid: str) -> None:
+    def _expire(self, gid: str, owner: str) -> None:
         def retry(written: asyncio.Future[State]) -> None:
             if written.exception() and gid in self._timers and not self.has_stopped:
-                self._timers[gid] = asyncio.get_running_loop().call_later(_RECOVERY_S, self._expire, gid)
+                self._timers[gid] = asyncio.get_running_loop().call_later(
+                    _RECOVERY_S, self._expire, gid, owner
+                )
 
-        self.post(gid, Expire()).add_done_callback(retry)
+        self.post(gid, Expire(), owner).add_done_callback(retry)
 
     async def _prune(self) -> None:
         while True:
@@ -272,7 +285,7 @@ class ActiveTransactions:
             task.cancel()
         while not self._posted.empty():
             if (posted := self._posted.get_nowait()) is not None:
-                _fail(posted[2], taken_over())
+                _fail(posted.written, taken_over())
         for changed in self._changed.values():
             _fail(changed, taken_over())
 
@@ -280,6 +293,13 @@ class ActiveTransactions:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+
+
+def seen_by(owner: str | None, latest: State | None) -> State | None:
+    """Return the state of an owner's attempt. If a later attempt has replaced it, it was aborted and undone."""
+    if latest is None or owner is None or owner == latest.owner:
+        return latest
+    return State(latest.gid, latest.timeout_s, outcome="aborted", owner=owner)
 
 
 def unknown(gid: str) -> RpcError:

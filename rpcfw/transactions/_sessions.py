@@ -1,0 +1,74 @@
+"""Support for the SQLAlchemy sessions that an application passes to the outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
+
+from sqlalchemy import CursorResult, TextClause, event
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session, scoped_session
+
+from rpcfw.transactions._awaiting import ExpectedCalls, NeverAwaited
+from rpcfw.transactions._store import Values
+
+_EXPECTED = "rpcfw_expected_calls"
+
+
+class SyncConnection:
+    """The transaction of a sync `Session`.
+
+    Its async methods block, like the session's own. If they yielded to the event loop, another task could block the
+    loop forever by waiting for a lock of this session.
+    """
+
+    def __init__(
+        self, session: Session, prefix: str | None, statement: Callable[[str, str | None], TextClause]
+    ) -> None:
+        self.session = session
+        self.prefix = prefix
+        self._statement = statement
+        self._sync = session.connection()
+
+    def run(self, sql: str, values: Values | list[Values]) -> CursorResult[Any]:
+        """Run a statement in the current thread."""
+        return self._sync.execute(self._statement(sql, self.prefix), values)
+
+    async def execute(self, statement: str, values: Values | list[Values]) -> int:
+        """Run a statement, and return the number of rows that it matched."""
+        return self.run(statement, values).rowcount
+
+    async def fetch(self, query: str, values: Values) -> Sequence[Sequence[Any]]:
+        """Run a query and return its rows."""
+        return self.run(query, values).all()
+
+
+def sync_session_of(session: object) -> Session:
+    """Return the `Session` behind any kind of session. Raises TypeError for another object."""
+    if isinstance(session, AsyncSession):
+        return session.sync_session
+    if isinstance(session, scoped_session):
+        session = session()
+    if not isinstance(session, Session):
+        raise TypeError(f"expected an AsyncSession or a Session, got {type(session).__name__}")
+    return session
+
+
+def expect_before_commit(session: object, name: str, call: Coroutine[Any, Any, object]) -> None:
+    """Make a session's commit raise NeverAwaited unless a call has started by then."""
+    if not isinstance(session, AsyncSession | Session | scoped_session):
+        return  # the call itself rejects it
+    sync = sync_session_of(session)
+    if _EXPECTED not in sync.info:
+        sync.info[_EXPECTED] = ExpectedCalls()
+        event.listen(sync, "before_commit", _check_calls)
+    sync.info[_EXPECTED].add(name, call)
+
+
+def _check_calls(session: Session) -> None:
+    if session.in_nested_transaction() or _EXPECTED not in session.info:
+        return
+    try:
+        session.info[_EXPECTED].check()
+    except NeverAwaited as error:
+        raise NeverAwaited(f"{error}, or use send_sync in sync code") from None
