@@ -11,6 +11,7 @@ The shop's processes and PostgreSQL are killed at random. The other faults are:
     pool         Application code takes all connections of a coordinator's pool for longer than its lease.
     silence      The database connections of the relay and a coordinator go silent, and stay open.
     silent-step  The connection of a step or compensation goes silent while it holds row locks.
+    failover     PostgreSQL is killed for good. Its address leads to a synchronous standby, which is promoted later.
 
 With --upgrade-from, the library of that commit creates the tables and leaves unfinished work in them. Both libraries
 then run side by side for half of the kills. The other faults start when only the current library is left.
@@ -31,7 +32,7 @@ from collections import Counter
 
 import rpcfw
 from rpcfw import transactions as tx
-from tests.examples.transactions.database_servers import Postgresql
+from tests.examples.transactions.database_servers import Postgresql, Standby
 from tests.faults import saga_audit
 from tests.faults.processes import ROOT, Died, exported
 from tests.faults.report import show
@@ -40,7 +41,7 @@ from tests.faults.saga_network import Pgbouncer
 from tests.faults.saga_shop import LEASE_S, NOTE_PREFIX, Declined
 from tests.registry.servers import owned
 
-FAULTS = ["shards", "pgbouncer", "deploy", "pause", "pool", "silence", "silent-step"]
+FAULTS = ["shards", "pgbouncer", "deploy", "pause", "pool", "silence", "silent-step", "failover"]
 KILLS_PER_RESTART = 10
 _ATTEMPTS = 4
 _BACKLOG = 4
@@ -60,6 +61,8 @@ class Run:
 
     Attributes:
         effects: Whether each planned fault has been seen to take effect.
+        resumed_s: The time from the promotion of the standby until a new saga has committed.
+        servers: Owns the standby, which the audit reads.
     """
 
     def __init__(self, cluster, rng, faults, release):
@@ -67,6 +70,8 @@ class Run:
         self.effects = dict.fromkeys([*faults, *["upgrade"] * bool(release)], False)
         self._resumptions, self._stalls, self._turns = [], [], []
         self._kills, self._start = 0, time.monotonic()
+        self.resumed_s = None
+        self.servers = contextlib.ExitStack()
 
     async def play(self, kills):
         """Inject the faults under load, wait for all transactions to end, and return the problems."""
@@ -130,7 +135,36 @@ class Run:
                 self.effects[fault] = await inject()
                 self._show(fault)
         await self._kill_until(kills)
+        if "failover" in self.effects:  # last, because the old primary must not restart
+            self.effects["failover"] = await self._fail_over()
         await self.cluster.wait_for_orders()
+
+    async def _fail_over(self):
+        """Replace PostgreSQL with a synchronous standby. Return whether that has interrupted sagas."""
+        cluster = self.cluster
+        standby = self.servers.enter_context(owned(await asyncio.to_thread(Standby, cluster.postgresql)))
+        await standby.start()
+        with cluster.connect("postgres") as primary:
+            primary.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
+            primary.execute("SELECT pg_reload_conf()")
+        synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
+        await self._until_rows("postgres", synchronous, "the standby is synchronous")
+        await cluster.wait_for_orders()
+        await self._until_rows("orders", _OPEN, "a saga is open")
+        cluster.postgresql.kill()
+        standby.take_address()
+        await cluster.until(
+            lambda: b"cannot execute" in (standby.folder / "log").read_bytes(),
+            "connections reach the standby",
+        )
+        await asyncio.sleep(1.5 * LEASE_S)
+        interrupted = cluster.query("orders", "SELECT id FROM rpcfw_transactions WHERE delete_at IS NULL")
+        await asyncio.to_thread(standby.promote)
+        promoted_at = time.monotonic()
+        await cluster.place_until(type(None), "ada", "tea")
+        self.resumed_s = time.monotonic() - promoted_at
+        self._show(f"failover with {len(interrupted)} unfinished sagas")
+        return bool(interrupted)
 
     async def _kill_until(self, kills):
         cluster, rng = self.cluster, self._rng
@@ -328,7 +362,9 @@ async def shop(seed, faults=FAULTS, upgrade_from=None):
         await postgresql.start()
         await pgbouncer.start()
         rng = random.Random(seed)
-        yield Run(Cluster(postgresql, pgbouncer, rng), rng, faults, release)
+        run = Run(Cluster(postgresql, pgbouncer, rng), rng, faults, release)
+        with run.servers:
+            yield run
 
 
 async def main():
@@ -360,6 +396,8 @@ async def main():
     }.items():
         print(f"{title}: {', '.join(f'{name} {count}' for name, count in sorted(counts.items()))}")
     print(f"faults that took effect: {', '.join(filter(run.effects.get, run.effects))}")
+    if run.resumed_s is not None:
+        print(f"a new saga committed {run.resumed_s:.1f} s after the promotion of the standby")
     for problem, rows in problems.items():
         print(f"{problem}: {len(rows)} rows, such as {rows[:3]}")
     print(f"seed {options.seed}: the audit {'failed' if problems else 'balances'}")

@@ -15,7 +15,7 @@ DAMAGE = {
 @pytest.mark.integration
 @pytest.mark.time_limit(300)
 async def test_the_audit_balances_after_faults_and_detects_damage():
-    async with shop(seed=0, faults=["shards", "pgbouncer", "deploy", "silence"]) as run:
+    async with shop(seed=0, faults=["shards", "pgbouncer", "deploy", "silence", "failover"]) as run:
         assert await run.play(kills=1) == {}
         for database, statement in DAMAGE.values():
             run.cluster.query(database, f"{statement} RETURNING 1")

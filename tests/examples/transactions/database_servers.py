@@ -106,6 +106,9 @@ class Postgresql(DatabaseServer):
     def __init__(self, *options: str) -> None:
         super().__init__(*options)
         self.url = f"postgresql://test@/postgres?host={quote(str(self.folder), safe='')}"
+        self._create_data()
+
+    def _create_data(self) -> None:
         initdb = (program("initdb"), "-D", "data", "-U", "test", "-A", "trust", "-E", "UTF8", "--locale=C")
         assert self._popen([*initdb, "--no-sync"]).wait() == 0, (self.folder / "log").read_text()
 
@@ -130,6 +133,29 @@ class Postgresql(DatabaseServer):
         with psycopg.connect(self.url, autocommit=True) as connection:
             connection.execute(f"CREATE SCHEMA {name}")
         return f"{self.url}&options=-csearch_path%3D{name}"
+
+
+class Standby(Postgresql):
+    """A streaming replica of a running server."""
+
+    def __init__(self, primary: Postgresql) -> None:
+        self._primary = primary
+        super().__init__(*primary._options)
+
+    def _create_data(self) -> None:
+        backup = (program("pg_basebackup"), "-d", self._primary.url, "-D", "data", "-R", "-N", "-c", "fast")
+        assert self._popen(backup).wait() == 0, (self.folder / "log").read_text()
+
+    def take_address(self) -> None:
+        """Receive the new connections of the killed primary, as after a change in DNS."""
+        address = self._primary.folder / ".s.PGSQL.5432"
+        address.unlink()
+        address.symlink_to(self.folder / address.name)
+
+    def promote(self) -> None:
+        """Become the primary, and wait until writes are accepted."""
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            assert connection.execute("SELECT pg_promote()").fetchone() == (True,)
 
 
 class Mariadb(DatabaseServer):
