@@ -56,4 +56,4 @@ acting_for: Final = ContextVar[tuple[Principal, ...]]("rpcfw_acting_for", defaul
 ON_BEHALF_OF: Final = "on-behalf-of"
 """The metadata key for the user on whose behalf a service calls. Read by `rpcfw.auth.Login`. Part of the protocol."""
 replicating: ContextVar[Any] = ContextVar("rpcfw_raft_command")
-"""The state machine that is running a replicated command. Access rules do not see the caller of such a command."""
+"""The state machine that is running a replicated command. It knows the caller from the log entry."""

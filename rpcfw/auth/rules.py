@@ -36,12 +36,10 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
         """Raise RpcError unless the current callers satisfy this rule, or `Login` is responsible for the function."""
         if self.is_public or ((call := serving()) is not None and self in call.method.markers):
             return
-        if replicating.get(None) is not None and not is_remote(type(instance), function):
-            warn_once(  # an error would change the result of commands in the log
-                f"{function.__qualname__} has an access rule, but a replicated command does not check it; "
-                "move the rule to the commands"
-            )
-        for principal in current_principals():
+        principals = current_principals()
+        if (machine := replicating.get(None)) is not None and not is_remote(type(instance), function):
+            principals = machine.callers(function.__qualname__)
+        for principal in principals:
             is_allowed = principal and not (self.roles and principal.roles.isdisjoint(self.roles))
             if is_allowed:
                 continue

@@ -13,10 +13,10 @@ from rpcfw.raft.member import Member, Status
 from rpcfw.raft.member_options import MemberOptions
 from rpcfw.raft.records import JournalDamaged
 from rpcfw.raft.services.admin import Admin
+from rpcfw.raft.services.clock import now, override, random
 from rpcfw.raft.services.declaration import reads, replicated
 from rpcfw.raft.services.determinism import check_determinism
 from rpcfw.raft.services.server import serve
-from rpcfw.raft.services.state_machine import now, random
 from rpcfw.raft.sessions import Sessions
 
 __all__ = [
@@ -32,6 +32,7 @@ __all__ = [
     "UnknownCommand",
     "check_determinism",
     "now",
+    "override",
     "random",
     "reads",
     "replicated",

@@ -6,11 +6,12 @@ Entries are applied in short time slices, so that a burst of slow commands or a 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import time
 import zlib
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import rpcfw
@@ -46,6 +47,8 @@ class Application:
         applied: index of the last applied entry.
         applied_bytes: bytes applied since the process started, used to trigger log compaction.
         state_bytes: the size of the state when it was last saved or loaded.
+        snapshot_error: the reason why the state could not be saved the last time, or an empty string.
+        loads: the number of times that the state was replaced.
         backlog: the committed entries that have not been applied.
         proposals: calls that wait for a command to be applied.
         reads: calls that wait to read the state machine.
@@ -65,6 +68,9 @@ class Application:
         self.applied = node.log.snapshot.index
         self.applied_bytes = 0
         self.state_bytes = 0
+        self.snapshot_error = ""
+        self.loads = 0
+        self._is_held = False
         self.proposals = Proposals(options)
         self.reads = PendingReads()
         self.is_paused = False
@@ -105,6 +111,7 @@ class Application:
     def adopt(self, index: int, state: bytes) -> None:
         """Load the state after a committed entry, which this member may not have received yet."""
         self._machine.load(state)
+        self.loads += 1
         self.skips_until, self.state_bytes, self.obstacle = index, len(state), None
         self.proposals.give_up(f"{self._node.id} received a snapshot", last_index=index)
 
@@ -124,6 +131,17 @@ class Application:
         if self._turn is None:
             self._apply_backlog()
 
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        """Apply no entries in a block, so that another thread can read the state. Unlike in a pause, it stays valid."""
+        self._is_held = True
+        try:
+            yield
+        finally:
+            self._is_held = False
+            if self.backlog and self._turn is None:
+                self._turn = asyncio.get_running_loop().call_soon(self._apply_backlog, context=self._context)
+
     def obstruct(self, error: Exception) -> None:
         """Pause because the state is wrong, or stop the member if the state cannot be repaired."""
         self.obstacle = error
@@ -135,13 +153,14 @@ class Application:
         """Apply committed entries. A large backlog is spread over several event loop iterations."""
         if entries:
             self.backlog += entries
-            if self._turn is None and not self.is_paused:
+            if self._turn is None and not (self.is_paused or self._is_held):
                 self._context.copy().run(self._apply)  # access rules must not see the leader as the caller
 
     def save(self) -> bytes:
         """Serialize the state machine."""
         state = self._machine.save()
         self.state_bytes = len(state)
+        self.snapshot_error = ""
         return state
 
     def report(self, outvoted_at: int = 0) -> StateReport:
@@ -162,7 +181,8 @@ class Application:
         if self.state_bytes <= _MAX_CHECKSUM_BYTES and not self._is_service:
             try:
                 self._checksum = zlib.crc32(self.save())
-            except Exception:
+            except Exception as error:
+                self.snapshot_error = f"save() raised {error!r}"
                 logger.exception(
                     "save() failed on Raft member %s, which will stop at its next snapshot", self._node.id
                 )
@@ -182,7 +202,7 @@ class Application:
     def _apply_backlog(self) -> None:
         self._turn = None
         try:
-            if self.backlog and not self.is_paused:
+            if self.backlog and not (self.is_paused or self._is_held):
                 self._apply()
         except Exception as error:
             self._fail(error)

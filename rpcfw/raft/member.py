@@ -53,6 +53,7 @@ class Status:
         learners: the addresses of the members that receive the log but do not vote.
         cluster: the cluster ID, or None until every member has stored it.
         problem: the reason why the member rejects calls, or an empty string.
+        snapshot_error: the reason why the state cannot be saved, or an empty string.
     """
 
     address: str
@@ -65,6 +66,7 @@ class Status:
     learners: tuple[str, ...]
     cluster: str | None = None
     problem: str = ""
+    snapshot_error: str = ""
 
 
 class Member:
@@ -177,6 +179,7 @@ class Member:
             configuration.learners,
             self._identity.current.cluster if self._identity.current.final else None,
             driver.monitor.problem,
+            driver.application.snapshot_error,
         )
 
     async def backup(self) -> bytes:

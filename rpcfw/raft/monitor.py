@@ -133,6 +133,11 @@ class Monitor:
                 "Commands that wait for a result.",
                 len(self._application.proposals.waiting),
             ),
+            (
+                "snapshot_failing",
+                "1 if the state cannot be saved.",
+                int(bool(self._application.snapshot_error)),
+            ),
             ("lagging_followers", "Followers that are not catching up with this leader.", len(self._behind)),
             (
                 "diverged_followers",

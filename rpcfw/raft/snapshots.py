@@ -1,7 +1,7 @@
 """Takes snapshots to compact the log, and transfers them between members.
 
 A snapshot is sent over a separate connection so that it does not delay heartbeats. Saving or loading a
-large state blocks the event loop, so the member first asks the others to tolerate a pause.
+large state can block the event loop, so the member first asks the others to tolerate a pause.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Snapshots:
     """Takes, sends and receives the snapshots of one member.
 
     Attributes:
-        save: if set, returns the state for a snapshot, or None if the log must be kept.
+        save: returns a log index and the state after that entry, or None if the log must be kept.
         prepared: returns a context in which a received state can be loaded quickly.
     """
 
@@ -43,7 +43,7 @@ class Snapshots:
         self, driver: Driver, journal: Journal, machine: StateMachine, peers: Peers, options: MemberOptions
     ) -> None:
         del machine  # part of the released signature; the driver saves and loads the state machine
-        self.save: Callable[[], Awaitable[bytes | None]] | None = None
+        self.save: Callable[[], Awaitable[tuple[int, bytes] | None]] = self._save
         self.prepared: Callable[[bytes], contextlib.AbstractAsyncContextManager[object]] = (
             contextlib.nullcontext
         )
@@ -84,17 +84,20 @@ class Snapshots:
             self._compacted_bytes = driver.application.applied_bytes
             # After a fatal error, the state may be inconsistent.
             if driver.application.applied > driver.node.log.snapshot.index and not driver.failed.done():
-                snapshot = driver.node.snapshot_at(driver.application.applied)
                 # The disk is not locked yet, because `save` may wait for members that need the stored snapshot.
-                state = await self.save() if self.save else driver.application.save()
-                if state is not None:
-                    await self._store(snapshot, state)
+                saved = await self.save()
+                if saved is not None:
+                    await self._store(*saved)
             self._compacting = False
 
-    async def _store(self, snapshot: Snapshot, state: bytes) -> None:
+    async def _save(self) -> tuple[int, bytes]:
+        return self._driver.application.applied, self._driver.application.save()
+
+    async def _store(self, index: int, state: bytes) -> None:
         node, options = self._driver.node, self._options
         async with self._disk:
-            if snapshot.index > node.log.snapshot.index:  # a snapshot from the leader may have just arrived
+            if index > node.log.snapshot.index:  # a snapshot from the leader may have just arrived
+                snapshot = node.snapshot_at(index)
                 keep = node.log.count_within(snapshot.index, options.keep_entries, options.keep_bytes)
                 await self._journal.compact(snapshot, state, first=snapshot.index - keep)
                 node.compact(snapshot, keep)

@@ -182,8 +182,7 @@ def test_time_and_random_numbers_come_from_the_entry():
     assert time.timestamp() == 1000
     assert run(machine, "draw", time=999.0) == (time, number)
     assert run(machine, "draw", seed=2)[1] != number
-    with pytest.raises(LookupError):
-        raft.now()
+    assert raft.now() != time
 
 
 def test_a_retry_whose_outcome_was_evicted_does_not_run_again(monkeypatch):
@@ -437,7 +436,7 @@ def test_an_access_rule_on_a_helper_method_is_rejected(bind):
         raft.replicated(rpcfw.service(type("Derived", (Guarded,), {})))
 
 
-def test_an_access_rule_on_another_function_that_a_command_calls_is_reported_once(caplog):
+def test_an_access_rule_that_an_entry_of_an_earlier_release_skips_is_reported_once(caplog):
     @requires("clerk")
     def clear():
         return 1

@@ -60,10 +60,16 @@ def status(*, server: ServerOptions, timeout: TimeoutOption = 2.0, as_json: Json
         rows = [
             [address, "unknown", "", "", "", each]
             if isinstance(each, str)
-            else [address, each.role, str(each.term), str(each.commit), str(each.applied), each.problem]
+            else [address, each.role, str(each.term), str(each.commit), str(each.applied), _error_of(each)]
             for address, each in found.items()
         ]
         put_table(["Member", "Role", "Term", "Commit", "Applied", "Error"], rows)
+
+
+def _error_of(status: Status) -> str:
+    if status.snapshot_error and not status.problem:
+        return f"cannot take a snapshot: {status.snapshot_error}"
+    return status.problem
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import time
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import msgspec
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.errors import InterfaceError
-from rpcfw.raft.services import values
+from rpcfw.raft.services import clock, values
 from rpcfw.raft.services.corrections import Correction, Corrector, corrections_for
 from rpcfw.raft.services.declaration import state_of
 from rpcfw.raft.services.initial_state import changed_constants, check_restored
@@ -62,7 +63,8 @@ class Attributes:
 
     def __init__(self, cls: type) -> None:
         self._cls, self.types = cls, state_of(cls)
-        self.instance: Any = cls()
+        with clock.unavailable():
+            self.instance: Any = cls()
         if different := sorted(vars(self.instance).keys() ^ self.types.keys()):
             raise InterfaceError(
                 f"{cls.__name__}.{different[0]} requires both a type annotation in the class and an initial value"
@@ -75,7 +77,7 @@ class Attributes:
         self.is_outdated = self.is_lenient = False
         self._kept_corrections: list[Correction] = []
         seen: dict[int, Any] = {}
-        for name, restored in self._round_trip()[1].items():
+        for name, restored in self._round_trip(vars(self.instance))[1].items():
             check_restored(f"{cls.__name__}.{name}", getattr(self.instance, name), restored, seen)
 
     def columns(self, name: str) -> dict[int, str]:
@@ -83,31 +85,69 @@ class Attributes:
         paths = [column.path for column in self.layouts.get(name, ())]
         return {zlib.crc32(msgspec.msgpack.encode((path, self.origins[path]))): path for path in paths}
 
-    def _round_trip(self) -> tuple[dict[str, Any], dict[str, Any]]:
+    def size(self) -> float:
+        """Estimate the number of scalars in the state."""
+        return sum(layout.size(getattr(self.instance, name, None)) for name, layout in self.layouts.items())
+
+    def check_pieces(self) -> Iterator[tuple[str, bool]]:
+        """Yield the path of each piece of the state, and whether it can be stored. Commands may run in between."""
+        for name in changed_constants(self._cls):
+            yield name, False
+        for name, layout in self.layouts.items():
+            try:
+                for path, declared, piece in layout.pieces(getattr(self.instance, name)):
+                    yield path, _is_storable(declared, piece)
+            except Exception:  # a value contains itself, for example
+                yield name, False
+
+    def _round_trip(self, live: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the encoded attributes, and the values that loading them would restore."""
         try:  # a snapshot replaces the log, so it must be possible to load it
             types = self.types.items()
-            encoded = {name: values.encode(name, kind, getattr(self.instance, name)) for name, kind in types}
-            return encoded, {name: values.decode(name, kind, encoded[name]) for name, kind in types}
+            encoded = {name: values.encode_in_parts(name, kind, live[name]) for name, kind in types}
+            return encoded, {name: values.decode_in_parts(name, kind, encoded[name]) for name, kind in types}
         except ValueError as error:
             raise ValueError(
                 f"the state of {self._cls.__name__} does not match its annotations: {error}"
             ) from error
 
-    def encode(self) -> dict[str, Any]:
-        """Return the entries for a snapshot. Raises `ValueError` if the state cannot be stored."""
+    def encoder(self) -> Callable[[], dict[str, Any]]:
+        """Return a function that encodes the entries for a snapshot, and that `install` does not disturb.
+
+        Both raise `ValueError` if the state cannot be stored.
+        """
         for name in changed_constants(self._cls):
             raise ValueError(
                 f"{self._cls.__name__}.{name} has changed, but is not part of the state; annotate it"
             )
-        encoded, restored = self._round_trip()
-        corrections, losses = corrections_for(vars(self.instance), restored)
+        self.kept = {name: kept for name, kept in self.kept.items() if kept[1] > self.clock()}
+        live = {name: getattr(self.instance, name) for name in self.types}
+        removed = {name: kept[2] for name, kept in self.kept.items()}
+        notes = _Notes(
+            {**self.origins}, {name: kept[:2] for name, kept in self.kept.items()}, self._kept_corrections
+        )
+
+        def encode() -> dict[str, Any]:
+            encoded, corrections = self._encode_exactly(live)
+            notes.corrections = corrections + notes.corrections
+            return {**encoded, **removed, _NOTES: notes}
+
+        return encode
+
+    def _encode_exactly(self, live: dict[str, Any]) -> tuple[dict[str, Any], list[Correction]]:
+        collects = gc.isenabled()
+        gc.disable()  # the collector would traverse the state repeatedly while its temporary copy is built
+        try:
+            encoded, restored = self._round_trip(live)
+            corrections, losses = corrections_for(live, restored)
+            for name, declared in self.types.items():
+                values.discard(declared, restored.pop(name))
+        finally:
+            if collects:
+                gc.enable()
         if losses and not self.is_lenient:
             raise ValueError(f"{self._cls.__name__}.{losses[0]}; correct the value or its annotation")
-        self.kept = {name: kept for name, kept in self.kept.items() if kept[1] > self.clock()}
-        corrections += self._kept_corrections
-        notes = _Notes(self.origins, {name: kept[:2] for name, kept in self.kept.items()}, corrections)
-        return {**encoded, **{name: kept[2] for name, kept in self.kept.items()}, _NOTES: notes}
+        return encoded, corrections
 
     def decode(self, entries: dict[str, msgspec.Raw]) -> Decoded:
         """Decode the entries of a snapshot. This does not change the state, so it can run in a thread."""
@@ -161,3 +201,12 @@ class Attributes:
             if name not in notes.kept:
                 self.stale[name] = number
         self.is_outdated = self.origins != notes.origins
+
+
+def _is_storable(declared: object, value: object) -> bool:
+    try:
+        restored = values.decode("piece", declared, values.encode("piece", declared, value))
+        _, losses = corrections_for({"piece": value}, {"piece": restored})
+    except Exception:
+        return False
+    return not losses

@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 
-from rpcfw._core.text.logs import get_logger
-from rpcfw.errors import RpcError
+from rpcfw.errors import Code, RpcError
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
 from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.saving import BUSY_SHARE, IDLE_SHARE, Saved, Saver
 from rpcfw.raft.services.state_machine import CompareState, Record, ServiceMachine
 
-logger = get_logger("rpcfw_raft")
-
 _TICK_S = 0.1
-_BUSY_SHARE, _IDLE_SHARE = 0.01, 0.1
-"""The fraction of the time that comparing the state may take, with and without new commands."""
 _PART_S, _PART_VALUES, _MAX_PARTS = 0.01, 10_000, 256
 _ROLLBACK_S = 3600.0
 
@@ -24,7 +20,10 @@ _ROLLBACK_S = 3600.0
 class Checkpoints:
     """The periodic work of a member."""
 
-    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement) -> None:
+    def __init__(
+        self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement, saver: Saver
+    ) -> None:
+        self._saver = saver
         self._machine, self._roster, self._agreement = machine, roster, agreement
         self._driver, self._snapshots, _ = member._running
         self._interval_s = member._options.compare_state_s
@@ -35,7 +34,7 @@ class Checkpoints:
         self._part = self._parts = 0
         self._covered: tuple[int, ...] = ()  # the events before the current pass over the state
         self._stepped_at, self._spent_s, self._commands = -math.inf, 0.0, 0
-        self._has_tried = self._is_stopping = False
+        self._has_tried = False
 
     async def run(self) -> None:
         """Do the work that is due, ten times per second."""
@@ -43,6 +42,7 @@ class Checkpoints:
         earlier = [0] * 3
         while True:
             await asyncio.sleep(_TICK_S)
+            machine.clock.follow(machine.time)
             earlier.append(ledger.last)
             if ledger.confirmed < earlier.pop(0):  # usually, the leader's records have confirmed it by now
                 self._agreement.request()
@@ -80,7 +80,7 @@ class Checkpoints:
             self._post(Record(start, ledger.between(start, ledger.confirmed)))
         if ledger.confirmed < ledger.last:
             self._agreement.request()
-        share = _IDLE_SHARE if machine.commands_run == self._commands else _BUSY_SHARE
+        share = IDLE_SHARE if machine.commands_run == self._commands else BUSY_SHARE
         events = machine.commands_run, self._driver.node.term, self._roster.starts
         if self._covered[1:2] != events[1:2]:  # the earlier comparisons were another leader's
             self._spent_s, self._part = machine.comparing_s, self._parts
@@ -90,11 +90,7 @@ class Checkpoints:
         if self._part == self._parts:
             if events == self._covered and now < self._stepped_at + self._interval_s:
                 return
-            size = sum(
-                each.size(getattr(machine.instance, name, None))
-                for name, each in machine.attributes.layouts.items()
-            )
-            parts = max(machine.pass_s / _PART_S, size / _PART_VALUES)
+            parts = max(machine.pass_s / _PART_S, machine.attributes.size() / _PART_VALUES)
             self._covered, self._part, self._parts = events, 0, min(int(parts) + 1, _MAX_PARTS)
         keys = machine.recent_keys() if self._parts > 1 else []
         for at, name in enumerate(machine.attributes.types):
@@ -108,32 +104,38 @@ class Checkpoints:
         self._driver.schedule()
 
     async def finish(self) -> None:
-        """Take a snapshot before the member stops, so that the next version of the code replays nothing."""
-        self._is_stopping = True
+        """Take a snapshot before the member stops, so that the next version of the code replays nothing.
+
+        Raises:
+            ValueError: if the state cannot be saved.
+        """
+        self._saver.is_stopping = True
         self._agreement.give_up("this member is stopping")
         if (self._machine.commands_run or self._machine.attributes.is_outdated) and not self._keeps_log:
             await self._snapshots.compact()
+            if error := self._driver.application.snapshot_error:
+                raise ValueError(
+                    f"{self._driver.node.id} stopped without a snapshot: {error}. Its log is complete, so restart it "
+                    "with code that gives the logged commands the same results"
+                )
 
-    async def _save(self) -> bytes | None:
+    async def _save(self) -> Saved | None:
         """Return the state for a snapshot, or None if the log must be kept instead."""
-        machine, driver = self._machine, self._driver
+        attributes = self._machine.attributes
         if not self._agreement.may_save:
             return None
         self._has_tried = True
-        machine.attributes.is_outdated = False
+        attributes.is_outdated = False
+        saved = None
         try:
-            state = driver.application.save()
-        except ValueError as error:
-            logger.error(
-                "%s cannot take a snapshot, so its log grows until you correct this: %s",
-                driver.node.id,
-                error,
-            )
-            return None
-        if not self._is_stopping:
-            try:
+            saved = await self._saver.save()
+            if not self._saver.is_stopping:
                 await self._agreement.verify()
-            except RpcError:
-                self._has_tried, machine.attributes.is_outdated = False, True
+            if self._agreement.may_save:
+                return saved
+        except RpcError as error:
+            if saved is None and error.code is Code.FAILED_PRECONDITION:  # another attempt would fail too
                 return None
-        return state
+        self._has_tried = False
+        attributes.is_outdated = True
+        return None

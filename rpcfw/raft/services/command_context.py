@@ -17,6 +17,9 @@ from rpcfw._core.principal import NOBODY, Principal
 
 CALLER = ":caller="
 """Marks the caller among a command's defaulted parameters, where rpcfw 0.3 ignores it."""
+CHECKS_RULES = ":rules"
+"""Marks, in the same place, a command that enforces the access rules of the functions that it calls. rpcfw 0.4 does
+not, and an entry must have the same outcome on every member and in every replay."""
 _encode = msgspec.msgpack.Encoder(
     enc_hook=lambda claim: dict(claim) if isinstance(claim, Mapping) else str(claim)
 ).encode

@@ -101,6 +101,10 @@ class _Column:
             map(id, self.restored)
         )
 
+    def mutable_ids(self) -> Iterator[int]:
+        mutable = set(filter(_is_mutable, self.classes))
+        return (id(value) for value in self.live if type(value) in mutable)
+
     def children(self) -> Iterator[_Column]:
         steps: dict[Any, set[str]] = {cls: {*_steps(cls)} for cls in self.classes}
         for cls in filter(dataclasses.is_dataclass, self.classes):  # `__post_init__` can add other attributes
@@ -273,7 +277,6 @@ def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[lis
     """Return the corrections that turn restored attributes into the live ones, and the differences that remain."""
     corrections, losses, mutable = list[Correction](), list[str](), list[_Column]()
     pending = [_Column(name, [live[name]], [restored[name]]) for name in restored]
-    identities = collections.Counter[int]()
     while pending:
         column = pending.pop()
         try:
@@ -282,18 +285,33 @@ def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[lis
                 pending += column.children()
         except (ValueError, ArithmeticError) as error:
             losses.append(str(error) if str(error).startswith(column.path) else f"{column.path}: {error}")
-        if classes := set(filter(_is_mutable, column.classes)):
+        if any(map(_is_mutable, column.classes)):
             mutable.append(column)
-            identities.update(
-                map(id, compress(column.live, map(classes.__contains__, map(type, column.live))))
-            )
-    if identities.total() > len(identities):
-        shared: dict[int, list[Place]] = {identity: [] for identity, count in identities.items() if count > 1}
-        for column in mutable:
-            for at in compress(range(len(column.live)), map(shared.__contains__, map(id, column.live))):
-                shared[id(column.live[at])].append(column.place(at))
-        corrections += [(_SHARED, None, places) for places in shared.values()]
-    return corrections, losses
+    return [*corrections, *_shared_objects(mutable)], losses
+
+
+def _shared_objects(columns: list[_Column]) -> list[Correction]:
+    """Return a correction for each mutable object that is in several places."""
+    repeated = _repeated(chain.from_iterable(column.mutable_ids() for column in columns))
+    if not repeated:
+        return []
+    places = collections.defaultdict[int, list[Place]](list)
+    for column in columns:
+        for at, value in enumerate(column.live):
+            if id(value) in repeated:
+                places[id(value)].append(column.place(at))
+    return [(_SHARED, None, each) for each in places.values()]
+
+
+def _repeated(numbers: Iterable[int]) -> set[int]:
+    """Return the numbers that occur more than once. The loop is in Python, so that other threads can run."""
+    seen: set[int] = set()
+    repeated: set[int] = set()
+    for number in numbers:
+        if number in seen:
+            repeated.add(number)
+        seen.add(number)
+    return repeated
 
 
 def argument_corrections(

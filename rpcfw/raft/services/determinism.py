@@ -94,7 +94,7 @@ class _Members:
     """Handles the calls of a scenario, and keeps the first difference and the history before it."""
 
     def __init__(self, service: type) -> None:
-        self._service, self.running = service, ServiceMachine(service)
+        self._service, self.running = service, ServiceMachine(service, has_callers=False)
         self.error: Exception | None = None
         label = "the initial state"
         self._restarted, self._state = _restart(label, self.running)
@@ -169,7 +169,7 @@ class _Members:
 def _replay(path: str) -> None:
     """Replay the history in a file, and replace it with the first difference, if there is one."""
     name, history = msgspec.msgpack.decode(Path(path).read_bytes())
-    machine, found = ServiceMachine(pkgutil.resolve_name(name)), b""
+    machine, found = ServiceMachine(pkgutil.resolve_name(name), has_callers=False), b""
     where = f"in a new process with a later clock and PYTHONHASHSEED={os.environ['PYTHONHASHSEED']}"
     for number, (label, entry, expected) in enumerate(history):
         result = _result(machine.apply(entry)) if entry else {}
@@ -188,7 +188,10 @@ def _restart(label: str, machine: ServiceMachine) -> tuple[ServiceMachine, _Obse
         raise Diverged(
             f"{label}: {cls.__name__}.{changed[0]} changed, but is not part of the state; annotate it"
         )
-    restarted, names = ServiceMachine(cls), {name: f"{cls.__name__}.{name}" for name in state_of(cls)}
+    restarted, names = (
+        ServiceMachine(cls, has_callers=False),
+        {name: f"{cls.__name__}.{name}" for name in state_of(cls)},
+    )
     try:
         restarted.load(machine.save())
         for name, path in names.items():

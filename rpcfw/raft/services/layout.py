@@ -22,6 +22,7 @@ from rpcfw.raft.services.values import LISTS, MAPS, comparable
 
 _Pieces = Iterator[tuple["Layout", Any]]
 _MAX_REPEATS, _VALUE_BYTES = 3, 256
+_PIECE_VALUES = 4000
 _RECENT_ITEMS, _RECENT_PIECES, _RECENT_BYTES = 8, 256, 4096
 
 
@@ -79,6 +80,13 @@ def _bare(declared: object) -> Node:
     return node_of(Any)
 
 
+def is_default(value: object, default: object) -> bool:
+    """Return whether a decoded value is a default. The default `()` of a `Sequence` arrives as a list."""
+    if type(default) is tuple and type(value) is list:
+        value = tuple(value)
+    return default is not REQUIRED and (value == default) is True
+
+
 class Layout:
     """A column, which has all values at a path such as `orders[].price`, and the columns inside it.
 
@@ -91,6 +99,7 @@ class Layout:
     ) -> None:
         self.path, self._field = path, field
         node = _bare(declared)
+        self._declared = declared
         self._type = node.declared
         self._by_class: dict[Any, Layout] = {}
         self._parts: list[Layout] = []
@@ -177,15 +186,55 @@ class Layout:
             return inside.size(value, samples) if inside else 1 + operator.length_hint(value) / _VALUE_BYTES
         return 1
 
+    def pieces(self, value: Any) -> Iterator[tuple[str, object, object]]:
+        """Yield the path, type and value of small pieces that cover a value. It may change between two pieces."""
+        size = self.size(value)
+        if size <= _PIECE_VALUES:
+            yield self.path, self._declared, value
+        elif self.sort in ("dict", "list"):
+            yield from self._slices(value, int(len(value) * _PIECE_VALUES / size))
+        elif self._parts:
+            for each in self._parts:
+                yield from each.pieces(each._of([value])[0] if each._field else value)
+        elif inside := self._inside(value):
+            yield from inside.pieces(value)
+        else:
+            yield self.path, self._declared, value
+
+    def _slices(self, collection: Any, length: int) -> Iterator[tuple[str, object, object]]:
+        """Yield the pieces of a dict or list. A length of 0 means that even one item is too large."""
+        is_dict = self.sort == "dict"
+        keys = [*collection] if is_dict else []
+        items = [*collection.values()] if is_dict else [*collection]
+        if not length:
+            for key in keys:
+                yield from self._parts[0].pieces(key)
+            for item in items:
+                yield from self._parts[-1].pieces(item)
+            return
+        for start in range(0, len(items), length):
+            part = slice(start, start + length)
+            if is_dict:
+                yield self.path, self._type, dict(zip(keys[part], items[part], strict=True))
+            else:
+                yield self.path, self._type, items[part]
+
     def used_fields(self, value: Any) -> Iterator[str]:
         """Yield the paths of the fields that differ from their defaults in a value. Generated defaults never do."""
         for column, values in self._columns([value]):
-            if field := column._field:
-                default = field.factory() if isinstance(field.factory, type) else field.default
-                if default is not UNKNOWN and any(
-                    default is REQUIRED or (each == default) is not True for each in values
-                ):
-                    yield column.path
+            if column._is_used(values):
+                yield column.path
+
+    def _is_used(self, values: list[Any]) -> bool:
+        field = self._field
+        if field is None:
+            return False
+        if self.sort == "record" and field.factory is self._type:  # its own fields may be generated
+            return any(part._is_used(part._of(values)) for part in self._parts)
+        default = field.factory() if isinstance(field.factory, type) else field.default
+        if default is UNKNOWN:
+            return False
+        return not all(is_default(each, default) for each in values)
 
     def checksum(
         self, value: Any, paths: Container[str], part: int, parts: int, keys: Sequence[Any] = ()

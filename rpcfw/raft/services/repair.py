@@ -17,13 +17,15 @@ from rpcfw.raft.machine import Diverged, UnknownCommand
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
 from rpcfw.raft.services.roster import Profile, Roster
-from rpcfw.raft.services.state_machine import ServiceMachine
+from rpcfw.raft.services.saving import Saver
+from rpcfw.raft.services.state_machine import ServiceMachine, last_time_in
 from rpcfw.raft.snapshots import pieces_of
 
 logger = get_logger("rpcfw_raft")
 
 _REFRESH_S = 1.0
 _RETRY_S = 0.1
+_CATCH_UP_S = 60.0
 _GIVE_UP_S = 5.0
 _MAX_REPAIRS = 2
 _UNUSABLE_S = 30.0
@@ -32,7 +34,10 @@ _UNUSABLE_S = 30.0
 class Repair:
     """Decides which state a member uses. The member applies no entries until the first decision."""
 
-    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement) -> None:
+    def __init__(
+        self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement, saver: Saver
+    ) -> None:
+        self._saver = saver
         self._machine, self._roster, self._agreement = machine, roster, agreement
         self._driver, self._snapshots, _ = member._running
         self._application = self._driver.application
@@ -40,7 +45,8 @@ class Repair:
         self._repaired, roster.started_from = 0, machine.time
         self._unusable: dict[str, float] = {}  # when to ask again after a failed copy
         self._declined: set[str] = set()  # the members whose state was disputed during the current decision
-        self._started_at = machine.attributes.clock()
+        # The log's time can be ahead of the clock.
+        self._started_at = max(machine.attributes.clock(), machine.time, last_time_in(self._driver.node.log))
         self._application.repairs = self._repairs
         self._application.on_pause = self._on_pause
         self._application.pause()
@@ -52,7 +58,7 @@ class Repair:
 
     def _repairs(self, error: Exception) -> bool:
         """Return whether a copy can correct an error. A new command with another outcome indicates a bug instead."""
-        is_replay = self._machine.time < self._started_at and self._repaired < _MAX_REPAIRS
+        is_replay = self._machine.time <= self._started_at and self._repaired < _MAX_REPAIRS
         return isinstance(error, UnknownCommand) or (isinstance(error, Diverged) and is_replay)
 
     async def run(self) -> None:
@@ -92,12 +98,8 @@ class Repair:
 
     def _sources(self) -> list[str]:
         """Return the members whose state should replace this member's, best first."""
-        roster, own = self._roster, self._roster.own
-        peers = {
-            at: roster.profiles[at]
-            for at in roster.others
-            if at in roster.profiles and at not in roster.unreachable
-        }
+        own = self._roster.own
+        peers = self._roster.reachable
         alike = [each for each in (own, *peers.values()) if _layouts(each) == _layouts(own)]
 
         def rank(profile: Profile) -> tuple[object, ...]:
@@ -189,12 +191,13 @@ class Repair:
     async def _current_state(self, index: int) -> tuple[int, bytes]:
         application = self._application
         async with self._snapshots.pause(application.state_bytes):
+            if self._agreement.may_save and application.applied < index <= self._driver.node.log.last_index:
+                with contextlib.suppress(TimeoutError):  # a follower applies an entry after the leader
+                    async with asyncio.timeout(_CATCH_UP_S if self._roster.is_saving else _REFRESH_S):
+                        await application.reads.wait_for(index, application.applied)
             if application.applied < index or not self._agreement.may_save:
                 raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this member has no state to offer yet")
-            try:
-                index, state = application.applied, application.save()
-            except ValueError as error:
-                raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, str(error)) from error
+            index, state = await self._saver.save_here()
         try:
             async with asyncio.timeout(_REFRESH_S):
                 await self._agreement.verify()

@@ -21,21 +21,22 @@ from rpcfw._core.tree import node_of
 from rpcfw.middleware.idempotency.digest import digest_of, given_arguments
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.arguments import DIGEST, Command, completed
 from rpcfw.raft.services.checkpoints import Checkpoints
+from rpcfw.raft.services.clock import LogClock
 from rpcfw.raft.services.command_context import caller_text
 from rpcfw.raft.services.corrections import argument_corrections
+from rpcfw.raft.services.layout import is_default
 from rpcfw.raft.services.ledger import Votes
 from rpcfw.raft.services.repair import Repair
 from rpcfw.raft.services.roster import Profile, Roster
+from rpcfw.raft.services.saving import Saver
 from rpcfw.raft.services.state_machine import (
-    DIGEST,
     EXACT,
     RETRIED,
     TOO_LATE,
-    Command,
     Outcome,
     ServiceMachine,
-    decode_names,
     result_of,
 )
 
@@ -65,6 +66,7 @@ class Replica:
 
     _agreement: Agreement
     _repair: Repair
+    _saver: Saver
     _has_issuers = False
 
     def __init__(self, member: Member, machine: ServiceMachine, connect: Callable[..., rpcfw.Client]) -> None:
@@ -81,13 +83,12 @@ class Replica:
             self._member._admission.sender_of(token)
         return await self._propose(self._machine.check(command))
 
-    async def complete(self, command: bytes) -> bytes:
-        """Return a command with the default values of the fields that its arguments lack."""
-        name, arguments, *rest = self._machine.check(command)
-        codec = self._machine.commands[name]
-        completed = decode_names(codec.encode_arguments(codec.arguments.decode_stored(arguments)))
-        given = {each: completed.get(each, value) for each, value in decode_names(arguments).items()}
-        return _encode((name, _encode(given), *rest))
+    async def complete(self, command: bytes, adds_parameters: bool = False) -> bytes:
+        """Return a command with the defaults that it lacks. A leader on rpcfw 0.4 only accepts those of fields."""
+        decoded = self._machine.check(command)
+        return _encode(
+            completed(self._machine.commands[decoded[0]], decoded, adds_parameters=adds_parameters)
+        )
 
     async def compare(self, token: str, term: int, index: int, start: int, checksums: bytes) -> bytes:
         """Return this member's checksums of the same entries. The caller has applied the log up to `index`."""
@@ -137,7 +138,7 @@ class Replica:
                 arguments = b""
             arguments = arguments or self._encode_arguments(codec, values, defaulted)
             if optional:
-                defaulted += [each.name for at, each in optional if (values[at] == each.default) is True]
+                defaulted += [each.name for at, each in optional if is_default(values[at], each.default)]
             key = b""
             if metadata.key:
                 key = blake2b(_encode((metadata.key, name, principal.name)), digest_size=16).digest()
@@ -205,10 +206,8 @@ class Replica:
         if not self._agreement.keeps_history:
             message = "the leader's state is being replaced, or its replay had other results; see its log"
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message)
-        try:
-            return self._machine.save()
-        except ValueError as error:
-            raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, str(error)) from error
+        _, state = await self._saver.save()
+        return state
 
     @rpcfw.local
     async def confirmed(self) -> None:
@@ -220,7 +219,9 @@ class Replica:
     async def running(self) -> AsyncIterator[None]:
         """Run the member. The block fails if this member's state diverges from the majority's."""
         member, machine, roster = self._member, self._machine, self._roster
-        machine.attributes.clock = getattr(asyncio.get_running_loop(), "wall_clock", time.time)
+        loop = asyncio.get_running_loop()
+        machine.attributes.clock = getattr(loop, "wall_clock", time.time)
+        machine.clock = LogClock.of(loop)
         votes = Votes(machine.ledger, member._storage)
         await votes.load()
         member._acknowledged = votes.index
@@ -228,12 +229,13 @@ class Replica:
             async with member, asyncio.TaskGroup() as tasks:
                 application = member._driver.application
                 self._agreement = agreement = Agreement(member, machine, roster, votes)
-                self._repair = repair = Repair(member, machine, roster, agreement)
-                checkpoints = Checkpoints(member, machine, roster, agreement)
+                self._saver = saver = Saver(member, machine, roster)
+                self._repair = repair = Repair(member, machine, roster, agreement, saver)
+                checkpoints = Checkpoints(member, machine, roster, agreement, saver)
                 application.proposals.hold, machine.timer = agreement.hold, application.clock
                 machine.upcoming = application.backlog
                 member._running[1].prepared = machine.prepared
-                work = [tasks.create_task(each()) for each in (agreement.run, repair.run, checkpoints.run)]
+                work = [tasks.create_task(each.run()) for each in (agreement, repair, checkpoints, saver)]
                 yield
                 await member.hand_over()
                 for task in work:
@@ -277,11 +279,13 @@ class Replica:
         if driver.monitor.problem:
             raise self._agreement.rejection()
         if not self._roster.is_uniform(driver.node.log.configuration):
+            command = completed(machine.commands[command[0]], command)
             self._roster.check(command)
             await driver.lead()
             command = await self._roster.submit(command)
         while True:
-            outcome: Outcome = await driver.propose(machine.entry(command, self._rng.getrandbits(64)))
+            entry = machine.entry(command, self._rng.getrandbits(64), self._roster.checks_rules)
+            outcome: Outcome = await driver.propose(entry)
             if outcome is not TOO_LATE or machine.is_duplicate(command[2], command[3]):
                 return outcome
 

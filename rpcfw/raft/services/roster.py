@@ -18,9 +18,10 @@ import rpcfw
 from rpcfw._core.interface.schema import described_method
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.member import Member
+from rpcfw.raft.services.arguments import Command
 from rpcfw.raft.services.attributes import Origin
 from rpcfw.raft.services.layout import Layout
-from rpcfw.raft.services.state_machine import Command, ServiceMachine
+from rpcfw.raft.services.state_machine import ServiceMachine
 
 logger = get_logger("rpcfw_raft")
 
@@ -50,6 +51,8 @@ class Profile:
         is_settled: whether the member has decided which state to use.
         string_hash: the hash of a fixed string, which reveals different hash seeds.
         started_from: the time of the last command in the snapshot from which the member started.
+        is_saving: whether the member is saving a large state, or is about to.
+        revision: 0 for rpcfw 0.4. From 1 on, commands enforce all access rules, and `complete` keeps unknown fields.
     """
 
     service: str
@@ -61,6 +64,8 @@ class Profile:
     is_settled: bool
     string_hash: int
     started_from: float
+    is_saving: bool = False
+    revision: int = 0
 
 
 class Roster:
@@ -72,6 +77,8 @@ class Roster:
         unreachable: the members that did not answer the last call.
         urgent: returns a stub whose calls time out quickly, and which an overloaded member still serves.
         starts: the number of times that another member was seen starting.
+        is_saving: whether this member is saving a large state, or is about to.
+        checks_rules: whether commands enforce all access rules, because no member is known to run rpcfw 0.4 or 0.3.
     """
 
     def __init__(
@@ -81,6 +88,8 @@ class Roster:
         self.unreachable: set[str] = set()
         self.legacy: set[str] = set()
         self.starts, self.started_from = 0, 0.0
+        self.is_saving = False
+        self.checks_rules = True
         self._member, self._machine, self._connect, self._service = member, machine, connect, service
         self._clients: dict[str, rpcfw.Client] = {}
         self.urgent = functools.lru_cache(self._urgent)
@@ -132,6 +141,13 @@ class Roster:
         return sorted({*node.log.configuration.members, node.leader or node.id} - {node.id})
 
     @property
+    def reachable(self) -> dict[str, Profile]:
+        """The profiles of the other members that answered the last call."""
+        return {
+            at: self.profiles[at] for at in self.others if at in self.profiles and at not in self.unreachable
+        }
+
+    @property
     def own(self) -> Profile:
         """This member's profile."""
         driver, attributes = self._member._driver, self._machine.attributes
@@ -149,6 +165,8 @@ class Roster:
             is_settled,
             string_hash,
             self.started_from,
+            self.is_saving,
+            revision=1,
         )
 
     def note(self, address: str, profile: Profile) -> None:
@@ -156,6 +174,7 @@ class Roster:
         self.profiles[address], self._uniform = profile, None
         self.unreachable.discard(address)
         self.legacy.discard(address)
+        self._note_releases()
         self.starts += not profile.is_settled
         if not self._has_warned and profile.string_hash != self.own.string_hash:
             self._has_warned = True
@@ -165,9 +184,14 @@ class Roster:
                 address,
             )
 
+    def _note_releases(self) -> None:
+        profiles = [self.profiles[each] for each in self.others if each in self.profiles]
+        self.checks_rules = not self.legacy and all(each.revision > 0 for each in profiles)
+
     async def refresh(self) -> None:
         """Exchange profiles with all other members."""
         self.legacy &= {*self.others}
+        self._note_releases()
         await asyncio.gather(*map(self._introduce, self.others))
 
     async def _introduce(self, address: str) -> None:
@@ -180,6 +204,7 @@ class Roster:
                 self.profiles.pop(address, None)
                 self.unreachable.remove(address)
                 self.legacy.add(address)
+                self._note_releases()
 
     async def check_new(self, address: str) -> None:
         """Raise `RpcError` if a member that is about to join runs another service."""
@@ -219,7 +244,7 @@ class Roster:
                             raise _too_early(address, name, f"it does not know {plain}")
 
     async def submit(self, command: Command) -> Command:
-        """Let the members that run another version validate a command, and add the fields that they generate."""
+        """Let the members that run another version validate a command, and add the defaults that only they know."""
         name, arguments, key, age_s, defaulted = command
         for address in self.others:
             profile, peer = self.profiles.get(address), self.urgent(address)
@@ -229,10 +254,10 @@ class Roster:
                 continue
             probe = msgspec.msgpack.encode((name, arguments, b"", math.inf, defaulted))
             try:
-                if profile and {*profile.fields.get(name, ())} > {*self._fields[name]}:
-                    completed = await peer.complete(probe)
+                if profile and self._can_complete(profile, name):
+                    completed = await peer.complete(probe, adds_parameters=True)
                     with contextlib.suppress(rpcfw.RpcError):
-                        arguments = self._machine.check(completed)[1]
+                        _, arguments, _, _, defaulted = self._machine.check(completed)
                 else:  # a follower validates the command and redirects it, and its age keeps a leader from running it
                     await peer.propose(probe, self.token(address))
             except rpcfw.Redirect:
@@ -242,6 +267,10 @@ class Roster:
                     raise _too_early(address, name, error.message.replace("the leader", "it")) from None
                 self.unreachable.add(address)
         return name, arguments, key, age_s, defaulted
+
+    def _can_complete(self, profile: Profile, name: str) -> bool:
+        """Return whether a member keeps all arguments of a command. rpcfw 0.4 drops the fields that it lacks."""
+        return profile.revision > 0 or {*profile.fields.get(name, ())} > {*self._fields[name]}
 
 
 def _too_early(address: str, name: str, problem: str) -> rpcfw.RpcError:

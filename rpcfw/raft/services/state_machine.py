@@ -8,9 +8,7 @@ from __future__ import annotations
 import asyncio
 import bisect
 import contextlib
-import datetime
 import functools
-import gc
 import math
 import struct
 from collections import deque
@@ -26,14 +24,18 @@ import msgspec
 import rpcfw
 from rpcfw._core.call import outside_call
 from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import replicating
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree.stored import annotations_in
 from rpcfw.raft.core import Entry
+from rpcfw.raft.core.log import Log
 from rpcfw.raft.machine import UnknownCommand
+from rpcfw.raft.services.arguments import DIGEST, Command, decode_arguments, decode_names, with_defaulted
 from rpcfw.raft.services.attributes import Attributes
-from rpcfw.raft.services.command_context import call_of
+from rpcfw.raft.services.clock import STEP_S, LogClock
+from rpcfw.raft.services.command_context import CHECKS_RULES, call_of
 from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
 from rpcfw.raft.services.layout import description_of, union_names
@@ -50,9 +52,6 @@ HEADER = struct.Struct(">BdQ")
 MAX_OUTCOME_BYTES = 16 * 1024 * 1024
 """The memory limit for stored outcomes. Changing it requires a new format, because members must evict alike."""
 RESULT, RPC_ERROR = "", "."
-DIGEST = ":digest="
-"""Marks argument digests among a command's defaulted parameters and a snapshot's attributes, where rpcfw 0.3 ignores
-them."""
 RETRIED = "-"
 """The digest of a retry whose key was generated."""
 _HISTORY = ":history"
@@ -63,13 +62,9 @@ EXACT = (None, type(None), bool, int, str, bytes)
 _MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
 _CONTROL_HEADER = HEADER.pack(FORMAT, 0, 0)
 _REPLAY_S = 1.0
-_STEP_S = 2e-6
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
 
-Command = tuple[str, bytes, bytes, float, list[str]]
-"""The method name, the arguments, the idempotency key, the seconds since an earlier attempt or 0, and the parameters
-that have their default values. A member may lack those parameters, as during a rolling upgrade."""
 Outcome = tuple[str, bytes]
 """`RESULT`, `RPC_ERROR` or the name of a declared error, and the encoded value."""
 _Snapshot = tuple[int, str, memoryview, int, float, float, dict[bytes, Stored], int, list[int]]
@@ -104,30 +99,6 @@ class _History(msgspec.Struct):
 _encode = msgspec.msgpack.Encoder().encode
 _decode_control = msgspec.msgpack.Decoder(Record | CompareState).decode
 _decode_command = msgspec.msgpack.Decoder(Command).decode
-decode_names = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
-
-
-def now() -> datetime.datetime:
-    """Return the time of the current command, in UTC. It is the same on every member and never decreases."""
-    return datetime.datetime.fromtimestamp(_current("now").time, datetime.UTC)
-
-
-def random() -> Random:
-    """Return the current command's random number generator, which is seeded alike on every member.
-
-    Do not use it for secrets.
-    """
-    machine = _current("random")
-    if machine.rng is None:
-        machine.rng = Random(machine.seed)
-    return machine.rng
-
-
-def _current(function: str) -> ServiceMachine:
-    machine: ServiceMachine | None = replicating.get(None)
-    if machine is None:
-        raise LookupError(f"rpcfw.raft.{function}() can only be called in a command of a replicated service")
-    return machine
 
 
 class ServiceMachine:
@@ -135,6 +106,7 @@ class ServiceMachine:
 
     Args:
         verifies: whether to reject outcomes that differ from the recorded ones, and snapshots that would lose data.
+        has_callers: whether access rules apply. They do not in `check_determinism`, as in a unit test.
 
     Attributes:
         instance: the service object that holds the state.
@@ -150,7 +122,7 @@ class ServiceMachine:
 
     __rpcfw_service_machine__ = True
 
-    def __init__(self, cls: type, *, verifies: bool = True) -> None:
+    def __init__(self, cls: type, *, verifies: bool = True, has_callers: bool = True) -> None:
         self.attributes = Attributes(cls)
         self._cls, self._state, self._verifies = cls, self.attributes.types, verifies
         self.instance, self.attributes.is_lenient = self.attributes.instance, not verifies
@@ -159,7 +131,9 @@ class ServiceMachine:
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
         }
         self.applied = self.seed = self.commands_run = self.commands_compared = 0
-        self.time = self.comparing_s = self.pass_s = self._proposed_at = 0.0
+        self.time = self.comparing_s = self.pass_s = 0.0
+        self.clock = LogClock(self.attributes.clock, monotonic)
+        self._has_callers = has_callers
         self.unmaintained_at = -math.inf
         self.upcoming: Iterable[Entry] = ()
         self._skips_pass = False
@@ -195,6 +169,18 @@ class ServiceMachine:
             )
         return call_of(*self._call)
 
+    def callers(self, function: str) -> tuple[rpcfw.Principal, ...]:
+        """Return the callers that must satisfy the access rule of a function which the running command calls."""
+        if self._call is None or not self._has_callers:
+            return ()
+        if CHECKS_RULES in self._call[-1]:
+            return (self.current_call().principal,)
+        warn_once(
+            f"{function} has an access rule, but a replicated command does not check it if it was logged while "
+            "a member ran rpcfw 0.4 or earlier; upgrade all members, or move the rule to the commands"
+        )
+        return ()
+
     def check(self, command: bytes) -> Command:
         """Decode a `Command`. Raise `RpcError` if this member could not apply it."""
         try:
@@ -204,7 +190,7 @@ class ServiceMachine:
             message = f"the leader does not support this command: {error}"
             raise rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False) from None
         try:
-            _decode_arguments(codec, arguments, defaulted)
+            decode_arguments(codec, arguments, defaulted)
         except (UnknownCommand, RecursionError) as error:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
         return decoded
@@ -213,21 +199,22 @@ class ServiceMachine:
         """Return whether a command has run, or is a retry that is too late to tell."""
         if key and self.outcomes.has_run(key):
             return True
-        return bool(age_s) and self.attributes.clock() - age_s - _CLOCK_SKEW_S <= self.outcomes.evicted_until
+        return (
+            bool(age_s) and self.clock.next(self.time) - age_s - _CLOCK_SKEW_S <= self.outcomes.evicted_until
+        )
 
-    def entry(self, command: Command, seed: int) -> bytes:
+    def entry(self, command: Command, seed: int, checks_rules: bool = False) -> bytes:
         """Return the log entry for a command, on the leader."""
         name, arguments, key, age_s, defaulted = command
-        time = self.attributes.clock()
-        if time < self._proposed_at + _STEP_S or time < self.time + _STEP_S:
-            time = max(self._proposed_at, self.time) + _STEP_S
-        self._proposed_at = time
+        time = self.clock.next(self.time)
+        if checks_rules:
+            defaulted = with_defaulted(defaulted, CHECKS_RULES)
         # Only the leader looks up evicted keys. It passes on its decision as an age, which rpcfw 0.3 also obeys.
         if self.is_duplicate(key, age_s):
             age_s = math.inf
         elif key:
             # Too late only if an entry that is still in flight, which may be a duplicate, is evicted first.
-            age_s = time - self.time - _CLOCK_SKEW_S - _STEP_S / 2
+            age_s = time - self.time - _CLOCK_SKEW_S - STEP_S / 2
         return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
 
     def recent_keys(self) -> list[Any]:
@@ -273,7 +260,7 @@ class ServiceMachine:
             self._recent.append(arguments)
         token = replicating.set(self)
         try:
-            values = _decode_arguments(codec, arguments, defaulted)
+            values = decode_arguments(codec, arguments, defaulted)
             if len(defaulted) > 1 and defaulted[1].startswith(CORRECTIONS):
                 values = corrected_arguments(codec.arguments.names, values, defaulted[1])
             self._call = codec.spec, values, defaulted
@@ -361,19 +348,22 @@ class ServiceMachine:
 
     def save(self) -> bytes:
         """Serialize the state and the stored outcomes."""
+        return self.serializer()()
+
+    def serializer(self) -> Callable[[], bytes]:
+        """Return a function that does the work of `save` in any thread. No entry may be applied until it returns."""
         outcomes, ledger = self.outcomes, self.ledger
         checksums = ledger.between(ledger.unrecorded, self.applied)
         history = _History(ledger.recorded, checksums, self._last_command, outcomes.evicted, outcomes.sizes)
-        collects = gc.isenabled()
-        gc.disable()  # the collector would traverse the state repeatedly while its temporary copy is built
-        try:
-            attributes = self.attributes.encode()
-        finally:
-            if collects:
-                gc.enable()
-        state = _encode({**attributes, DIGEST: outcomes.digests, _HISTORY: history})
-        times, failures = (self.time, outcomes.evicted_until), (self._earlier_failures, self._failures)
-        return _encode((FORMAT, self._name, state, self.applied, *times, outcomes.stored, *failures))
+        progress = self.applied, self.time, outcomes.evicted_until
+        failures = self._earlier_failures, self._failures
+        encode_attributes = self.attributes.encoder()
+
+        def serialize() -> bytes:
+            state = _encode({**encode_attributes(), DIGEST: outcomes.digests, _HISTORY: history})
+            return _encode((FORMAT, self._name, state, *progress, outcomes.stored, *failures))
+
+        return serialize
 
     def load(self, state: bytes) -> None:
         """Restore a snapshot. Attributes that it does not contain get their initial values."""
@@ -501,39 +491,21 @@ def _outcome_of(codec: MethodCodec, result: Any) -> Outcome:
         )
 
 
-def _decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]) -> tuple[Any, ...]:
-    """Decode the arguments of a command. Raise `UnknownCommand` if they do not match the method's signature."""
-    plan = codec.arguments
-    try:
-        values: tuple[Any, ...] = plan.decode_stored(arguments)
-        if arguments[0] - 0x80 == len(values) < 16 and _requires_all(codec):  # a map without further names
-            return values
-        unknown = set(decode_names(arguments)).difference(plan.names, defaulted)
-    except (MemoryError, RecursionError):  # these depend on the process, not on the signature
-        raise
-    except Exception as error:
-        problem = str(plan.decoding_error(error, arguments))
-    else:
-        if not unknown:
-            return values
-        problem = f"there is no parameter {min(unknown)!r}"
-    raise UnknownCommand(
-        f"a command does not match the signature of {codec.path}: {problem}; "
-        "run a version of the service that accepts these arguments"
-    )
-
-
-@functools.lru_cache(maxsize=4096)
-def _requires_all(codec: MethodCodec) -> bool:
-    return not codec.arguments.type.__struct_defaults__
-
-
 def request_in(entry: Entry) -> Record | CompareState | None:
     """Return the request that a log entry has in place of a command, if any."""
     if entry.data is None or not entry.data.startswith(_CONTROL_HEADER):
         return None
     request: Record | CompareState = _decode_control(_decode_command(entry.data[HEADER.size :])[1][1:])
     return request
+
+
+def last_time_in(log: Log) -> float:
+    """Return the time of the last command in a log, or 0."""
+    for entry in reversed(log.between(log.start_index + 1, log.last_index)):
+        data = entry.data or b""
+        if len(data) > HEADER.size and not data.startswith(_CONTROL_HEADER):
+            return float(HEADER.unpack_from(data)[1])
+    return 0.0
 
 
 def _begins_pass(entry: Entry) -> bool:

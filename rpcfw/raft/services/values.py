@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, MutableMapping, MutableSequence, Sequence
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -15,7 +16,11 @@ from rpcfw._core.tree import node_of
 from rpcfw.middleware.idempotency.digest import digest_of
 
 _PART_BYTES = 256 * 1024
+_PART_ITEMS = 2000
 MAPS, LISTS = (dict, Mapping, MutableMapping), (list, Sequence, MutableSequence)
+MAP_HEADS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
+LIST_HEADS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+"""The bytes with which a msgpack map or array can start."""
 _decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
@@ -48,6 +53,37 @@ def encode(name: str, declared: Any, value: Any) -> msgspec.Raw:
     return msgspec.Raw(memoryview(encoded)[1 + len(msgspec.msgpack.encode(name)) :])
 
 
+def encode_in_parts(name: str, declared: Any, value: Any) -> msgspec.Raw:
+    """Encode an attribute in short steps, between which another thread can run."""
+    if not _is_plain_collection(declared, value) or len(value) <= _PART_ITEMS:
+        return encode(name, declared, value)
+    is_dict = isinstance(value, dict)
+    items = iter(value.items() if is_dict else value)
+    whole = bytearray((b"\xdf" if is_dict else b"\xdd") + len(value).to_bytes(4))
+    try:
+        while part := value.__class__(islice(items, _PART_ITEMS)):
+            view = memoryview(encode(name, declared, part))
+            whole += view[_head_bytes(view) :]
+    except ValueError:
+        return encode(name, declared, value)  # this error has the position in the whole value
+    return msgspec.Raw(whole)
+
+
+def discard(declared: object, decoded: Any) -> None:
+    """Free a decoded attribute item by item, because no other thread can run while one object is freed."""
+    if _is_plain_collection(declared, decoded):
+        remove = decoded.popitem if isinstance(decoded, dict) else decoded.pop
+        while decoded:
+            remove()
+
+
+def _is_plain_collection(declared: object, value: object) -> bool:
+    node = node_of(declared)
+    if node.wrapped:  # its metadata may apply to the whole collection
+        return False
+    return (type(value) is dict and node.cls in MAPS) or (type(value) is list and node.cls in LISTS)
+
+
 def decode(name: str, declared: Any, encoded: Any) -> Any:
     """Decode an attribute. Raises `ValueError` with the location of an invalid value."""
     plan, data = _plan(name, declared), b"".join((b"\x81", msgspec.msgpack.encode(name), encoded))
@@ -62,12 +98,11 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
     node = node_of(declared)
     kind = None if node.wrapped else node.cls  # its metadata may constrain the whole collection
     view = memoryview(encoded)
-    is_map = view[0] >> 4 == 0x8 or view[0] in b"\xde\xdf"
-    is_list = view[0] >> 4 == 0x9 or view[0] in b"\xdc\xdd"
+    is_map, is_list = view[0] in MAP_HEADS, view[0] in LIST_HEADS
     if len(view) <= _PART_BYTES or not ((is_map and kind in MAPS) or (is_list and kind in LISTS)):
         return decode(name, declared, view)
     types = node.arguments or (Any, Any)
-    width, items = 1 + is_map, _items(view, 1 + is_map)
+    width, items = 1 + is_map, items_of(view, 1 + is_map)
     whole: Any = {} if is_map else []
     start, count = 0, 1
     while part := items[start : start + count * width]:
@@ -87,9 +122,15 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
     return whole
 
 
-def _items(view: memoryview, width: int) -> list[Any]:
+def _head_bytes(view: memoryview) -> int:
+    if view[0] < 0xA0:
+        return 1
+    return 5 if view[0] & 1 else 3
+
+
+def items_of(view: memoryview, width: int) -> list[Any]:
     """Return the encoded items of a msgpack array, or the alternating keys and values of a map."""
-    head = 1 if view[0] < 0xA0 else 5 if view[0] & 1 else 3
+    head = _head_bytes(view)
     count = view[0] & 0xF if head == 1 else int.from_bytes(view[1:head])
     array = bytearray(b"\xdd" + (count * width).to_bytes(4))
     for start in range(head, len(view), _PART_BYTES):

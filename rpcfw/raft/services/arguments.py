@@ -1,0 +1,127 @@
+"""Decodes the arguments in a log entry, and completes those that another version of the service encoded."""
+
+from __future__ import annotations
+
+import functools
+from itertools import chain
+from typing import Any
+
+import msgspec
+
+from rpcfw._core.method_codec import MethodCodec
+from rpcfw._core.tree import Record
+from rpcfw.raft.machine import UnknownCommand
+from rpcfw.raft.services.values import LIST_HEADS, MAP_HEADS, items_of
+
+Command = tuple[str, bytes, bytes, float, list[str]]
+"""The method name, the arguments, the idempotency key, the seconds since an earlier attempt or 0, and the parameters
+that have their default values. A member may lack those parameters, as during a rolling upgrade."""
+DIGEST = ":digest="
+"""Marks argument digests among a command's defaulted parameters and a snapshot's attributes, where rpcfw 0.3 ignores
+them."""
+_Entries = dict[str | bytes, tuple[msgspec.Raw, msgspec.Raw]]
+"""The encoded keys and values of a map."""
+
+decode_names = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+
+
+def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]) -> tuple[Any, ...]:
+    """Decode the arguments of a command. Raise `UnknownCommand` if they do not match the method's signature."""
+    plan = codec.arguments
+    try:
+        values: tuple[Any, ...] = plan.decode_stored(arguments)
+        if arguments[0] - 0x80 == len(values) < 16 and _requires_all(codec):  # a map without further names
+            return values
+        unknown = set(decode_names(arguments)).difference(plan.names, defaulted)
+    except (MemoryError, RecursionError):  # these depend on the process, not on the signature
+        raise
+    except Exception as error:
+        problem = str(plan.decoding_error(error, arguments))
+    else:
+        if not unknown:
+            return values
+        problem = f"there is no parameter {min(unknown)!r}"
+    raise UnknownCommand(
+        f"a command does not match the signature of {codec.path}: {problem}; "
+        "run a version of the service that accepts these arguments"
+    )
+
+
+@functools.lru_cache(maxsize=4096)
+def _requires_all(codec: MethodCodec) -> bool:
+    return not codec.arguments.type.__struct_defaults__
+
+
+def with_defaulted(defaulted: list[str], name: str) -> list[str]:
+    """Return a command's defaulted parameters with one more. A digest remains the last."""
+    if defaulted and DIGEST in defaulted[-1]:
+        return [*defaulted[:-1], name, defaulted[-1]]
+    return [*defaulted, name]
+
+
+def completed(codec: MethodCodec, command: Command, *, adds_parameters: bool = True) -> Command:
+    """Add this version's defaults for the parameters and fields that a command lacks, and change nothing else."""
+    name, arguments, key, age_s, defaulted = command
+    given = decode_names(arguments)
+    own = decode_names(codec.encode_arguments(codec.arguments.decode_stored(arguments)))
+    for parameter, value in own.items():
+        if parameter in given:
+            given[parameter] = _merger_of(codec).merge(given[parameter], value)
+        elif adds_parameters:
+            given[parameter] = value
+            defaulted = with_defaulted(defaulted, parameter)
+    return name, msgspec.msgpack.encode(given), key, age_s, defaulted
+
+
+class _Merger:
+    """Adds missing fields to encoded values.
+
+    Decoding and encoding a value would also drop the fields of other versions, and apply its validators again.
+    """
+
+    def __init__(self, codec: MethodCodec) -> None:
+        shapes = [
+            part.shape for node in codec.arguments.nodes for part in node.walk() if isinstance(part, Record)
+        ]
+        self._names = {
+            name for shape in shapes for field in shape.fields for name in (field.name, field.attribute)
+        }
+        self._has_positional_fields = any(shape.layout == "array" for shape in shapes)
+
+    def merge(self, given: msgspec.Raw, own: msgspec.Raw) -> msgspec.Raw:
+        """Return `given` with the fields that only `own` has, at any depth."""
+        if given == own:
+            return given
+        first, second = memoryview(given), memoryview(own)
+        if {first[0], second[0]} <= MAP_HEADS:
+            return self._merge_maps(_entries(first), _entries(second))
+        if {first[0], second[0]} <= LIST_HEADS:
+            return self._merge_arrays(items_of(first, 1), items_of(second, 1))
+        return given
+
+    def _merge_maps(self, given: _Entries, own: _Entries) -> msgspec.Raw:
+        for name, (key, value) in own.items():
+            if name in given:
+                given_key, given_value = given[name]
+                given[name] = given_key, self.merge(given_value, value)
+            elif name in self._names:
+                given[name] = key, value
+        return msgspec.Raw(b"".join(chain([b"\xdf", len(given).to_bytes(4)], *given.values())))
+
+    def _merge_arrays(self, given: list[msgspec.Raw], own: list[msgspec.Raw]) -> msgspec.Raw:
+        items = [*map(self.merge, given, own), *given[len(own) :]]
+        if self._has_positional_fields:
+            items += own[len(given) :]
+        return msgspec.Raw(msgspec.msgpack.encode(items))
+
+
+_merger_of = functools.lru_cache(maxsize=4096)(_Merger)
+
+
+def _entries(encoded: memoryview) -> _Entries:
+    items = items_of(encoded, 2)
+    entries: _Entries = {}
+    for key, value in zip(items[::2], items[1::2], strict=True):
+        name = msgspec.msgpack.decode(key)  # a name has another encoding if its pydantic field is not set
+        entries[name if isinstance(name, str) else bytes(key)] = key, value
+    return entries

@@ -1,0 +1,166 @@
+"""The time and the random numbers of commands. They come from the log entry, or from a unit test."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import datetime
+import time
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from random import Random
+
+from rpcfw._core.call import serving
+from rpcfw._core.principal import replicating
+from rpcfw._core.runtime.clock import wall_clock
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
+
+logger = get_logger("rpcfw_raft")
+
+STEP_S = 2e-6
+"""The least time between two commands."""
+_MIN_SPEED = 0.9
+_REPORTED_LEAD_S = 5.0
+
+
+@dataclasses.dataclass(frozen=True)
+class _Overrides:
+    now: datetime.datetime | None = None
+    rng: Random | None = None
+    is_available: bool = True
+
+
+_overrides = ContextVar("rpcfw_raft_overrides", default=_Overrides())  # noqa: B039  # it is frozen
+
+
+def now() -> datetime.datetime:
+    """Return the time of the current command, in UTC. It is the same on every member and never decreases.
+
+    If a test calls the command directly, this is the system's time, or the one from `override`.
+    """
+    if (machine := replicating.get(None)) is not None:
+        return datetime.datetime.fromtimestamp(machine.time, datetime.UTC)
+    return _overrides_for("now").now or datetime.datetime.fromtimestamp(_system_time(), datetime.UTC)
+
+
+def random() -> Random:
+    """Return the current command's random number generator, which is seeded alike on every member.
+
+    Do not use it for secrets. If a test calls the command directly, it can choose the seed with `override`.
+    """
+    if (machine := replicating.get(None)) is None:
+        return _overrides_for("random").rng or new_rng()
+    rng: Random = machine.rng or Random(machine.seed)
+    machine.rng = rng
+    return rng
+
+
+def override(
+    *, now: datetime.datetime | None = None, seed: int | None = None
+) -> contextlib.AbstractContextManager[None]:
+    """Set the time and the random seed for commands that a test calls directly. Running members ignore both.
+
+    Example:
+        ```python
+        with rpcfw.raft.override(now=datetime.datetime(2030, 1, 1, tzinfo=datetime.UTC), seed=1):
+            assert await Locks().acquire("job")
+        ```
+    """
+    overrides = _overrides.get()
+    if now is not None:
+        if getattr(now, "tzinfo", None) is None:
+            raise ValueError(f"now must be a datetime with a time zone, such as datetime.UTC; got {now!r}")
+        overrides = dataclasses.replace(overrides, now=now.astimezone(datetime.UTC))
+    if seed is not None:
+        overrides = dataclasses.replace(overrides, rng=Random(seed))
+    return _using(overrides)
+
+
+def unavailable() -> contextlib.AbstractContextManager[None]:
+    """Reject `now` and `random` in a block, in which each member would get other values."""
+    return _using(_Overrides(is_available=False))
+
+
+@contextlib.contextmanager
+def _using(overrides: _Overrides) -> Iterator[None]:
+    token = _overrides.set(overrides)
+    try:
+        yield
+    finally:
+        _overrides.reset(token)
+
+
+def _overrides_for(function: str) -> _Overrides:
+    overrides = _overrides.get()
+    if serving() is not None or not overrides.is_available:
+        raise LookupError(f"rpcfw.raft.{function}() can only be called in a command of a replicated service")
+    return overrides
+
+
+def _system_time() -> float:
+    try:
+        return wall_clock()
+    except RuntimeError:  # a test without an event loop
+        return time.time()
+
+
+class LogClock:
+    """Chooses the time of new log entries: the system's time, unless the log is ahead of it.
+
+    The log's time cannot go back after a wrong clock, and leases would not expire if it stood still. It therefore
+    runs on, a little slowly, until the system's clock has caught up.
+
+    Args:
+        system: returns the Unix time.
+        timer: returns a monotonic time.
+    """
+
+    def __init__(self, system: Callable[[], float], timer: Callable[[], float]) -> None:
+        self._system = system
+        self._timer = timer
+        self._latest = 0.0
+        self._seen_at = timer()
+        self._has_warned = False
+
+    @classmethod
+    def of(cls, loop: asyncio.AbstractEventLoop) -> LogClock:
+        """Return the clock for a member that runs on a loop."""
+        if system := getattr(loop, "wall_clock", None):
+            return cls(system, loop.time)
+        is_simulated = hasattr(loop, "new_rng")  # its time would outrun the system's
+        return cls(time.time, time.time if is_simulated else time.monotonic)
+
+    def follow(self, logged: float) -> None:
+        """Note the time of the last applied entry, which another leader may have chosen."""
+        if logged > self._latest:
+            self._latest = logged
+            self._seen_at = self._timer()
+
+    def next(self, logged: float) -> float:
+        """Return the time for a new entry, given that of the last applied one."""
+        if logged > self._latest:
+            self.follow(logged)
+        timer = self._timer()
+        chosen = self._system()
+        step_s = (timer - self._seen_at) * _MIN_SPEED
+        earliest = self._latest + (max(STEP_S, step_s))  # faster than max()
+        if chosen < earliest:
+            self._report(earliest - chosen)
+            chosen = earliest
+        else:
+            self._has_warned = False
+        self._latest = chosen
+        self._seen_at = timer
+        return chosen
+
+    def _report(self, lead_s: float) -> None:
+        if lead_s > _REPORTED_LEAD_S and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "rpcfw.raft.now() is %.0f s ahead of this leader's clock, and runs at %.0f%% speed until they agree; "
+                "check the clocks of all members",
+                lead_s,
+                100 * _MIN_SPEED,
+            )

@@ -1,0 +1,192 @@
+"""Saves the state of a replicated service without stalling its calls, and finds state that cannot be saved.
+
+A member applies no commands while it saves. If that takes long, the members take turns, and the leader asks a follower,
+so that the leader and a majority keep answering.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+import rpcfw
+from rpcfw._core.call import outside_call
+from rpcfw._core.runtime.rng import new_rng
+from rpcfw._core.text.logs import get_logger
+from rpcfw.raft.member import Member
+from rpcfw.raft.services.roster import Roster
+from rpcfw.raft.services.state_machine import ServiceMachine
+
+logger = get_logger("rpcfw_raft")
+
+BUSY_SHARE, IDLE_SHARE = 0.01, 0.1
+"""The fraction of the time that a pass over the state may take, with and without new commands."""
+_LARGE_VALUES = 100_000
+_BACKOFF_S, _TURN_S = 0.5, 60.0
+_CHECK_S, _RETRY_S = 2.0, 300.0
+
+Saved = tuple[int, bytes]
+"""A log index, and the state after that entry."""
+
+
+class Saver:
+    """Provides the state for snapshots, backups and other members.
+
+    Attributes:
+        is_stopping: whether the member is about to stop, and so must not wait for others.
+    """
+
+    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster) -> None:
+        self.is_stopping = False
+        self._machine = machine
+        self._roster = roster
+        self._driver, self._snapshots, _ = member._running
+        self._application = self._driver.application
+        self._loop = asyncio.get_running_loop()
+        self._lock = asyncio.Lock()
+        self._rng = new_rng()
+
+    async def save(self) -> Saved:
+        """Return a state that reflects every entry that has been applied here. Raises the errors of `save_here`."""
+        if follower := self._substitute():
+            try:
+                return await self._save_on(follower)
+            except rpcfw.RpcError as error:
+                logger.info("saving the state on the leader, because %s failed to: %s", follower, error)
+        return await self.save_here()
+
+    async def save_here(self) -> Saved:
+        """Return this member's own state.
+
+        Raises:
+            RpcError: with code FAILED_PRECONDITION if the state cannot be stored, or UNAVAILABLE if it is replaced.
+        """
+        application = self._application
+        async with self._lock, self._turn():
+            loads = application.loads
+            self._check_current(loads)
+            try:
+                with application.held(), outside_call():
+                    state = await asyncio.to_thread(self._machine.serializer())
+            except Exception as error:
+                reason = str(error) if isinstance(error, ValueError) else repr(error)
+                self._report(reason)
+                raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, reason) from error
+            self._check_current(loads)
+            return self._saved(application.applied, state)
+
+    def _check_current(self, loads: int) -> None:
+        if self._application.loads != loads or not self._application.is_current or self._driver.failed.done():
+            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this member has stopped, or is replacing its state")
+
+    def _saved(self, index: int, state: bytes) -> Saved:
+        self._application.state_bytes = len(state)
+        self._report("")
+        return index, state
+
+    def _report(self, error: str) -> None:
+        address = self._driver.node.id
+        if error:
+            logger.error(
+                "%s cannot take a snapshot, so its log grows until you correct this: %s", address, error
+            )
+        elif self._application.snapshot_error:
+            logger.info("%s can take snapshots again", address)
+        self._application.snapshot_error = error
+
+    # --------------------------------------------------------------------------------------------- large states
+
+    @property
+    def _shares_work(self) -> bool:
+        """Whether saving takes long, and the other voters can answer calls meanwhile."""
+        if self.is_stopping or len(self._driver.node.log.configuration.voters) < 3:
+            return False
+        return self._machine.attributes.size() > _LARGE_VALUES
+
+    def _substitute(self) -> str | None:
+        """Return a follower that can save in place of this leader, because it has the same attributes."""
+        node = self._driver.node
+        if node.leader != node.id or not self._shares_work:
+            return None
+        own = self._roster.own
+        alike = [
+            address
+            for address, profile in self._roster.reachable.items()
+            if profile.origins == own.origins and profile.reflects.keys() == own.reflects.keys()
+        ]
+        return max(alike, key=lambda address: node.matches.get(address, 0), default=None)
+
+    async def _save_on(self, follower: str) -> Saved:
+        application = self._application
+        with outside_call():
+            copy = self._roster.copy_state(follower, application.applied, stored=True)
+            async with contextlib.aclosing(copy) as pieces:
+                index = int(await anext(pieces))
+                state = await self._snapshots.read_state(pieces)
+        if index > application.applied:
+            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "it is ahead of this member")
+        return self._saved(index, state)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        """Wait until no other member saves a large state. Members that ask at the same time both back off."""
+        roster = self._roster
+        end = self._loop.time() + _TURN_S
+        try:
+            while self._shares_work and self._loop.time() < end:
+                roster.is_saving = True
+                with outside_call():
+                    await roster.refresh()
+                if not any(profile.is_saving for profile in roster.reachable.values()):
+                    break
+                roster.is_saving = False
+                await asyncio.sleep(self._rng.uniform(0, _BACKOFF_S))
+            yield
+        finally:
+            roster.is_saving = False
+
+    # ------------------------------------------------------------------------------------------------- checking
+
+    async def run(self) -> None:
+        """Check the state piece by piece after it has changed, and try to save it whenever the findings change.
+
+        A piece can fail only because it lacks its surroundings, so the complete attempt decides what is reported.
+        """
+        application = self._application
+        checked = 0, 0
+        known: set[str] = set()
+        retry_at = 0.0
+        while True:
+            await asyncio.sleep(_CHECK_S)
+            changes = self._machine.commands_run, application.loads
+            if changes == checked or not application.is_current:
+                continue
+            suspects = await self._find_suspects()
+            may_be_corrected = application.snapshot_error and not suspects
+            if suspects != known or may_be_corrected:
+                if suspects == known and self._loop.time() < retry_at:  # no piece shows the error
+                    continue
+                try:
+                    await self.save()
+                except rpcfw.RpcError as error:
+                    if error.code is rpcfw.Code.UNAVAILABLE:
+                        continue
+                    retry_at = self._loop.time() + _RETRY_S
+            checked = changes
+            known = suspects
+
+    async def _find_suspects(self) -> set[str]:
+        """Return the paths of the pieces that a snapshot would not restore."""
+        clock = self._application.clock
+        suspects: set[str] = set()
+        share = BUSY_SHARE
+        began = clock()
+        for path, is_storable in self._machine.attributes.check_pieces():
+            if not is_storable:
+                suspects.add(path)
+            commands = self._machine.commands_run
+            await asyncio.sleep(min((clock() - began) / share, _CHECK_S))
+            share = IDLE_SHARE if self._machine.commands_run == commands else BUSY_SHARE
+            began = clock()
+        return suspects

@@ -1,0 +1,137 @@
+"""Snapshots of a replicated service that take long or fail."""
+
+import asyncio
+import dataclasses
+import functools
+from typing import Any
+from unittest import mock
+
+import pytest
+
+import rpcfw
+from rpcfw import raft
+from rpcfw._cli.commands.raft import _error_of
+from rpcfw.raft.monitor import Monitor
+from rpcfw.raft.services import layout, saving, values
+from rpcfw.raft.services.state_machine import ServiceMachine
+from tests.raft.test_replicated_deploys import simulated
+from tests.raft.test_replicated_state import LEAVES, machine_of
+
+
+@dataclasses.dataclass
+class Refund:
+    cents: int
+
+
+@raft.replicated
+@rpcfw.service
+class Book:
+    events: list[Any]
+
+    async def pay(self) -> int:
+        self.events.append(len(self.events))
+        return len(self.events)
+
+    async def refund(self) -> None:
+        self.events[0] = Refund(1)
+
+    async def correct(self) -> None:
+        self.events[0] = 0
+
+    @raft.reads
+    async def view(self) -> list[int]:
+        return self.events
+
+
+def with_slow_saves(test):
+    """Let each save take a virtual second, and pass the list of completed saves to the test."""
+
+    @functools.wraps(test)
+    async def run(cluster):
+        saves = []
+
+        async def to_thread(function, *arguments):
+            if function.__name__ == "serialize":
+                await asyncio.sleep(1)
+                saves.append(function)
+            return function(*arguments)
+
+        with mock.patch("asyncio.to_thread", to_thread), mock.patch.object(saving, "_LARGE_VALUES", 0):
+            await test(cluster, saves)
+
+    return run
+
+
+async def backed_up(client):
+    machine = ServiceMachine(Book)
+    machine.load(b"".join([piece async for piece in client.stub(raft.Admin).backup()]))
+    return machine.instance.events
+
+
+@simulated(3, options=raft.MemberOptions(compact_after_bytes=5000))
+@with_slow_saves
+async def test_commands_continue_while_the_members_save(cluster, saves):
+    await cluster.deploy(Book)
+    await asyncio.sleep(3)
+    saves.clear()
+    leader = (await cluster.call("status", service=raft.Admin)).leader
+    async with rpcfw.connect(leader, retry=None, timeout_s=30) as client:
+        book = rpcfw.with_options(client.stub(Book), timeout_s=0.5)
+        count = await book.pay()
+        backup = asyncio.create_task(backed_up(client))
+        while len(saves) < 6:
+            count = await book.pay()
+            await asyncio.sleep(0.1)
+        assert (await backup)[0] == 0
+    await cluster.deploy(Book, crash=True)
+    await asyncio.sleep(5)
+    assert await cluster.view() == [*range(count)]
+
+
+@simulated(1)
+@with_slow_saves
+async def test_a_command_does_not_change_the_state_that_is_being_saved(cluster, saves):
+    await cluster.deploy(Book)
+    async with rpcfw.connect(*cluster.urls) as client:
+        await client.stub(Book).pay()
+        backup = asyncio.create_task(backed_up(client))
+        await asyncio.sleep(0.5)
+        assert await client.stub(Book).pay() == 2
+        assert await backup == [0]
+
+
+def test_state_that_cannot_be_saved_is_reported_until_it_is_corrected(caplog):
+    @simulated(1)
+    async def play(cluster):
+        with mock.patch.object(Monitor, "look", autospec=True, side_effect=Monitor.look) as look:
+            await cluster.deploy(Book)
+        monitor = look.call_args.args[0]
+        for command, is_failing in ("pay", False), ("refund", True), ("pay", True), ("correct", False):
+            await cluster.call(command)
+            await asyncio.sleep(3)
+            status = await cluster.call("status", service=raft.Admin)
+            assert ("Book.events[] holds a Refund" in _error_of(status)) == is_failing
+            assert ("snapshot_failing", mock.ANY, is_failing) in monitor.gauges
+
+    play()
+    assert caplog.text.count("cannot take a snapshot") == 1
+
+
+@pytest.mark.parametrize("size", [1, 20, 4000])
+def test_the_pieces_cover_a_nested_state(size, monkeypatch):
+    monkeypatch.setattr(layout, "_PIECE_VALUES", size)
+    machine = machine_of(tenants=dict[str, list[Refund] | None])
+    machine.instance.tenants.update(a=None, b=[Refund(0) for _ in range(50)])
+    assert all(is_storable for _, is_storable in machine.attributes.check_pieces())
+    machine.instance.tenants["b"][7].cents = 2**64
+    assert not all(is_storable for _, is_storable in machine.attributes.check_pieces())
+
+
+def test_encoding_in_parts_restores_the_same_state(monkeypatch):
+    monkeypatch.setattr(values, "_PART_ITEMS", 2)
+    for declared, make in LEAVES:
+        saved, loaded = (machine_of(items=list[declared], index=dict[int, declared]) for _ in range(2))
+        saved.instance.items += map(make, range(5))
+        saved.instance.index.update(enumerate(saved.instance.items))
+        loaded.load(saved.save())
+        assert repr(vars(loaded.instance)) == repr(vars(saved.instance))
