@@ -5,6 +5,9 @@
 
 The members and the client share one process. Times are the CPU time of all its threads, so they include waiting for
 the GIL, but not for other programs.
+
+Writes use a simulated network and disk, because real timing changes the size of batches from run to run. To count their
+instructions, run two values of --writes under `valgrind --tool=cachegrind --cache-sim=no`, and take the difference.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import asyncio
 import contextlib
 import datetime
 import decimal
+import functools
 import gc
 import tempfile
 import time
@@ -24,9 +28,11 @@ import pydantic
 import rpcfw
 from examples.ports import free_url
 from rpcfw import raft
+from rpcfw.testing import Host, SimStorage, Simulation, simulate
 
 BATCH = 2000
 IN_FLIGHT = 64
+LIMITS = rpcfw.Limits(block_threshold_s=None)
 
 
 class Order(pydantic.BaseModel):
@@ -63,12 +69,11 @@ class Orders:
 async def cluster(members: int, records: int) -> AsyncIterator[rpcfw.Client]:
     """Start and fill a cluster, and yield a client of its leader."""
     peers = [free_url() for _ in range(members)]
-    limits = rpcfw.Limits(block_threshold_s=None)
     async with contextlib.AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         for number, url in enumerate(peers):
             await stack.enter_async_context(
-                raft.serve(Orders, url, peers=peers, data=f"{folder}/{number}", limits=limits)
+                raft.serve(Orders, url, peers=peers, data=f"{folder}/{number}", limits=LIMITS)
             )
         async with rpcfw.connect(*peers, timeout_s=100) as client:
             await client.stub(Orders).write(b"")
@@ -115,21 +120,29 @@ async def nothing() -> None:
     """Return without waiting."""
 
 
-async def writes(count: int) -> None:
+async def writes(simulation: Simulation, count: int) -> None:
     """Print the CPU time that three members and the client spend on a write."""
-    async with cluster(3, 0) as client:
+    peers = [f"tcp://n{number}:7000" for number in range(3)]
+
+    async def serve(url: str, host: Host) -> None:
+        data = SimStorage(host.disk)
+        async with raft.serve(
+            Orders, url, peers=peers, data=data, listen="tcp://0.0.0.0:7000", limits=LIMITS
+        ) as server:
+            await server.wait_closed()
+
+    for number, url in enumerate(peers):
+        simulation.host(f"n{number}").run(functools.partial(serve, url))
+    await asyncio.sleep(1)
+    async with rpcfw.connect(peers[0]) as client:
+        leader = (await client.stub(raft.Admin).status()).leader
+    assert leader is not None
+    async with rpcfw.connect(leader) as client:
         orders = client.stub(Orders)
-
-        async def keep_writing() -> None:
-            for _ in range(count // IN_FLIGHT):
-                await orders.write(b"x" * 16)
-
-        rounds = []
-        for _ in range(5):
-            began = time.process_time()
-            await asyncio.gather(*(keep_writing() for _ in range(IN_FLIGHT)))
-            rounds.append((time.process_time() - began) / count * 1e6)
-        print(f"{min(rounds):.1f} µs per write in the best of {len(rounds)} rounds")
+        began = time.process_time()
+        for _ in range(count // IN_FLIGHT):
+            await asyncio.gather(*(orders.write(b"x" * 16) for _ in range(IN_FLIGHT)))
+        print(f"{(time.process_time() - began) / count * 1e6:.1f} µs per write")
 
 
 if __name__ == "__main__":
@@ -142,4 +155,4 @@ if __name__ == "__main__":
     if options.subject == "snapshot":
         asyncio.run(snapshot(options.members, options.records))
     else:
-        asyncio.run(writes(options.writes))
+        simulate(functools.partial(writes, count=options.writes), seed=1)

@@ -35,6 +35,8 @@ from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.arguments import DIGEST, Command, decode_arguments, decode_names, with_defaulted
 from rpcfw.raft.services.attributes import Attributes
 from rpcfw.raft.services.clock import STEP_S, LogClock
+from rpcfw.raft.services.clock import now as now  # noqa: PLC0414  # its released location
+from rpcfw.raft.services.clock import random as random  # noqa: PLC0414
 from rpcfw.raft.services.command_context import CHECKS_RULES, call_of
 from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
@@ -61,6 +63,7 @@ EXACT = (None, type(None), bool, int, str, bytes)
 """The types whose values are not changed by encoding and decoding them."""
 _MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
 _CONTROL_HEADER = HEADER.pack(FORMAT, 0, 0)
+_AFTER_HEADER = slice(HEADER.size, None)
 _REPLAY_S = 1.0
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
@@ -238,10 +241,10 @@ class ServiceMachine:
 
     def apply(self, command: bytes) -> Outcome:
         """Run a command and return its outcome, or return the stored outcome of a retried command."""
-        if command[:1] != _FORMAT_BYTE:
+        if not command or command[0] != FORMAT:
             raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
         _, time, self.seed = HEADER.unpack_from(command)
-        name, arguments, key, age_s, defaulted = _decode_command(command[HEADER.size :])
+        name, arguments, key, age_s, defaulted = _decode_command(command[_AFTER_HEADER])
         if not time and arguments[:1] == _CONTROL:
             self._control(_decode_control(arguments[1:]))
             return TOO_LATE
@@ -261,7 +264,7 @@ class ServiceMachine:
         token = replicating.set(self)
         try:
             values = decode_arguments(codec, arguments, defaulted)
-            if len(defaulted) > 1 and defaulted[1].startswith(CORRECTIONS):
+            if len(defaulted) > 1 and CORRECTIONS in defaulted[1]:
                 values = corrected_arguments(codec.arguments.names, values, defaulted[1])
             self._call = codec.spec, values, defaulted
             outcome, result = self._run(codec, values)
@@ -422,7 +425,7 @@ class ServiceMachine:
         return install, Record(applied - len(history.checksums) // SIZE, history.checksums)
 
     def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> tuple[Outcome, Any]:
-        method, attributes, result = codec.spec, vars(self.instance), None
+        method, attributes, result = codec.spec, self.instance.__dict__, None
         if len(attributes) != len(self._state):  # a read has cached a value, which this command may outdate
             self._drop_other_attributes()
         function = getattr(self.instance, method.attribute)
@@ -482,7 +485,8 @@ def result_of(codec: MethodCodec, outcome: Outcome) -> Any:
 
 def _outcome_of(codec: MethodCodec, result: Any) -> Outcome:
     try:
-        return RESULT, joined(codec.result.encode(result))
+        encoded = codec.result.encode(result)
+        return RESULT, encoded if type(encoded) is bytes else joined(encoded)
     except Exception:
         _encode(result)  # rpcfw 0.3 counts a failure only if this raises too, and members compare the counts
         logger.exception("the result of the replicated command %s does not match its annotation", codec.path)
@@ -495,7 +499,7 @@ def request_in(entry: Entry) -> Record | CompareState | None:
     """Return the request that a log entry has in place of a command, if any."""
     if entry.data is None or not entry.data.startswith(_CONTROL_HEADER):
         return None
-    request: Record | CompareState = _decode_control(_decode_command(entry.data[HEADER.size :])[1][1:])
+    request: Record | CompareState = _decode_control(_decode_command(entry.data[_AFTER_HEADER])[1][1:])
     return request
 
 
