@@ -222,7 +222,8 @@ class Journal:
             self._size = 0
             records = [self._hard_state, self._snapshot, *records]  # earlier segments may be deleted
         name = _name(max(self._segments))
-        data = b"".join([HEADER if begins else b"", *(encode(record, self._size) for record in records)])
+        encoded = [encode(record, self._size) for record in records]
+        data = b"".join([HEADER, *encoded] if begins else encoded)
         await self._storage.append(name, data, sync=True)
         self._size += len(data)
         for record in records:

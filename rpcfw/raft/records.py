@@ -27,6 +27,8 @@ _HARD_STATE, _ENTRY, _SNAPSHOT, _RESTORED = range(1, 5)
 _NO_DATA, _DATA, _CONFIGURATION = range(3)
 _HAS_VOTED, _IS_RECOVERING = 1, 2
 _TERM, _RECOVERY, _PLACE = struct.Struct(">QB"), struct.Struct(">Q"), struct.Struct(">QQ")
+_BEFORE_DATA = _PLACE.size + 1  # the bytes of an entry's payload that precede its data
+_pack_start = struct.Struct(">4sI").pack  # the marker and the checksum
 
 
 class JournalDamaged(Exception):
@@ -52,11 +54,11 @@ Record: TypeAlias = HardState | Entry | Snapshot | Restored
 def encode(record: Record, synced: int) -> bytes:
     """Encode a record. `synced` is the number of bytes of its segment that are known to be on disk."""
     if type(record) is Entry and (data := record.data) is not None and record.configuration is None:
-        head = _COMMAND.pack(_PLACE.size + 1 + len(data), synced, _ENTRY, record.index, record.term, _DATA)
+        head = _COMMAND.pack(_BEFORE_DATA + len(data), synced, _ENTRY, record.index, record.term, _DATA)
     else:
         kind, data = _encode(record)
         head = _HEAD.pack(_MARKER, 0, len(data), synced, kind)[_CHECKED_FROM:]
-    return _MARKER + zlib.crc32(data, zlib.crc32(head)).to_bytes(4) + head + data
+    return _pack_start(_MARKER, zlib.crc32(data, zlib.crc32(head))) + head + data
 
 
 def decode(segment: bytes, name: str, *, force: bool = False) -> tuple[list[Record], int]:

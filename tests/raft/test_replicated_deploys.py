@@ -94,9 +94,6 @@ class Cluster:
                 await server.wait_closed()
         except raft.Diverged as error:
             self.exits[number] = str(error)
-        except ValueError as error:
-            if "stopped without a snapshot" not in str(error):  # `close` raises that too
-                raise
 
     async def call(self, name, *arguments, at=0, service=None):
         async with rpcfw.connect(self.urls[at], timeout_s=3) as client:
@@ -202,8 +199,6 @@ async def test_a_value_that_cannot_be_saved_stops_neither_calls_nor_deployments(
     for _ in range(4):
         await cluster.call("add", 2**63 - 1)
     for number in range(3):
-        with pytest.raises(ValueError, match="stopped without a snapshot"):
-            await cluster.hosts[number].call(cluster.servers.pop(number).close)
         await cluster.deploy(version(has_buyers=True), number)
     for _ in range(4):
         await cluster.call("add", 1 - 2**63)

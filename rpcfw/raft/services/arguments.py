@@ -30,7 +30,8 @@ def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str])
     plan = codec.arguments
     try:
         values: tuple[Any, ...] = plan.decode_stored(arguments)
-        if arguments[0] - 0x80 == len(values) < 16 and _requires_all(codec):  # a map without further names
+        # If all parameters are required, a map of their number has no further names.
+        if arguments[0] - 0x80 == len(values) < 16 and not plan.type.__struct_defaults__:
             return values
         unknown = set(decode_names(arguments)).difference(plan.names, defaulted)
     except (MemoryError, RecursionError):  # these depend on the process, not on the signature
@@ -45,11 +46,6 @@ def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str])
         f"a command does not match the signature of {codec.path}: {problem}; "
         "run a version of the service that accepts these arguments"
     )
-
-
-@functools.lru_cache(maxsize=4096)
-def _requires_all(codec: MethodCodec) -> bool:
-    return not codec.arguments.type.__struct_defaults__
 
 
 def with_defaulted(defaulted: list[str], name: str) -> list[str]:

@@ -145,7 +145,7 @@ class LogClock:
         timer = self._timer()
         chosen = self._system()
         step_s = (timer - self._seen_at) * _MIN_SPEED
-        earliest = self._latest + (max(STEP_S, step_s))  # faster than max()
+        earliest = self._latest + (step_s if step_s > STEP_S else STEP_S)  # noqa: FURB136  # faster than max()
         if chosen < earliest:
             self._report(earliest - chosen)
             chosen = earliest

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 import rpcfw
+from rpcfw._core.call import current_call
 from rpcfw._core.idempotency_keys import AGE, CHOSEN, KEY, REDIRECTS
 from rpcfw._core.interface import REQUIRED
 from rpcfw._core.method_codec import MethodCodec
@@ -57,6 +58,7 @@ class _Metadata(
 
 
 _decode_metadata = msgspec.msgpack.Decoder(_Metadata, strict=False).decode
+_KEY_HASHER = blake2b(digest_size=16)
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -127,7 +129,7 @@ class Replica:
         ]
 
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
-            call = rpcfw.current_call()
+            call = current_call()
             metadata = _decode_metadata(call.metadata_bytes or b"\x80")
             values = (*args, *kwargs.values()) if kwargs else args
             principal = call.principal
@@ -141,7 +143,9 @@ class Replica:
                 defaulted += [each.name for at, each in optional if is_default(values[at], each.default)]
             key = b""
             if metadata.key:
-                key = blake2b(_encode((metadata.key, name, principal.name)), digest_size=16).digest()
+                hasher = _KEY_HASHER.copy()  # much cheaper than creating one
+                hasher.update(_encode((metadata.key, name, principal.name)))
+                key = hasher.digest()
                 # A stub never reuses its random keys.
                 if metadata.chosen or type(metadata.key) is str or len(metadata.key) != 16:
                     if self._has_issuers:
