@@ -24,6 +24,7 @@ class Monitor:
         address: the member's address.
         is_ready: whether the member is in contact with a leader, and therefore with a majority.
         problem: the reason why the member rejects calls although it has a leader, or an empty string.
+        stop_error: the reason why a graceful stop has failed, or an empty string.
     """
 
     def __init__(
@@ -32,6 +33,7 @@ class Monitor:
         self.address = node.id
         self.is_ready = False
         self.problem = ""
+        self.stop_error = ""
         self._node = node
         self._application = application
         self._audit = audit
@@ -43,6 +45,11 @@ class Monitor:
         self._has_warned = False
         self._goals: dict[str, tuple[int, float]] = {}  # the index that each follower must reach, and when
         self._behind: set[str] = set()
+
+    def fail_stop(self, reason: str) -> None:
+        """Log that a graceful stop has failed, and make `rpcfw run` exit with an error."""
+        self.stop_error = reason
+        logger.error("%s", reason)
 
     def report_readiness(self, on_ready: Callable[[bool], None]) -> None:
         """Call a function with the member's readiness, now and after each change."""

@@ -111,6 +111,7 @@ async def lead(cluster, number):
         ("", "generated record"),
         ("", "attribute"),
         ("", "state field"),
+        ("parameter", ""),
         ("attribute", ""),
         ("state field", ""),
         ("request field", ""),

@@ -3,12 +3,14 @@
 import asyncio
 import dataclasses
 import functools
+import sys
 from typing import Any
 from unittest import mock
 
 import pytest
 
 import rpcfw
+from examples.ports import free_url
 from rpcfw import raft
 from rpcfw._cli.commands.raft import _error_of
 from rpcfw.raft.monitor import Monitor
@@ -115,6 +117,23 @@ def test_state_that_cannot_be_saved_is_reported_until_it_is_corrected(caplog):
 
     play()
     assert caplog.text.count("cannot take a snapshot") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.posix("SIGTERM")
+async def test_rpcfw_run_fails_if_it_stops_without_a_snapshot(tmp_path):
+    url = free_url()
+    arguments = "-m", "rpcfw", "run", f"{__name__}:Book", "--listen", url, "--data", tmp_path
+    member = await asyncio.create_subprocess_exec(sys.executable, *arguments, stderr=asyncio.subprocess.PIPE)
+    try:
+        async with rpcfw.connect(url, wait_for_ready=True, timeout_s=120) as client:
+            await client.stub(Book).pay()
+            await client.stub(Book).refund()
+    finally:
+        member.terminate()
+        _, errors = await member.communicate()
+    assert member.returncode == 1
+    assert b"stopped without a snapshot" in errors
 
 
 @pytest.mark.parametrize("size", [1, 20, 4000])

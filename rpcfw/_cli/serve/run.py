@@ -225,6 +225,7 @@ async def serve_opened(
         ):
             if not server.endpoints:
                 await _start(server)
+            raft_monitors = server._raft_monitors()  # the server only has them while it runs
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
             try:
                 with probes.checking(registrations.checks()) if probes else contextlib.nullcontext():
@@ -239,6 +240,9 @@ async def serve_opened(
             except BaseException:
                 await server.close()
                 raise
+    for monitor in raft_monitors:
+        if monitor.stop_error:
+            raise CommandError(monitor.stop_error)
 
 
 def _statistics(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:

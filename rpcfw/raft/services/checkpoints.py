@@ -104,17 +104,13 @@ class Checkpoints:
         self._driver.schedule()
 
     async def finish(self) -> None:
-        """Take a snapshot before the member stops, so that the next version of the code replays nothing.
-
-        Raises:
-            ValueError: if the state cannot be saved.
-        """
+        """Take a snapshot before the member stops, so that the next version of the code replays nothing."""
         self._saver.is_stopping = True
         self._agreement.give_up("this member is stopping")
         if (self._machine.commands_run or self._machine.attributes.is_outdated) and not self._keeps_log:
             await self._snapshots.compact()
             if error := self._driver.application.snapshot_error:
-                raise ValueError(
+                self._driver.monitor.fail_stop(
                     f"{self._driver.node.id} stopped without a snapshot: {error}. Its log is complete, so restart it "
                     "with code that gives the logged commands the same results"
                 )
