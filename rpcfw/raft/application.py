@@ -133,7 +133,7 @@ class Application:
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
-        """Apply no entries in a block, so that another thread can read the state. Unlike in a pause, it stays valid."""
+        """Apply no entries in a block, so that another thread can read the state. Reads can still use it."""
         self._is_held = True
         try:
             yield

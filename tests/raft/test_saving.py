@@ -4,6 +4,8 @@ import asyncio
 import dataclasses
 import functools
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
@@ -52,13 +54,15 @@ def with_slow_saves(test):
     async def run(cluster):
         saves = []
 
-        async def to_thread(function, *arguments):
-            if function.__name__ == "serialize":
-                await asyncio.sleep(1)
-                saves.append(function)
-            return function(*arguments)
+        async def slowly(serialize):
+            await asyncio.sleep(1)
+            saves.append(serialize)
+            return serialize()
 
-        with mock.patch("asyncio.to_thread", to_thread), mock.patch.object(saving, "_LARGE_VALUES", 0):
+        with (
+            mock.patch.object(saving, "_in_own_thread", slowly),
+            mock.patch.object(saving, "_LARGE_VALUES", 0),
+        ):
             await test(cluster, saves)
 
     return run
@@ -100,6 +104,38 @@ async def test_a_command_does_not_change_the_state_that_is_being_saved(cluster, 
         await asyncio.sleep(0.5)
         assert await client.stub(Book).pay() == 2
         assert await backup == [0]
+
+
+def test_the_leader_rejects_the_copy_of_a_follower_that_has_diverged(caplog):
+    @simulated(3, options=raft.MemberOptions(compare_state_s=3600))
+    @with_slow_saves
+    async def play(cluster, saves):
+        with mock.patch.object(saving.Saver, "run", autospec=True) as run:
+            await cluster.deploy(Book)
+        savers = {call.args[0]._driver.node.id: call.args[0] for call in run.call_args_list}
+        await asyncio.sleep(10)  # the first snapshots
+        await cluster.call("pay")
+        await asyncio.sleep(1)  # the comparison after a command
+        leader = (await cluster.call("status", service=raft.Admin)).leader
+        savers[savers[leader]._substitute()]._machine.instance.events[0] = 666
+        async with rpcfw.connect(leader) as client:
+            assert await backed_up(client) == [0]
+        await asyncio.sleep(10)
+        assert len(cluster.exits) == 1
+
+    play()
+
+
+async def test_a_backup_does_not_wait_for_the_default_executor(tmp_path):
+    url, is_done = free_url(), threading.Event()
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    async with raft.serve(Book, url, data=tmp_path), rpcfw.connect(url, timeout_s=60) as client:
+        await client.stub(Book).pay()
+        job = loop.run_in_executor(None, is_done.wait, 60)
+        assert await backed_up(client) == [0]
+        is_done.set()
+        assert await job
 
 
 def test_state_that_cannot_be_saved_is_reported_until_it_is_corrected(caplog):

@@ -19,6 +19,7 @@ logger = get_logger("rpcfw_raft")
 
 _PARTNER_S = 0.1
 _DISPUTE_S = 0.2
+_PASS_S = 120.0
 _STALLED_S, _LEADERLESS_S = 5.0, 1.0
 
 
@@ -34,6 +35,7 @@ class Agreement:
         self._due = asyncio.Event()
         self._code = rpcfw.Code.UNAVAILABLE
         self._last_error = "they are behind"
+        self.awaited_pass = 0  # the number of a pass over the state that the leader should not delay
         self._generation = self._contradicted_at = 0
         self._partner, self._partner_s = "", 0.0
         driver.failed.add_done_callback(lambda _: self.give_up(f"{driver.node.id} has stopped"))
@@ -68,6 +70,25 @@ class Agreement:
                 raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "the state of this member is not verified")
             is_compared = self._loop.time() <= end
         await self.wait()
+
+    async def verify_follower(self, address: str) -> None:
+        """Compare the whole state anew, as the leader. Raises `RpcError` unless a follower has the same state."""
+        if not self.compares_state:
+            return
+        machine, node = self._machine, self._driver.node
+        starts = self._roster.starts  # a restart could repair the follower
+        deadline = self._loop.time() + _PASS_S
+        self.awaited_pass = number = machine.passes_begun + 1
+        while machine.last_complete_pass < number:
+            if node.leader != node.id or not self.may_save or self._loop.time() > deadline:
+                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "its state could not be compared")
+            await asyncio.sleep(TICK_S)
+        # The follower has already checked the earlier checksums against those in the log.
+        start = min(self._ledger.unrecorded, machine.applied - 1)
+        ours = self._ledger.between(start, machine.applied)
+        theirs = await self._ask(address, start, ours, _PASS_S)
+        if matching(ours, theirs) < len(ours) // SIZE or self._roster.starts != starts:
+            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "its state may differ from the leader's")
 
     @property
     def may_save(self) -> bool:

@@ -15,7 +15,8 @@ from rpcfw.raft.services.values import LIST_HEADS, MAP_HEADS, items_of
 
 Command = tuple[str, bytes, bytes, float, list[str]]
 """The method name, the arguments, the idempotency key, the seconds since an earlier attempt or 0, and the parameters
-that have their default values. A member may lack those parameters, as during a rolling upgrade."""
+that have their default values. A member may lack those parameters, as during a rolling upgrade. The last list also has
+the caller and other notes, whose names start with a colon, because earlier releases ignore them there."""
 DIGEST = ":digest="
 """Marks argument digests among a command's defaulted parameters and a snapshot's attributes, where rpcfw 0.3 ignores
 them."""

@@ -85,10 +85,14 @@ class Checkpoints:
         if self._covered[1:2] != events[1:2]:  # the earlier comparisons were another leader's
             self._spent_s, self._part = machine.comparing_s, self._parts
         self._commands = machine.commands_run
-        if not self._interval_s or now < self._stepped_at + (machine.comparing_s - self._spent_s) / share:
+        if not self._interval_s:
             return
-        if self._part == self._parts:
-            if events == self._covered and now < self._stepped_at + self._interval_s:
+        awaited_pass = self._agreement.awaited_pass
+        is_urgent = awaited_pass > machine.last_complete_pass
+        if not is_urgent and now < self._stepped_at + (machine.comparing_s - self._spent_s) / share:
+            return
+        if self._part == self._parts or awaited_pass > machine.passes_begun:
+            if not is_urgent and events == self._covered and now < self._stepped_at + self._interval_s:
                 return
             parts = max(machine.pass_s / _PART_S, machine.attributes.size() / _PART_VALUES)
             self._covered, self._part, self._parts = events, 0, min(int(parts) + 1, _MAX_PARTS)

@@ -233,7 +233,7 @@ class Replica:
             async with member, asyncio.TaskGroup() as tasks:
                 application = member._driver.application
                 self._agreement = agreement = Agreement(member, machine, roster, votes)
-                self._saver = saver = Saver(member, machine, roster)
+                self._saver = saver = Saver(member, machine, roster, agreement)
                 self._repair = repair = Repair(member, machine, roster, agreement, saver)
                 checkpoints = Checkpoints(member, machine, roster, agreement, saver)
                 application.proposals.hold, machine.timer = agreement.hold, application.clock

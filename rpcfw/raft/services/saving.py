@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+import contextvars
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import rpcfw
 from rpcfw._core.call import outside_call
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.member import Member
+from rpcfw.raft.services.agreement import Agreement
 from rpcfw.raft.services.roster import Roster
 from rpcfw.raft.services.state_machine import ServiceMachine
 
@@ -30,6 +33,17 @@ Saved = tuple[int, bytes]
 """A log index, and the state after that entry."""
 
 
+async def _in_own_thread(serialize: Callable[[], bytes]) -> bytes:
+    """Run a function in a new thread. Commands wait meanwhile, so it must not queue in the application's executor."""
+    thread = ThreadPoolExecutor(1, thread_name_prefix="rpcfw-snapshot")
+    try:
+        return await asyncio.get_running_loop().run_in_executor(
+            thread, contextvars.copy_context().run, serialize
+        )
+    finally:
+        thread.shutdown(wait=False)
+
+
 class Saver:
     """Provides the state for snapshots, backups and other members.
 
@@ -37,7 +51,8 @@ class Saver:
         is_stopping: whether the member is about to stop, and so must not wait for others.
     """
 
-    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster) -> None:
+    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement) -> None:
+        self._agreement = agreement
         self.is_stopping = False
         self._machine = machine
         self._roster = roster
@@ -68,7 +83,7 @@ class Saver:
             self._check_current(loads)
             try:
                 with application.held(), outside_call():
-                    state = await asyncio.to_thread(self._machine.serializer())
+                    state = await _in_own_thread(self._machine.serializer())
             except Exception as error:
                 reason = str(error) if isinstance(error, ValueError) else repr(error)
                 self._report(reason)
@@ -126,6 +141,10 @@ class Saver:
                 state = await self._snapshots.read_state(pieces)
         if index > application.applied:
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "it is ahead of this member")
+        with (
+            outside_call()
+        ):  # a diverged follower and a leader with its snapshot could outvote a correct member
+            await self._agreement.verify_follower(follower)
         return self._saved(index, state)
 
     @contextlib.asynccontextmanager

@@ -134,6 +134,7 @@ class ServiceMachine:
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
         }
         self.applied = self.seed = self.commands_run = self.commands_compared = 0
+        self.passes_begun = self.last_complete_pass = 0  # of the comparison of the state
         self.time = self.comparing_s = self.pass_s = 0.0
         self.clock = LogClock(self.attributes.clock, monotonic)
         self._has_callers = has_callers
@@ -333,8 +334,11 @@ class ServiceMachine:
         if name in self.attributes.kept and self.commands_run:
             self.unmaintained_at = self.time
         if request.is_first:
+            self.passes_begun += 1
             later = islice(filter(_begins_pass, self.upcoming), 1, None)
             self.pass_s, self._skips_pass = 0.0, self.comparing_s > _REPLAY_S and any(later)
+        if request.part == request.parts - 1 and name == next(reversed(self._state), None):
+            self.last_complete_pass = self.passes_begun
         if self._skips_pass or not {*request.columns} <= columns.keys():
             return UNKNOWN
         paths, value = {columns[each] for each in request.columns}, getattr(self.instance, name, None)
