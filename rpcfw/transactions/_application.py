@@ -198,7 +198,7 @@ class Transactions:
         check_instance(retry_aborted, "retry_aborted", bool, "True")
         if self._running is None:
             raise RuntimeError("not started; use transactions.serve(...) or `async with transactions`")
-        self._participant.use_own_pool()
+        self._participant.avoid_pool_deadlock()
         instance = self._instance
         return run_block(self, instance.active, instance.log, id, timeout_s, retry_aborted=retry_aborted)
 

@@ -1,11 +1,13 @@
-"""Support for the SQLAlchemy sessions that an application passes to the outbox."""
+"""Support for the SQLAlchemy sessions and connections that an application opens itself."""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Coroutine, Sequence
+from contextvars import ContextVar
 from typing import Any
 
-from sqlalchemy import CursorResult, TextClause, event
+from sqlalchemy import CursorResult, PoolProxiedConnection, TextClause, event
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, scoped_session
 
@@ -13,6 +15,7 @@ from rpcfw.transactions._awaiting import ExpectedCalls, NeverAwaited
 from rpcfw.transactions._store import Values
 
 _EXPECTED = "rpcfw_expected_calls"
+_checkouts = ContextVar[tuple[weakref.ref[PoolProxiedConnection], ...]]("rpcfw_checkouts", default=())
 
 
 class SyncConnection:
@@ -41,6 +44,17 @@ class SyncConnection:
     async def fetch(self, query: str, values: Values) -> Sequence[Sequence[Any]]:
         """Run a query and return its rows."""
         return self.run(query, values).all()
+
+
+def note_checkout(_driver: object, _record: object, connection: PoolProxiedConnection) -> None:
+    """Remember that the current task has taken a connection. This listens to a pool's `checkout` event."""
+    _checkouts.set(tuple(weakref.ref(each) for each in (*held_connections(), connection)))
+
+
+def held_connections() -> list[PoolProxiedConnection]:
+    """Return the connections that the current task, or one that started it, has not yet returned to their pool."""
+    connections = (reference() for reference in _checkouts.get())
+    return [each for each in connections if each is not None and each.is_valid]
 
 
 def sync_session_of(session: object) -> Session:

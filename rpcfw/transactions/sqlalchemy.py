@@ -41,7 +41,13 @@ from sqlalchemy.util import greenlet_spawn
 from rpcfw._core import interface as _interface  # noqa: F401  # loads the package before its submodule
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.runtime.shielding import shielded
-from rpcfw.transactions._sessions import SyncConnection, expect_before_commit, sync_session_of
+from rpcfw.transactions._sessions import (
+    SyncConnection,
+    expect_before_commit,
+    held_connections,
+    note_checkout,
+    sync_session_of,
+)
 from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, stall_limit, time_limit
 
 __all__ = ["SqlAlchemyStore", "metadata"]
@@ -196,6 +202,8 @@ class SqlAlchemyStore:
         self._finding, self._location = asyncio.Lock(), ""
         if engine.dialect.driver == "psycopg":
             event.listen(engine.pool, "checkout", _detect_pooler)
+        if self.dialect != "sqlite":
+            event.listen(engine.pool, "checkout", note_checkout)
         event.listen(engine.sync_engine, "handle_error", _disconnect_from_standby)
         self._pool: sqlalchemy.Pool | None = None
         self._own_pools = weakref.WeakSet[sqlalchemy.Pool]()  # of this store and its copies
@@ -243,8 +251,8 @@ class SqlAlchemyStore:
         return own
 
     def _for_steps(self) -> SqlAlchemyStore:
-        """Return a store whose connections the application's own transactions cannot take."""
-        return self if self.dialect == "sqlite" else self._with_own_pool()
+        """Return a store with its own pool if the current task holds a connection, and otherwise this store."""
+        return self._with_own_pool() if self.dialect != "sqlite" and held_connections() else self
 
     def _reserve(self, idle_s: float) -> SqlAlchemyStore:
         """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`."""

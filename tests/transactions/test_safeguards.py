@@ -147,3 +147,20 @@ async def test_all_read_only_connections_are_replaced_at_once(postgresql, tmp_pa
             await asyncio.gather(*(app.stub.hold(0) for _ in range(connections.parties)))
             await app.stub.hold(5)
         assert await app.value() == 95
+
+
+@pytest.mark.integration
+async def test_steps_share_the_pool_until_their_caller_holds_a_connection(postgresql, tmp_path):
+    async def count(_):
+        in_use.append(app.store.engine.pool.checkedout())
+
+    in_use = []
+    async with App(postgresql.new_url(), tmp_path, client={"timeout_s": 60}) as app:
+        app.service.hooks["pay"] = count
+        async with app.saga(), AsyncSession(app.store.engine) as db:
+            await app.stub.pay(ORDER)
+            await db.execute(text("SELECT 1"))
+            await asyncio.create_task(app.stub.pay(ORDER))
+            await db.commit()
+            await app.stub.pay(ORDER)
+    assert in_use == [1, 1, 0]  # the step, the caller, and neither
