@@ -122,6 +122,9 @@ _TRANSIENT: dict[str, set[object]] = {
 _READ_ONLY = ("25006", 1290, 1836)
 """The errors of a write on a standby, in PostgreSQL and MariaDB."""
 _FAIL_ON_STANDBY = "CASE WHEN pg_is_in_recovery() THEN txid_current() END"
+"""SQL that raises the read-only error on a standby, which cannot assign transaction IDs. It prevents stale reads."""
+_OWN_STATEMENT: dict[str, Any] = {"rpcfw_statement": True}
+"""The execution options that distinguish the library's statements from the application's."""
 _LOCK_TIMEOUT_S = 30.0
 _TABLES = re.compile(rf"\b(?:INTO|FROM|JOIN|UPDATE) (?=(?:{'|'.join(metadata.tables)})\b)")
 _SCHEMA = {
@@ -146,7 +149,8 @@ _PREPARED_STATEMENT_ERRORS = ("42P05", "26000")
 @functools.lru_cache(maxsize=256)
 def _statement(sql: str, prefix: str | None) -> sqlalchemy.TextClause:
     """Return a statement that names the schema of the library's tables, so that no `search_path` redirects it."""
-    return text(_TABLES.sub(lambda found: found[0] + (prefix or ""), sql))
+    qualified = _TABLES.sub(lambda found: found[0] + (prefix or ""), sql)
+    return text(qualified).execution_options(**_OWN_STATEMENT)
 
 
 class SqlAlchemyStore:
@@ -208,6 +212,7 @@ class SqlAlchemyStore:
         self._pool: sqlalchemy.Pool | None = None
         self._own_pools = weakref.WeakSet[sqlalchemy.Pool]()  # of this store and its copies
         self._is_reserved = False
+        # Replaces `_prefix` until the store is opened. It is separate because the sync engine may be misconfigured.
         self._sync_prefix: str | None = None
         self._first_statement = ""
 
@@ -451,7 +456,7 @@ class _Connection:
     async def _run(self, sql: str, values: Values | list[Values]) -> sqlalchemy.CursorResult[Any]:
         if self.first_statement and _TABLES.search(sql):  # a subclass may set the isolation level before it
             first, self.first_statement = self.first_statement, ""
-            await self._connection.exec_driver_sql(first)
+            await self._connection.exec_driver_sql(first, execution_options=_OWN_STATEMENT)
         return await self._connection.execute(_statement(sql, self.prefix), values)
 
     async def flush(self) -> None:
@@ -538,6 +543,9 @@ def _code_of(error: BaseException, dialect: str) -> object:
 
 def _disconnect_from_standby(context: ExceptionContext) -> None:
     """Treat a read-only connection as lost, because after a failover only a new one reaches the primary."""
+    execution = context.execution_context
+    if execution is None or "rpcfw_statement" not in execution.execution_options:
+        return  # the application can get the same errors on a primary, such as in a read-only transaction
     if _code_of(context.original_exception, context.dialect.name) in _READ_ONLY:
         context.is_disconnect = True
 

@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 from sqlalchemy import text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 import rpcfw
@@ -164,3 +165,13 @@ async def test_steps_share_the_pool_until_their_caller_holds_a_connection(postgr
             await db.commit()
             await app.stub.pay(ORDER)
     assert in_use == [1, 1, 0]  # the step, the caller, and neither
+
+
+@pytest.mark.integration
+async def test_the_applications_read_only_error_keeps_its_connection(postgresql, tmp_path):
+    async with App(postgresql.new_url(), tmp_path) as app, AsyncSession(app.store.engine) as db:
+        await db.execute(text("SET TRANSACTION READ ONLY"))
+        with pytest.raises(DBAPIError, match="read-only"):
+            async with db.begin_nested():
+                await add(db, 1)
+        assert await db.scalar(text("SELECT 1")) == 1
