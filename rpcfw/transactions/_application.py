@@ -19,6 +19,7 @@ from rpcfw._server.lifespan import entered, sources_of
 from rpcfw._server.served_methods import services_of
 from rpcfw._server.server import Limits, Server, configured, serve
 from rpcfw.errors import Code, RpcError
+from rpcfw.transactions._awaiting import ExpectedCall
 from rpcfw.transactions._block import run_block
 from rpcfw.transactions._branches import branches_of, extend_logins
 from rpcfw.transactions._context import current_block
@@ -268,13 +269,16 @@ class Transactions:
             async with time_limit():
                 return await self._instance.outbox.send(session, topic, message, key)
 
-        name = f"send() to {topic.name!r}"
         sending = send()
-        if expect := getattr(self._store, "_expect_before_commit", None):
-            expect(session, name, sending)
+        expected = ExpectedCall(f"send() to {topic.name!r}", sending)
+        self._expect_before_commit(session, expected)
         if (block := current_block.get()) is not None and not block.is_closed:
-            block.expected.add(name, sending)
+            block.expected.append(expected)
         return sending
+
+    def _expect_before_commit(self, session: object, call: ExpectedCall) -> None:
+        if expect := getattr(self._store, "_expect_before_commit", None):
+            expect(session, call)
 
     def send_sync(self, session: Any, topic: Topic[T], message: T, *, key: str | None = None) -> str:
         """Add a message to the outbox through a sync SQLAlchemy `Session`, and return its ID. See `send`.
@@ -288,8 +292,19 @@ class Transactions:
         check_function(sink, "sink", "a message", "a method of transactions.stub(...)")
         self._routes.setdefault(topic.name, []).append(Route(topic, sink))
 
-    async def is_new(self, session: Any, message_id: str | bytes, *, consumer: str = "") -> bool:
-        """Record a message from a broker in the session's transaction. Return False if it was already processed."""
+    @as_coroutine_function
+    def is_new(
+        self, session: Any, message_id: str | bytes, *, consumer: str = ""
+    ) -> Coroutine[Any, Any, bool]:
+        """Record a message from a broker in the session's transaction. Return False if it was already processed.
+
+        If you do not await the call, the session does not commit.
+        """
+        checking = self._is_new(session, message_id, consumer)
+        self._expect_before_commit(session, ExpectedCall("is_new()", checking))
+        return checking
+
+    async def _is_new(self, session: Any, message_id: str | bytes, consumer: str) -> bool:
         if not isinstance(message_id, str | bytes | bytearray | memoryview):
             raise TypeError(
                 f"message_id must be str or bytes, not {message_id!r}; pass the message's unique ID"

@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable
 from typing import Any
 
 
 class NeverAwaited(RuntimeError):
-    """A step or `send` was called, but had not started when its transaction was about to commit."""
+    """A step, `send` or `is_new` was called, but had not started when its transaction was about to commit."""
 
 
-class ExpectedCalls:
-    """The calls that must have started before a transaction commits."""
+@dataclasses.dataclass(slots=True)
+class ExpectedCall:
+    """A call that must have started before a transaction commits. A session and a saga can expect the same call."""
 
-    def __init__(self) -> None:
-        self._calls: list[tuple[str, Coroutine[Any, Any, object]]] = []
+    name: str
+    coroutine: Coroutine[Any, Any, object]
+    is_forgotten: bool = False
 
-    def add(self, name: str, call: Coroutine[Any, Any, object]) -> None:
-        """Expect a coroutine to be awaited."""
-        self._calls.append((name, call))
 
-    def check(self) -> None:
-        """Raise NeverAwaited if a call has not started, and prevent it from starting later."""
-        forgotten = set[str]()
-        for name, call in self._calls:
-            if inspect.getcoroutinestate(call) == inspect.CORO_CREATED:
-                forgotten.add(name)
-                call.close()
-        self._calls.clear()
-        if forgotten:
-            problems = ", ".join(f"{name} was never awaited" for name in sorted(forgotten))
-            raise NeverAwaited(f"{problems}; add `await` before the call")
+def check_awaited(calls: Iterable[ExpectedCall]) -> None:
+    """Raise NeverAwaited if a call has not started. It then cannot start, and fails every later check too."""
+    forgotten = set[str]()
+    for call in calls:
+        if inspect.getcoroutinestate(call.coroutine) == inspect.CORO_CREATED:
+            call.is_forgotten = True
+            call.coroutine.close()
+        if call.is_forgotten:
+            forgotten.add(call.name)
+    if forgotten:
+        problems = ", ".join(f"{name} was never awaited" for name in sorted(forgotten))
+        raise NeverAwaited(f"{problems}; add `await` before the call")

@@ -15,7 +15,7 @@ from rpcfw._core.text.repeats import counting_repeats
 from rpcfw._protocols.dispatcher.outages import reports_outage
 from rpcfw.crash_points import crash_point
 from rpcfw.errors import Code, Origin, RpcError, ServiceError, error_info
-from rpcfw.transactions._awaiting import ExpectedCalls, NeverAwaited
+from rpcfw.transactions._awaiting import ExpectedCall, NeverAwaited, check_awaited
 from rpcfw.transactions._context import (
     OUTAGE,
     Aborted,
@@ -82,7 +82,7 @@ class Block:
         self.id = state.gid
         self.is_retry = state.attempt > 1
         self.branches: set[str] = set()
-        self.expected = ExpectedCalls()
+        self.expected: list[ExpectedCall] = []
         self._token = state.owner
         self.is_closed = self.holds_keys = False
         self.before_abort: list[Event] = []
@@ -138,7 +138,7 @@ class Block:
         if self._failure:
             raise _aborted(self.id, self._failure) from self._failure
         try:
-            self.expected.check()
+            check_awaited(self.expected)
         except NeverAwaited as error:
             # Applications treat `Aborted` as a normal outcome, so this bug also needs a log record.
             counting_repeats(_logger, None, error).error("%r was aborted: %s", self.id, error)

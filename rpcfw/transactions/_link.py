@@ -18,6 +18,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import as_coroutine_function, stub_class, with_options
 from rpcfw.errors import Code, RpcError
+from rpcfw.transactions._awaiting import ExpectedCall
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import DATABASE_KEY, current_block, in_trace
 from rpcfw.transactions._enlisting import NEVER, REPLAYED, SEVERAL, UNSENT, Enlisting, Place, reply_of
@@ -182,7 +183,7 @@ def _expected(handler: Handler, call: Call) -> Awaitable[Any]:
         return await handler(call)
 
     sending = send()
-    block.expected.add(call.method.path, sending)
+    block.expected.append(ExpectedCall(call.method.path, sending))
     return sending
 
 

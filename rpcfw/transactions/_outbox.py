@@ -102,9 +102,9 @@ class Outbox:
     async def send(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
         """Add a message to the session's transaction, and return its ID."""
         id = new_id()
-        statements = self._statements(id, topic, message, key)
+        # Join first: after an invalid message, a rollback only discards the other sends if a transaction has begun.
         connection = await self._store.join(session)
-        for statement, values in statements:
+        for statement, values in self._statements(id, topic, message, key):
             await connection.execute(statement, values)
         if asyncio.get_running_loop() is self.relay_loop:
             self.has_sent.set()

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any
 
 from sqlalchemy import CursorResult, PoolProxiedConnection, TextClause, event
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
-from rpcfw.transactions._awaiting import ExpectedCalls, NeverAwaited
+from rpcfw.transactions._awaiting import ExpectedCall, NeverAwaited, check_awaited
 from rpcfw.transactions._store import Values
 
 _EXPECTED = "rpcfw_expected_calls"
@@ -32,6 +32,8 @@ class SyncConnection:
         self.prefix = prefix
         self._statement = statement
         self._sync = session.connection()
+        if self._sync._is_autocommit_isolation():
+            raise ValueError("the session does not roll back; use an engine without AUTOCOMMIT")
 
     def run(self, sql: str, values: Values | list[Values]) -> CursorResult[Any]:
         """Run a statement in the current thread."""
@@ -68,21 +70,27 @@ def sync_session_of(session: object) -> Session:
     return session
 
 
-def expect_before_commit(session: object, name: str, call: Coroutine[Any, Any, object]) -> None:
+def expect_before_commit(session: object, call: ExpectedCall) -> None:
     """Make a session's commit raise NeverAwaited unless a call has started by then."""
     if not isinstance(session, AsyncSession | Session | scoped_session):
         return  # the call itself rejects it
     sync = sync_session_of(session)
     if _EXPECTED not in sync.info:
-        sync.info[_EXPECTED] = ExpectedCalls()
+        sync.info[_EXPECTED] = []
         event.listen(sync, "before_commit", _check_calls)
-    sync.info[_EXPECTED].add(name, call)
+        event.listen(sync, "after_transaction_end", _forget_calls)
+    sync.info[_EXPECTED].append(call)
+
+
+def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:  # neither a savepoint nor a flush
+        session.info[_EXPECTED] = []
 
 
 def _check_calls(session: Session) -> None:
     if session.in_nested_transaction() or _EXPECTED not in session.info:
         return
     try:
-        session.info[_EXPECTED].check()
+        check_awaited(session.info[_EXPECTED])
     except NeverAwaited as error:
-        raise NeverAwaited(f"{error}, or use send_sync in sync code") from None
+        raise NeverAwaited(f"{error} (to send from sync code, use send_sync)") from None

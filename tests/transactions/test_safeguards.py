@@ -59,6 +59,29 @@ async def test_a_send_that_is_never_awaited_prevents_the_commit(file, tmp_path, 
         assert "refund" not in app.service.events
 
 
+async def test_a_forgotten_await_fails_every_commit_until_the_rollback(file, tmp_path, caplog):
+    async with App(file, tmp_path) as app, AsyncSession(app.store.engine) as db:
+        with pytest.raises(tx.Aborted):
+            async with app.saga():
+                app.transactions.send(db, SOLD, 1)
+        assert app.transactions.is_new(db, "message")
+        for _ in range(2):
+            with pytest.raises(RuntimeError, match=r"is_new\(\) was never awaited, send\(\) to 'sold'"):
+                await db.commit()
+        await db.rollback()
+        await db.commit()
+
+
+async def test_a_rollback_discards_the_sends_that_have_not_started(file, tmp_path):
+    async with App(file, tmp_path) as app, AsyncSession(app.store.engine) as db:
+        invalid, skipped = (app.transactions.send(db, SOLD, message) for message in ("one", 2))
+        with pytest.raises((TypeError, ValueError)):
+            await invalid
+        await db.rollback()
+        await db.commit()
+        skipped.close()
+
+
 @rpcfw.service("Shop")
 class Renamed:
     @tx.step()

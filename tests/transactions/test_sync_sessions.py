@@ -56,3 +56,11 @@ def test_the_wrong_method_names_the_right_one(url, engine):
         app.send_sync(AsyncSession(), SOLD, 1)
     with pytest.raises(TypeError, match="got Engine"):
         app.send_sync(engine, SOLD, 1)
+
+
+def test_a_session_that_cannot_roll_back_is_rejected(file):
+    app = tx.Transactions("shop", SqlAlchemyStore(file))
+    engine = create_engine(file, isolation_level="AUTOCOMMIT")
+    with pytest.raises(ValueError, match="without AUTOCOMMIT"), Session(engine) as db:
+        app.send_sync(db, SOLD, 1)
+    engine.dispose()
