@@ -83,7 +83,9 @@ class Block:
         self.is_retry = state.attempt > 1
         self.branches: set[str] = set()
         self.expected: list[ExpectedCall] = []
-        self._token = state.owner
+        self._attempt_id = (
+            state.owner
+        )  # the log calls this random ID "owner"; it is unrelated to `self.owner`
         self.is_closed = self.holds_keys = False
         self.before_abort: list[Event] = []
         self._failure: BaseException | None = None
@@ -99,7 +101,7 @@ class Block:
 
     def post(self, event: Event) -> asyncio.Future[State]:
         """Log an event of this attempt. It has no effect on a later attempt with the same ID."""
-        return self.active.post(self.id, event, self._token)
+        return self.active.post(self.id, event, owner=self._attempt_id)
 
     def abort(self) -> asyncio.Future[State]:
         """Log the abort, and return the first write. While the database is down, retry in the background."""
@@ -207,7 +209,8 @@ def _aborted(id: str, error: BaseException) -> Aborted:
         counting_repeats(_logger, None, error).warning("%r was aborted: %s", id, describe(error))
     if _is_outage(error):
         cause += OUTAGE
-    elif cause.endswith(OUTAGE):  # the error's own text must not decide the status
+    elif cause.endswith(OUTAGE):
+        # `Aborted.is_outage` tests for this suffix. Here the error's own text ends with it, so break the match.
         cause += "."
     return Aborted(id, cause)
 
@@ -247,8 +250,9 @@ async def _claim(
 
 async def _wait_for_writes(active: ActiveTransactions, aborted: State) -> None:
     """Wait until this coordinator can no longer retry its last write of an aborted attempt."""
+    # Events are written in order, so a repeated abort, which has no effect, finishes after all earlier writes.
     try:
-        await active.post(aborted.gid, Decide(False), aborted.owner)  # it changes nothing, but takes its turn
+        await active.post(aborted.gid, Decide(False), aborted.owner)
     except RpcError as error:
         if error.code is not Code.NOT_FOUND:  # that means that another caller is starting the next attempt
             raise _aborted(aborted.gid, error) from error

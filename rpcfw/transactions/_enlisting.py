@@ -140,7 +140,9 @@ class _StepCall:
         """Wait until a replayed step is committed or undone, and return whether it is committed."""
         backoff, block = Backoff(0.01, 0.5), self.block
         if id == block.id:
-            return branch in block.branches or not block.is_retry
+            # A step of this attempt commits or aborts with it, but those of earlier attempts have been undone.
+            is_from_earlier_attempt = block.is_retry and branch not in block.branches
+            return not is_from_earlier_attempt
         while status := await block.owner.status(id):
             if not (found := [step for step in status.steps if step.name == branch]):
                 if status.attempt > 1:  # it ran in an earlier attempt

@@ -6,12 +6,12 @@ import dataclasses
 import re
 
 from rpcfw.transactions._participant import stored_names
-from rpcfw.transactions._store import Store, fetch
+from rpcfw.transactions._store import Store, created_at_ms, fetch
 
-_HELD = """SELECT id, transaction_id, busy_until, arguments FROM rpcfw_steps
+_HELD = """SELECT id, transaction_id, busy_until > 0, arguments FROM rpcfw_steps
     WHERE delete_at IS NULL AND state IN ('running', 'done', 'undoing') ORDER BY id LIMIT 1000"""
-_ATTEMPT = re.compile(" [0-9a-f]{32}$")
-"""The suffix that an external step adds to the ID of its transaction."""
+_CLAIM_SUFFIX = re.compile(" [0-9a-f]{32}$")
+"""While an external step runs, it claims its row: it sets `busy_until`, and appends a unique ID to `transaction_id`."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class HeldStep:
 async def held_steps(store: Store) -> list[HeldStep]:
     """Return the oldest 1,000 held steps in a participant's database."""
     found = []
-    for branch, stored_id, busy_until, arguments in await fetch(store, _HELD):
-        id = _ATTEMPT.sub("", stored_id) if busy_until else stored_id
-        found.append(HeldStep(id, branch, int(branch[:12], 16) / 1000, stored_names(arguments)))
+    for branch, stored_id, is_claimed, arguments in await fetch(store, _HELD):
+        id = _CLAIM_SUFFIX.sub("", stored_id) if is_claimed else stored_id
+        found.append(HeldStep(id, branch, created_at_ms(branch) / 1000, stored_names(arguments)))
     return found

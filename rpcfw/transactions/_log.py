@@ -166,6 +166,8 @@ class SqlLog:
     async def restart(self, aborted: SagaState, state: SagaState) -> bool:
         """Replace a finished attempt with the next one. Return False if another caller has replaced it first."""
         row = self._row(state)
+        # Each attempt has a random `owner`, which is only stored inside the JSON in `state`. LIKE finds it in every
+        # database, so the update only matches while the row still holds the aborted attempt.
         update = """UPDATE rpcfw_transactions SET instance = :instance, format = :format, state = :state, error = '',
             started_at = :started_at, request = NULL, delete_at = NULL
             WHERE id = :id AND application = :application AND state LIKE :with_owner"""

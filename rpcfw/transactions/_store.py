@@ -247,6 +247,11 @@ def new_id() -> str:
     return f"{now_ms():012x}{new_rng().getrandbits(80):020x}"
 
 
+def created_at_ms(id: str) -> int:
+    """Return the Unix timestamp in milliseconds at which `new_id` created an ID."""
+    return int(id[:12], 16)
+
+
 def check_name(value: object, what: str) -> None:
     """Raise ValueError unless every database stores a value unchanged in a key column."""
     if not (

@@ -102,11 +102,31 @@ class Original:
         raise OSError
 
 
+@rpcfw.service("Shop")
+class BothNames:
+    @tx.step()
+    async def hold(self, cents: int = 1, amount: int | None = None, db: AsyncSession = SESSION) -> None: ...
+
+    @tx.compensate(hold)
+    async def release(self, cents: int, amount: int | None, db: AsyncSession = SESSION) -> None:
+        await add(db, cents if amount is None else amount)
+
+
+async def test_a_compensation_with_both_names_gets_the_stored_value(file, tmp_path):
+    async with App(file, tmp_path, Original()) as app, app.aborted(id="order"):
+        await app.stub.hold(40)
+    async with App(file, tmp_path, BothNames()) as app:
+        await app.wait("order")
+        assert await app.value() == 140
+
+
 async def test_a_compensation_gets_no_default_for_a_renamed_parameter(file, tmp_path):
     async with App(file, tmp_path, Original()) as app, app.aborted(id="order"):
         await app.stub.hold(40)
     async with App(file, tmp_path, Renamed(), retry_s=0.01) as app:
-        assert "needs ['amount'], but the step was stored with ['cents']" in (await app.wait("order")).error
+        error = (await app.wait("order")).error
+        assert "needs ['amount'], but the step was stored with ['cents']" in error
+        assert "release must take both names" in error
         assert await app.value() == 100
 
 
