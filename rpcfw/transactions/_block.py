@@ -99,6 +99,10 @@ class Block:
         self.branches.add(branch)
         return branch
 
+    def avoid_pool_deadlock(self) -> None:
+        """Make sure that a step can get a connection, even if the block has opened a local transaction."""
+        self.owner._participant.avoid_pool_deadlock()
+
     def post(self, event: Event) -> asyncio.Future[State]:
         """Log an event of this attempt. It has no effect on a later attempt with the same ID."""
         return self.active.post(self.id, event, owner=self._attempt_id)

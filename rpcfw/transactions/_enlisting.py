@@ -200,7 +200,7 @@ class Enlisting:
                 )
                 raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
             with block.part():
-                block.owner._participant.avoid_pool_deadlock()
+                block.avoid_pool_deadlock()
                 own = _StepCall(block, path, step.kind)
                 self._calls[key := f"{step.kind} {own.event.branch}"] = own
                 if self._may_divert:
