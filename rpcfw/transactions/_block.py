@@ -83,9 +83,8 @@ class Block:
         self.is_retry = state.attempt > 1
         self.branches: set[str] = set()
         self.expected: list[ExpectedCall] = []
-        self._attempt_id = (
-            state.owner
-        )  # the log calls this random ID "owner"; it is unrelated to `self.owner`
+        # The log calls this random ID "owner". It is unrelated to `self.owner`.
+        self._attempt_id = state.owner
         self.is_closed = self.holds_keys = False
         self.before_abort: list[Event] = []
         self._failure: BaseException | None = None

@@ -77,10 +77,11 @@ class Agreement:
             return
         machine, node = self._machine, self._driver.node
         starts = self._roster.starts  # a restart could repair the follower
+        generation = self._generation  # it changes if this member stops or replaces its state
         deadline = self._loop.time() + _PASS_S
         self.awaited_pass = number = machine.passes_begun + 1
         while machine.last_complete_pass < number:
-            if node.leader != node.id or not self.may_save or self._loop.time() > deadline:
+            if node.leader != node.id or generation != self._generation or self._loop.time() > deadline:
                 raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "its state could not be compared")
             await asyncio.sleep(TICK_S)
         # The follower has already checked the earlier checksums against those in the log.
@@ -88,7 +89,9 @@ class Agreement:
         ours = self._ledger.between(start, machine.applied)
         theirs = await self._ask(address, start, ours, _PASS_S)
         if matching(ours, theirs) < len(ours) // SIZE or self._roster.starts != starts:
-            raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "its state may differ from the leader's")
+            raise rpcfw.RpcError(
+                rpcfw.Code.UNAVAILABLE, "it did not confirm its state, or a member restarted"
+            )
 
     @property
     def may_save(self) -> bool:

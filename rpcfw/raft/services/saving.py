@@ -141,9 +141,8 @@ class Saver:
                 state = await self._snapshots.read_state(pieces)
         if index > application.applied:
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "it is ahead of this member")
-        with (
-            outside_call()
-        ):  # a diverged follower and a leader with its snapshot could outvote a correct member
+        # A diverged follower and a leader with its snapshot could outvote a correct member.
+        with outside_call():
             await self._agreement.verify_follower(follower)
         return self._saved(index, state)
 
