@@ -337,7 +337,8 @@ class ServiceMachine:
             self.passes_begun += 1
             later = islice(filter(_begins_pass, self.upcoming), 1, None)
             self.pass_s, self._skips_pass = 0.0, self.comparing_s > _REPLAY_S and any(later)
-        if request.part == request.parts - 1 and name == next(reversed(self._state), None):
+        is_last_attribute = [name] == list(self._state)[-1:]
+        if is_last_attribute and request.part == request.parts - 1:
             self.last_complete_pass = self.passes_begun
         if self._skips_pass or not {*request.columns} <= columns.keys():
             return UNKNOWN
