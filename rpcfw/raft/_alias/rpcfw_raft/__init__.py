@@ -17,6 +17,7 @@ from rpcfw.raft import (  # noqa: F401  # a star import only gets the released n
     UnknownCommand,
     check_determinism,
     now,
+    override,
     random,
     reads,
     replicated,
