@@ -72,7 +72,7 @@ class Agreement:
         await self.wait()
 
     async def verify_follower(self, address: str) -> None:
-        """Compare the whole state anew, as the leader. Raises `RpcError` unless a follower has the same state."""
+        """Run a full comparison of the state. Raises `RpcError` unless the follower matches this leader."""
         if not self.compares_state:
             return
         machine, node = self._machine, self._driver.node
