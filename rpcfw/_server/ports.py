@@ -10,11 +10,14 @@ from collections.abc import Mapping, Sequence
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.reflection import REFLECTION
+from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.dispatcher.host import GrpcProtocol, Host
 from rpcfw._protocols.native.datagram import has_transport
 from rpcfw._server.served_methods import ServedMethods
 from rpcfw.transport import Transport, without_overlap
 from rpcfw.transport.certificates import TLS_LABELS
+
+logger = get_logger("rpcfw.server")
 
 
 def listenable(listen: Sequence[str | Endpoint], transports: Mapping[str, Transport]) -> list[Endpoint]:
@@ -29,6 +32,10 @@ def listenable(listen: Sequence[str | Endpoint], transports: Mapping[str, Transp
         if endpoint.scheme == "grpc" and tls_options:
             raise ValueError(
                 f"{endpoint.address} is not encrypted, but has the option {tls_options[0]}=; use grpcs://"
+            )
+        if endpoint.scheme == "tcp" and "cert" in tls_options:  # not an error, because releases accept it
+            logger.warning(
+                "%s is not encrypted and ignores cert=; use tls://, or remove the option", endpoint.address
             )
     return endpoints
 
