@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar
 from typing import Any
 
-from sqlalchemy import CursorResult, PoolProxiedConnection, TextClause, event
+from sqlalchemy import CursorResult, TextClause, event
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
@@ -15,7 +13,6 @@ from rpcfw.transactions._awaiting import ExpectedCall, NeverAwaited, check_await
 from rpcfw.transactions._store import Values
 
 _EXPECTED = "rpcfw_expected_calls"
-_checkouts = ContextVar[tuple[weakref.ref[PoolProxiedConnection], ...]]("rpcfw_checkouts", default=())
 
 
 class SyncConnection:
@@ -48,17 +45,6 @@ class SyncConnection:
         return self.run(query, values).all()
 
 
-def note_checkout(_driver: object, _record: object, connection: PoolProxiedConnection) -> None:
-    """Remember that the current task has taken a connection. This listens to a pool's `checkout` event."""
-    _checkouts.set(tuple(weakref.ref(each) for each in (*held_connections(), connection)))
-
-
-def held_connections() -> list[PoolProxiedConnection]:
-    """Return the connections that the current task, or one that started it, has not yet returned to their pool."""
-    connections = (reference() for reference in _checkouts.get())
-    return [each for each in connections if each is not None and each.is_valid]
-
-
 def sync_session_of(session: object) -> Session:
     """Return the `Session` behind any kind of session. Raises TypeError for another object."""
     if isinstance(session, AsyncSession):
@@ -74,19 +60,17 @@ def expect_before_commit(session: object, call: ExpectedCall) -> None:
     """Make a session's commit raise NeverAwaited unless a call has started by then."""
     if not isinstance(session, AsyncSession | Session | scoped_session):
         return  # the call itself rejects it
-    sync = sync_session_of(session)
-    if _EXPECTED not in sync.info:
-        sync.info[_EXPECTED] = []
-        event.listen(sync, "before_commit", _check_calls)
-        event.listen(sync, "after_transaction_end", _forget_calls)
-    sync.info[_EXPECTED].append(call)
+    sync_session_of(session).info.setdefault(_EXPECTED, []).append(call)
 
 
+# These listen to all sessions, because a `send` in a session's own listener could not add another one.
+@event.listens_for(Session, "after_transaction_end")
 def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:  # neither a savepoint nor a flush
-        session.info[_EXPECTED] = []
+        session.info.pop(_EXPECTED, None)
 
 
+@event.listens_for(Session, "before_commit")
 def _check_calls(session: Session) -> None:
     if session.in_nested_transaction() or _EXPECTED not in session.info:
         return

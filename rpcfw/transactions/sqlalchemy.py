@@ -44,8 +44,6 @@ from rpcfw._core.runtime.shielding import shielded
 from rpcfw.transactions._sessions import (
     SyncConnection,
     expect_before_commit,
-    held_connections,
-    note_checkout,
     sync_session_of,
 )
 from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Values, stall_limit, time_limit
@@ -206,9 +204,7 @@ class SqlAlchemyStore:
         self._finding, self._location = asyncio.Lock(), ""
         if engine.dialect.driver == "psycopg":
             event.listen(engine.pool, "checkout", _detect_pooler)
-        if self.dialect != "sqlite":
-            event.listen(engine.pool, "checkout", note_checkout)
-        event.listen(engine.sync_engine, "handle_error", _disconnect_from_standby)
+        _watch_for_standby(engine.sync_engine)
         self._pool: sqlalchemy.Pool | None = None
         self._own_pools = weakref.WeakSet[sqlalchemy.Pool]()  # of this store and its copies
         self._is_reserved = False
@@ -256,8 +252,10 @@ class SqlAlchemyStore:
         return own
 
     def _for_steps(self) -> SqlAlchemyStore:
-        """Return a store with its own pool if the current task holds a connection, and otherwise this store."""
-        return self._with_own_pool() if self.dialect != "sqlite" and held_connections() else self
+        """Return a store with its own pool if the engine's pool is busy, and otherwise this store."""
+        pool = self.engine.pool
+        is_busy = isinstance(pool, sqlalchemy.QueuePool) and pool.checkedout() >= pool.size()
+        return self._with_own_pool() if is_busy and self.dialect != "sqlite" else self
 
     def _reserve(self, idle_s: float) -> SqlAlchemyStore:
         """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`."""
@@ -322,6 +320,7 @@ class SqlAlchemyStore:
         sync = sync_session_of(session)
         engine = sync.connection().engine
         self._check_database(engine.url)
+        _watch_for_standby(engine)
         if self._prefix is None and self._sync_prefix is None:  # a sync process never opens the store
             pool = engine.pool.recreate()  # a new connection has the default search path
             try:
@@ -541,13 +540,22 @@ def _code_of(error: BaseException, dialect: str) -> object:
     return getattr(error, "sqlite_errorcode", next(iter(error.args), None))
 
 
+def _watch_for_standby(engine: sqlalchemy.Engine) -> None:
+    if not event.contains(engine.dialect, "handle_error", _disconnect_from_standby):
+        event.listen(engine.dialect, "handle_error", _disconnect_from_standby)
+
+
 def _disconnect_from_standby(context: ExceptionContext) -> None:
-    """Treat a read-only connection as lost, because after a failover only a new one reaches the primary."""
+    """Replace the connections after a read-only error, because after a failover only new ones reach the primary."""
+    if _code_of(context.original_exception, context.dialect.name) not in _READ_ONLY:
+        return
     execution = context.execution_context
-    if execution is None or "rpcfw_statement" not in execution.execution_options:
-        return  # the application can get the same errors on a primary, such as in a read-only transaction
-    if _code_of(context.original_exception, context.dialect.name) in _READ_ONLY:
+    if execution is not None and "rpcfw_statement" in execution.execution_options:
         context.is_disconnect = True
+    elif context.engine is not None:
+        # The application can get the same error on a primary, such as in a read-only transaction.
+        # That transaction must continue, so each connection is only replaced at its next checkout.
+        context.engine.pool._invalidate(None)  # type: ignore[arg-type]
 
 
 def _detect_pooler(connection: Any, record: Any, _: object) -> None:

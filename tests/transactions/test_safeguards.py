@@ -194,20 +194,20 @@ async def test_all_read_only_connections_are_replaced_at_once(postgresql, tmp_pa
 
 
 @pytest.mark.integration
-async def test_steps_share_the_pool_until_their_caller_holds_a_connection(postgresql, tmp_path):
+async def test_steps_share_the_pool_until_it_is_busy(postgresql, tmp_path):
     async def count(_):
         in_use.append(app.store.engine.pool.checkedout())
 
     in_use = []
-    async with App(postgresql.new_url(), tmp_path, client={"timeout_s": 60}) as app:
+    async with App(postgresql.new_url(), tmp_path, client={"timeout_s": 60}) as app, app.saga():
         app.service.hooks["pay"] = count
-        async with app.saga(), AsyncSession(app.store.engine) as db:
+        await app.stub.pay(ORDER)
+        async with contextlib.AsyncExitStack() as connections:
+            for _ in range(15):  # in other tasks, as under `gather`
+                await asyncio.create_task(connections.enter_async_context(app.store.engine.connect()))
             await app.stub.pay(ORDER)
-            await db.execute(text("SELECT 1"))
-            await asyncio.create_task(app.stub.pay(ORDER))
-            await db.commit()
-            await app.stub.pay(ORDER)
-    assert in_use == [1, 1, 0]  # the step, the caller, and neither
+        await app.stub.pay(ORDER)
+    assert in_use == [1, 15, 0]  # the step, the caller, and neither
 
 
 @pytest.mark.integration

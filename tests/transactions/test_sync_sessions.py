@@ -3,9 +3,11 @@
 import asyncio
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import await_only
 
 from rpcfw import transactions as tx
 from rpcfw.transactions.sqlalchemy import SqlAlchemyStore, metadata
@@ -64,3 +66,27 @@ def test_a_session_that_cannot_roll_back_is_rejected(file):
     with pytest.raises(ValueError, match="without AUTOCOMMIT"), Session(engine) as db:
         app.send_sync(db, SOLD, 1)
     engine.dispose()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+def test_a_read_only_error_of_the_application_renews_the_pool(url, engine):
+    app = tx.Transactions("shop", SqlAlchemyStore(url))
+    delete = text("DELETE FROM rpcfw_outbox")
+    with Session(engine) as db, db.begin():
+        app.send_sync(db, SOLD, 1)
+        db.execute(text("SET default_transaction_read_only = on"))
+    with pytest.raises(DBAPIError, match="read-only"), engine.begin() as db:
+        db.execute(delete)
+    with engine.begin() as db:
+        assert db.execute(delete).rowcount == 1
+
+
+async def test_a_listener_can_send_before_the_commit(file):
+    app = tx.Transactions("shop", SqlAlchemyStore(file))
+    app.route(SOLD, (received := []).append)
+    async with app:
+        async with app.begin() as db:
+            event.listen(db.sync_session, "before_commit", lambda _: await_only(app.send(db, SOLD, 1)))
+        await app.wait_idle(60)
+    assert received == [1]
