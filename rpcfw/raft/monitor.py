@@ -24,6 +24,7 @@ class Monitor:
         address: the member's address.
         is_ready: whether the member is in contact with a leader, and therefore with a majority.
         problem: the reason why the member rejects calls although it has a leader, or an empty string.
+        is_stopping: whether the member's server has closed, so that no leader can reach it.
         stop_error: the reason why a graceful stop has failed, or an empty string.
     """
 
@@ -33,6 +34,7 @@ class Monitor:
         self.address = node.id
         self.is_ready = False
         self.problem = ""
+        self.is_stopping = False
         self.stop_error = ""
         self._node = node
         self._application = application
@@ -90,6 +92,8 @@ class Monitor:
 
     def tick(self, now: float) -> None:
         """Check for a missing leader, and for followers that do not catch up."""
+        if self.is_stopping:
+            return
         node, leader = self._node, self._live_leader
         if leader is not None:
             self._led_at = now

@@ -106,6 +106,22 @@ async def test_a_command_does_not_change_the_state_that_is_being_saved(cluster, 
         assert await backup == [0]
 
 
+def test_a_slow_final_snapshot_does_not_report_a_missing_leader(caplog):
+    async def slowly(serialize):
+        await asyncio.sleep(6)
+        return serialize()
+
+    @simulated(3)
+    async def play(cluster):
+        await cluster.deploy(Book)
+        await cluster.call("pay")
+        with mock.patch.object(saving, "_in_own_thread", slowly):
+            await cluster.deploy(Book)
+
+    play()
+    assert "has no leader" not in caplog.text
+
+
 def test_the_leader_rejects_the_copy_of_a_follower_that_has_diverged(caplog):
     @simulated(3, options=raft.MemberOptions(compare_state_s=3600))
     @with_slow_saves

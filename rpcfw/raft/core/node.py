@@ -262,8 +262,7 @@ class Node:
 
     def _campaign(self, transfer: bool) -> None:
         self._reset_timer()
-        if self._election is not None:
-            self._obstacle = self._election.obstacle
+        self._obstacle = self._election.obstacle if self._election is not None else ""
         if self._replica.log.may_lead(self.id, self.commit):
             self._replica.leader = None
             self._election = Election(self._replica, pre_vote=not transfer, transfer=transfer)

@@ -110,6 +110,7 @@ class Checkpoints:
     async def finish(self) -> None:
         """Take a snapshot before the member stops, so that the next version of the code replays nothing."""
         self._saver.is_stopping = True
+        self._driver.monitor.is_stopping = True
         self._agreement.give_up("this member is stopping")
         if (self._machine.commands_run or self._machine.attributes.is_outdated) and not self._keeps_log:
             await self._snapshots.compact()
