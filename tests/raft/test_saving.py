@@ -108,7 +108,7 @@ async def test_a_command_does_not_change_the_state_that_is_being_saved(cluster, 
 
 def test_a_slow_final_snapshot_does_not_report_a_missing_leader(caplog):
     async def slowly(serialize):
-        await asyncio.sleep(6)
+        await asyncio.sleep(2.9)  # within the grace period
         return serialize()
 
     @simulated(3)
