@@ -1,0 +1,1 @@
+"""What a large number of instances costs a client."""
