@@ -7,7 +7,7 @@ subsetting ("Site Reliability Engineering", chapter 20) is more even, but change
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
 from heapq import nsmallest
 
@@ -32,13 +32,14 @@ def subset(addresses: Iterable[str], client_id: str, size: int) -> list[str]:
     unique = list(dict.fromkeys(addresses))
     if len(unique) <= size:
         return unique
-    client = blake2b(client_id.encode(), digest_size=32).digest()
-
-    def rank(address: str) -> bytes:
-        return blake2b(address.encode(), digest_size=16, key=client).digest()
-
-    chosen = set(nsmallest(size, unique, key=rank))
+    chosen = set(nsmallest(size, unique, key=ranking(client_id)))
     return [address for address in unique if address in chosen]
+
+
+def ranking(client_id: str) -> Callable[[str], bytes]:
+    """Return a client's sort key for addresses. Its subset consists of those that sort first."""
+    client = blake2b(client_id.encode(), digest_size=32).digest()
+    return lambda address: blake2b(address.encode(), digest_size=16, key=client).digest()
 
 
 class Subset:

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any
+from typing import Any, cast
 
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
@@ -85,51 +85,51 @@ class Choice:
             RpcError: with code UNAVAILABLE if the routers or circuit breakers exclude every node.
         """
         route = call.route
-        note = None if route is None else route.note
-        for router in self._options.routers:
-            routed: Sequence[Any] = router.route(nodes, call)
-            if note is not None and len(routed) != len(nodes):
-                left = ", ".join(node.address for node in routed) or "none"
-                note(
-                    now,
-                    "router",
-                    f"{type(router).__name__} selected {len(routed)} of {len(nodes)} nodes: {left}",
-                )
-            if not routed:
-                raise unavailable(
-                    f"{type(router).__name__} excludes all {len(nodes)} nodes of {self._service} for "
-                    f"{call.method.path}; check that the router's settings match the labels and versions of the "
-                    "nodes",
-                    {},
-                )
-            nodes = routed
-        if not all(node.permits(call, now) for node in nodes):
-            permitted = [node for node in nodes if node.permits(call, now)]
-            if note is not None:
-                refused = ", ".join(node.address for node in nodes if node not in permitted)
-                note(now, "breaker", f"open for {refused}")
-            if not permitted:
-                raise self._all_open(nodes, call, now)
-            nodes = permitted
+        nodes = self._routed(nodes, call, now)
+        if self._options.breaker is not None or self._options.method_breaker is not None:
+            nodes = self._permitted(nodes, call, now)
         if route is not None and route.tried:
-            fresh = [node for node in nodes if node.address not in route.tried]
-            if note is not None and len(fresh) != len(nodes):
-                note(now, "cluster", f"preferring untried nodes: {len(fresh)} of {len(nodes)}")
-            nodes = fresh or nodes
+            untried = [node for node in nodes if node.address not in route.tried]
+            if len(untried) != len(nodes):
+                route.note(now, "cluster", f"preferring untried nodes: {len(untried)} of {len(nodes)}")
+            nodes = untried or nodes
         if balancer is None:
             balancer = self._balancer
-        node: Any = nodes[0] if len(nodes) == 1 else balancer.pick(nodes, call)
-        if note is not None:
+        node = nodes[0] if len(nodes) == 1 else cast(Node, balancer.pick(nodes, call))
+        if route is not None:
             what = f"{type(balancer).__name__} of {len(nodes)}" if len(nodes) > 1 else "only candidate"
             latency_s = node.statistics.latency_s(now)
             latency = f"latency {latency_s * 1000:.3f} ms" if latency_s else "latency not measured yet"
-            note(
-                now,
-                "balancer",
-                f"{node.address}: {what}; {node.in_flight} in flight, {latency}",
-            )
-        found: Node = node
-        return found
+            route.note(now, "balancer", f"{node.address}: {what}; {node.in_flight} in flight, {latency}")
+        return node
+
+    def _routed(self, nodes: Sequence[Node], call: Call, now: float) -> Sequence[Node]:
+        for router in self._options.routers:
+            name = type(router).__name__
+            routed: Sequence[Any] = router.route(nodes, call)
+            if call.route is not None and len(routed) != len(nodes):
+                left = ", ".join(node.address for node in routed) or "none"
+                call.route.note(now, "router", f"{name} selected {len(routed)} of {len(nodes)} nodes: {left}")
+            if not routed:
+                raise unavailable(
+                    f"{name} excludes all {len(nodes)} nodes of {self._service} for {call.method.path}; "
+                    "check that the router's settings match the labels and versions of the nodes",
+                    {},
+                )
+            nodes = routed
+        return nodes
+
+    def _permitted(self, nodes: Sequence[Node], call: Call, now: float) -> Sequence[Node]:
+        """Return the nodes whose circuit breakers allow a call."""
+        permitted = [node for node in nodes if node.permits(call, now)]
+        if len(permitted) == len(nodes):
+            return nodes
+        if call.route is not None:
+            refused = ", ".join(node.address for node in nodes if not node.permits(call, now))
+            call.route.note(now, "breaker", f"open for {refused}")
+        if not permitted:
+            raise self._all_open(nodes, call, now)
+        return permitted
 
     def by_rules(self, routing: CallRouting, candidates: RuledNodes, call: RuledCall, now: float) -> Node:
         """Select the best of the nodes that the traffic rules permit. Raises RpcError like `narrow`."""

@@ -201,7 +201,6 @@ class Cluster(RetryableHandler):
         if peer is None:
             peer = Peer(endpoint, self.options, self._shared, self._transports, self._peer_changed)
             self._peers[endpoint.address] = peer
-            peer.start()
             self._silence.start(peer.context)
         peer.uses += 1
         return peer
@@ -266,7 +265,7 @@ class Cluster(RetryableHandler):
                 async with contextlib.aclosing(registry.watch(pool.service)) as snapshots:
                     async for snapshot in snapshots:
                         self._report_registry_state(registry)
-                        pool.update(sorted(snapshot, key=_order))
+                        pool.update(frozenset(snapshot))
                 logger.warning(
                     "the registry stopped sending updates for %s; using the last known nodes", pool.service
                 )
@@ -366,8 +365,3 @@ class NodeHook(RetryableHandler):
         finally:
             statistics.in_flight -= waiting
             waiting = 0
-
-
-def _order(known: Registration) -> tuple[str, ...]:
-    """Return a sort key that gives registry entries a deterministic order, even if they share an address."""
-    return known.key, str(known.endpoint), known.version, known.instance

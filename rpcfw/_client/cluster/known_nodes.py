@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import functools
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
@@ -14,11 +15,18 @@ from typing import Any, Protocol
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.fast_path import FastPath
 from rpcfw._client.cluster.handover import Handover
+from rpcfw._client.cluster.membership import Changes, Membership
 from rpcfw._client.cluster.missing_methods import MissingMethods
 from rpcfw._client.cluster.node import Node, WarmingNode
+from rpcfw._client.cluster.node_index import NodeIndex, NodeSet, without
 from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.cluster.pacing import (
+    FAILED_RETRIES_PER_S,
+    FIRST_ATTEMPTS_PER_S,
+    Pacer,
+    in_connection_order,
+)
 from rpcfw._client.cluster.peer import Peer
-from rpcfw._client.cluster.priority import preferred, subset_of_each
 from rpcfw._core.call import Call
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.notifier import Notifier
@@ -72,8 +80,13 @@ class KnownNodes:
         """Initialize an empty set of nodes."""
         self.service = service
         self.nodes: dict[str, Node] = {}
-        self.listed: dict[str, Registration] = {}
-        self._added: set[str] = set()  # the addresses that traffic rules need beyond the subset
+        self._membership = Membership(owner.client_id, owner.options.subset)
+        self.listed = self._membership.listed
+        self._index = NodeIndex()
+        self._changed_nodes: NodeSet = {}  # their entries in the index are out of date
+        # Each service has its own pacers, so that a large one does not delay the others.
+        self._first_attempts = Pacer(FIRST_ATTEMPTS_PER_S)
+        self._retries = Pacer(FAILED_RETRIES_PER_S)
         self._refreshes = 0
         self._owner = owner
         # Returns one of the nodes passed in.
@@ -85,7 +98,6 @@ class KnownNodes:
         self._ready: tuple[Node, ...] = ()
         self._replying: tuple[Node, ...] = ()  # ready nodes that can send replies
         self._stale = True
-        self._has_breakers = owner.options.breaker is not None or owner.options.method_breaker is not None
         # For timers, which would otherwise keep a call's context alive.
         self._context: contextvars.Context | None = None
         self._panicking = False
@@ -102,7 +114,11 @@ class KnownNodes:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self._first_attempts.close()
+        self._retries.close()
         self.nodes.clear()
+        self._changed_nodes.clear()
+        self._index = NodeIndex()
         self._ready = self._replying = ()
         self._closed = True
         self._leave_fast_path()
@@ -110,26 +126,30 @@ class KnownNodes:
 
     def update(self, registrations: Iterable[Registration]) -> None:
         """Update the service's nodes to match the entries that the service registry currently lists."""
-        now, self._known = self._loop.time(), True
-        wanted = self.listed = {registration.endpoint.address: registration for registration in registrations}
-        if self._options.subset is not None:
-            wanted = subset_of_each(wanted, self._owner.client_id, self._options.subset)
-            self._added &= self.listed.keys()
-            wanted |= {address: self.listed[address] for address in sorted(self._added)}
-        for address, registration in wanted.items():
-            node = self.nodes.get(address)
-            if node is None:
-                self._add(registration)
-            elif node.registration != registration or node.unlisted_at is not None:
-                if _restarted(node.registration, registration):
-                    self._forget_statistics_of(node)
-                self._descriptions_changed |= node.registration != registration
-                node.describe(registration)
-                node.unlisted_at = None
-        for address, node in self.nodes.items():
-            if address not in wanted and node.unlisted_at is None:
-                node.unlisted_at = now
+        self._known = True
+        self._change_nodes(self._membership.update(registrations))
+
+    def _change_nodes(self, changes: Changes) -> None:
+        new = []
+        for address, registration in changes.items():
+            if (node := self.nodes.get(address)) is not None:
+                self._relist(node, registration)
+            elif registration is not None:
+                new.append(registration)
+        for registration in in_connection_order(new, self._owner.client_id):
+            self._add(registration)
         self._refresh()
+
+    def _relist(self, node: Node, registration: Registration | None) -> None:
+        self._changed_nodes[node] = None
+        if registration is None:
+            node.unlisted_at = self._loop.time()
+            return
+        if _restarted(node.registration, registration):
+            self._forget_statistics_of(node)
+        self._descriptions_changed |= node.registration != registration
+        node.describe(registration)
+        node.unlisted_at = None
 
     @property
     def is_busy(self) -> bool:
@@ -151,7 +171,8 @@ class KnownNodes:
 
     def changed(self, peer: Peer) -> None:
         """Schedule an update of the nodes that can receive calls, because the state of the server `peer` changed."""
-        if peer.address in self.nodes:
+        if (node := self.nodes.get(peer.address)) is not None:
+            self._changed_nodes[node] = None
             if not peer.up:
                 self._missing.forget(peer.address)
             self._refresh_soon()
@@ -171,12 +192,15 @@ class KnownNodes:
             peer, registration, self._options, self._outlier, self._failed, self._breaker_changed
         )
         self.nodes[peer.address] = node
+        self._changed_nodes[node] = None
+        self._first_attempts.submit(functools.partial(peer.start, self._retries), registration.priority)
         if self._context is None and not peer.one_way:
             self._context = peer.context
         self._emit_event(EventKind.ADDED, peer.address, "")
 
     def _remove(self, node: Node, reason: str) -> None:
         del self.nodes[node.address]
+        self._index.remove(node)
         self._missing.forget(node.address)
         if self._outlier is not None:
             self._apply(self._outlier.forget(node.address))
@@ -188,6 +212,7 @@ class KnownNodes:
         node.reset()
         self._missing.forget(node.address)
         node.ejected = False
+        self._changed_nodes[node] = None
         self._apply(back)
 
     def _refresh_soon(self) -> None:
@@ -208,67 +233,84 @@ class KnownNodes:
         """Recompute which nodes can receive calls, and schedule the next update."""
         # `at` is the time for which this update was scheduled. If the timer fires slightly early, `at` is used as the
         # current time to avoid scheduling the same update twice.
-        now, options, self._stale = max(self._loop.time(), at), self._options, False
+        now = max(self._loop.time(), at)
+        self._stale = False
         self._refreshes += 1
-        for node in list(self.nodes.values()):
-            if node.unlisted_at is not None:
-                stays = node.peer.up and now < node.unlisted_at + options.stale_node_grace_s
-                if not stays:
-                    self._remove(node, "no longer listed in the registry")
-        if self._outlier is not None:
-            for node in self.nodes.values():
-                node.report_successes(now)
-            self._apply(self._outlier.sweep(now))
-        nodes = list(self.nodes.values())
-        up = [node for node in nodes if node.peer.up and self.service not in node.peer.unhealthy]
-        healthy = [node for node in up if not node.ejected]
-        panicking = self._outlier is not None and self._outlier.panicking(len(up), len(healthy))
-        if panicking != self._panicking:
-            self._panicking = panicking
-            text = (
-                "too many nodes are ejected: sending calls to all nodes"
-                if panicking
-                else "ejected nodes are excluded again"
-            )
-            self._emit_event(EventKind.PANIC, "", text)
-        chosen = self._without_stalled(up if panicking or not healthy else healthy, now)
-        chosen = replying = preferred(chosen, nodes, patient=not self._ready)
-        mixed = 0 < sum(node.peer.one_way for node in nodes) < len(nodes)
-        if mixed:
-            replying = tuple(node for node in chosen if not node.peer.one_way)
-        if chosen != self._ready or replying != self._replying or self._descriptions_changed:
-            self._ready, self._replying, self._descriptions_changed = chosen, replying, False
-        if not chosen or mixed or options.routers or self._has_open_breaker():
-            self._leave_fast_path()
-        else:
-            self._owner.fast_paths[self.service] = self._ready, self._pick if len(chosen) > 1 else None
+        self._update_index()
+        self._remove_unlisted(now)
+        self._sweep_outliers(now)
+        self._update_index()
+        usable = self._without_stalled(self._without_ejected(self._index.available()), now)
+        self._set_ready(self._index.preferred(usable, patient=not self._ready))
         self._schedule_refresh(now)
         self._waiting.notify()
 
-    def _without_stalled(self, nodes: Sequence[Node], now: float) -> tuple[Node, ...]:
-        """Filter out unresponsive nodes, and move their pending calls to other nodes."""
-        # If no responsive node supports two-way calls, nothing is moved and all nodes are returned.
-        stalled = [node for node in nodes if node.peer.stalled]
-        if not stalled or all(node.peer.stalled or node.peer.one_way for node in nodes):
-            return tuple(nodes)
+    def _update_index(self) -> None:
+        changed, self._changed_nodes = self._changed_nodes, {}
+        for node in changed | self._index.guarded:  # an open breaker also changes as time passes
+            if self.nodes.get(node.address) is node:
+                self._index.update(node)
+
+    def _remove_unlisted(self, now: float) -> None:
+        for node in [*self._index.unlisted]:
+            if not node.peer.up or now >= self._end_of_grace(node):
+                self._remove(node, "no longer listed in the registry")
+
+    def _end_of_grace(self, node: Node) -> float:
+        assert node.unlisted_at is not None
+        return node.unlisted_at + self._options.stale_node_grace_s
+
+    def _sweep_outliers(self, now: float) -> None:
+        if self._outlier is None or now < self._outlier.next_look():
+            return
+        for node in self.nodes.values():
+            node.report_successes(now)
+        self._apply(self._outlier.sweep(now))
+
+    def _without_ejected(self, nodes: tuple[Node, ...]) -> tuple[Node, ...]:
+        """Filter out ejected nodes, unless too few others would remain."""
+        healthy = without(nodes, self._index.ejected)
+        panicking = self._outlier is not None and self._outlier.panicking(len(nodes), len(healthy))
+        if panicking != self._panicking:
+            self._panicking = panicking
+            if panicking:
+                self._emit_event(
+                    EventKind.PANIC, "", "too many nodes are ejected: sending calls to all nodes"
+                )
+            else:
+                self._emit_event(EventKind.PANIC, "", "ejected nodes are excluded again")
+        return nodes if panicking or not healthy else healthy
+
+    def _without_stalled(self, nodes: tuple[Node, ...], now: float) -> tuple[Node, ...]:
+        """Filter out unresponsive nodes and move their pending calls, if another node can reply."""
+        responsive = without(nodes, self._index.stalled)
+        if len(responsive) == len(nodes) or not without(responsive, self._index.one_way):
+            return nodes
+        stalled = [node for node in nodes if node in self._index.stalled]
         self._handover.take(stalled, self.nodes.values(), now)
-        return tuple(node for node in nodes if not node.peer.stalled)
+        return responsive
+
+    def _set_ready(self, ready: tuple[Node, ...]) -> None:
+        """Set the nodes that receive calls, and use the fast path if any of them can take any call."""
+        is_mixed = 0 < len(self._index.one_way) < len(self.nodes)
+        replying = without(ready, self._index.one_way) if is_mixed else ready
+        # Balancers keep their state for as long as they receive the same sequence.
+        if ready != self._ready or replying != self._replying or self._descriptions_changed:
+            self._ready, self._replying, self._descriptions_changed = ready, replying, False
+        has_open_breaker = len(without(ready, self._index.guarded)) < len(ready)
+        if not ready or is_mixed or self._options.routers or has_open_breaker:
+            self._leave_fast_path()
+        else:
+            self._owner.fast_paths[self.service] = self._ready, self._pick if len(ready) > 1 else None
 
     def _leave_fast_path(self) -> None:
         self._owner.fast_paths.pop(self.service, None)
-
-    def _has_open_breaker(self) -> bool:
-        return self._has_breakers and any(node.guarded for node in self._ready)
 
     def _schedule_refresh(self, now: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        due_times = [
-            node.unlisted_at + self._options.stale_node_grace_s
-            for node in self.nodes.values()
-            if node.unlisted_at is not None
-        ]
+        due_times = [self._end_of_grace(node) for node in self._index.unlisted]
         if self._outlier is not None and self.nodes:
             due_times.append(self._outlier.next_look())
         at = min(due_times, default=math.inf)
@@ -283,6 +325,7 @@ class KnownNodes:
             if node is None or node.ejected == decision.ejected:
                 continue
             node.set_ejected(now, decision.ejected)
+            self._changed_nodes[node] = None
             kind = EventKind.EJECTED if decision.ejected else EventKind.RETURNED
             self._emit_event(kind, node.address, decision.why)
 
@@ -299,6 +342,7 @@ class KnownNodes:
     def _breaker_changed(self, node: Node, method: str, what: str) -> None:
         about = f"for {method}: {what}" if method else what
         self._emit_event(EventKind.BREAKER, node.address, about)
+        self._changed_nodes[node] = None
         self._refresh_soon()
 
     def _emit_event(self, kind: EventKind, address: str, reason: str) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 from rpcfw._client.channels import Services, channel_to
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.cluster.pacing import Pacer
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.backoff import Backoff
@@ -32,6 +33,8 @@ logger = get_logger("rpcfw.cluster")
 
 _NUMBERS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
+_MAX_DEMOTION_S = 60.0
+"""The most that a retry is moved back in the queue because its server has been down for long."""
 _MAX_NAMES = 64
 """The maximum number of unhealthy service names to read from a heartbeat."""
 
@@ -86,21 +89,25 @@ class Peer:
         self._first_backoff_s = shared.options.first_backoff_s
         self._started_at = -math.inf
         self._woke_at = -math.inf  # when this process resumed after a pause
+        self._failing_since: float | None = None  # the first attempt since the last connection
         self._close_reason = ""  # why the last connection closed, while reconnecting
         self._wakeup: asyncio.Future[float] | None = None
         self._keeping: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
+    def start(self, retries: Pacer) -> bool:
         """Start a background task that keeps the peer connected until `close` or `leave` is called.
 
-        Call this method only once.
+        Returns False if it is already running, or if the peer needs no connection.
         """
-        if isinstance(self.channel, Channel):
-            loop = asyncio.get_running_loop()
-            # Use the peer's own context, because the task outlives the first call.
-            self._keeping = loop.create_task(
-                self._keep_connected(self.channel), name=f"rpcfw peer {self.address}", context=self.context
-            )
+        if self._keeping is not None or not self.uses or not isinstance(self.channel, Channel):
+            return False
+        # Use the peer's own context, because the task outlives the first call.
+        self._keeping = asyncio.get_running_loop().create_task(
+            self._keep_connected(self.channel, retries),
+            name=f"rpcfw peer {self.address}",
+            context=self.context,
+        )
+        return True
 
     def warmth(self, now: float) -> float:
         """Return the factor by which the server's load balancing weight is scaled while it warms up.
@@ -165,12 +172,12 @@ class Peer:
             keeping.cancel()
             await asyncio.wait([keeping])
 
-    async def _keep_connected(self, channel: Channel) -> None:
+    async def _keep_connected(self, channel: Channel, retries: Pacer) -> None:
         """Keep the server connected and exchange heartbeats, reconnecting with exponential backoff."""
         loop, longest_s, short = asyncio.get_running_loop(), self._options.max_backoff_s, 0
         while True:
             try:
-                connection = await channel.connected()
+                connection = await self._connect(channel, retries)
                 came_at = loop.time()
                 self.attempted = True
                 if connection.usable:
@@ -195,6 +202,24 @@ class Peer:
                 backoff = Backoff(self._first_backoff_s, longest_s, 1.6, self._rng, jitter=(0.8, 1.2))
                 wait_s = backoff.delay_s(short - 1)
             await asyncio.sleep(wait_s)
+
+    async def _connect(self, channel: Channel, retries: Pacer) -> PooledConnection:
+        """Return a connection. Every attempt but the first waits for its turn."""
+        now = asyncio.get_running_loop().time()
+        # A server that has just gone down is the most likely to return, so it overtakes those that died earlier.
+        if self._failing_since is None:
+            self._failing_since = now
+            rank = -math.inf
+        else:
+            rank = now + min(now - self._failing_since, _MAX_DEMOTION_S)
+        is_retry = self.attempted and not channel.connections
+        if is_retry:
+            await retries.turn(rank)
+        connection = await channel.connected()
+        self._failing_since = None
+        if is_retry:
+            retries.refund()  # so that a fleet recovers quickly from a network partition
+        return connection
 
     async def _exchange_heartbeats(self, channel: Channel, connection: PooledConnection) -> None:
         """Exchange heartbeats until the connection stops accepting calls. Any received data counts as a heartbeat."""

@@ -19,7 +19,7 @@ from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
 from rpcfw._client.cluster.missing_methods import Reroute
 from rpcfw._client.cluster.node import Node
-from rpcfw._client.cluster.priority import active_priority, subset_of_each
+from rpcfw._client.cluster.priority import active_priority
 from rpcfw._core.call import Call, CallRouting, Recover, RuledCall
 from rpcfw._core.call_route import CallRoute, ExactRoute, Outcomes
 from rpcfw._core.items import Items
@@ -29,6 +29,7 @@ from rpcfw.balancer import ClockAware
 from rpcfw.detector import EjectionDecision
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
+from rpcfw.registry import Registration
 
 _MAX_LISTED_NODES = 5
 """The maximum number of nodes listed in an error message."""
@@ -120,10 +121,22 @@ class Pool(KnownNodes):
         return servers, {node.address for node in nodes}
 
     async def _try_all(self, call: Call, deadline: float) -> None:
-        wait = Wait(self._loop, math.inf if self._waits(call) else self._options.wait_s, deadline)
-        in_time = not wait.is_over()
-        while in_time and not self._all_tried(call) and not self._closed:
-            in_time = await self._waiting.changes_before(wait.ends_at) or not wait.is_over()
+        wait = self._wait_for(call, deadline)
+        while not self._all_tried(call) and not self._closed:
+            if wait.is_over() and not self._extend(wait):
+                return
+            await self._waiting.changes_before(wait.ends_at)
+
+    def _wait_for(self, call: Call, deadline: float) -> Wait:
+        return Wait(self._loop, math.inf if self._waits(call) else self._options.wait_s, deadline)
+
+    def _extend(self, wait: Wait) -> bool:
+        """Restart a wait if the client has not yet tried all nodes. Return whether any time is left."""
+        return self._has_untried_nodes() and wait.restart()
+
+    def _has_untried_nodes(self) -> bool:
+        """Return whether first connection attempts are queued, or were queued and may still be in progress."""
+        return self._first_attempts.had_queue(self._options.attempt_s) and bool(self._index.connecting())
 
     def _all_tried(self, call: Call) -> bool:
         if self._waits(call) and not any(node.peer.up for node in self.nodes.values()):
@@ -140,45 +153,72 @@ class Pool(KnownNodes):
 
     async def _choose(self, call: Call) -> Node:
         """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
-        route, is_noted = call.route, False
-        wait = Wait(self._loop, math.inf if self._waits(call) else self._options.wait_s, call.deadline)
-        in_time, halfway = not wait.is_over(), (self._loop.time() + call.deadline) / 2
+        wait = self._wait_for(call, call.deadline)
+        in_time = not wait.is_over()
+        halfway = (self._loop.time() + call.deadline) / 2
+        is_noted = False
         while True:
             now = self._loop.time()
-            self._refresh_stale()
-            nodes: Sequence[Node] = self._ready if call.method.oneway else self._replying
-            if route is not None and route.pinned is not None:
-                # Use the node even if it is ejected, because the call cannot go anywhere else.
-                node = self.nodes.get(route.pinned)
-                nodes = [node] if node is not None and node.peer.up else []
-            elif nodes and isinstance(call, RuledCall) and call.rules.routing is not None:
-                if now >= halfway and not call.rules.routing.forces_canary:
-                    call = msgspec.structs.replace(call, draw=100.0)  # stop waiting for the canary to connect
-                if (node := self._by_rules(nodes, call, now, may_wait=in_time)) is not None:
-                    return node
-                nodes = []
-            if self._missing and call.method.path in self._missing and nodes and not (route and route.pinned):
-                if (node := self._node_with_method(nodes, call, now)) is not None:
-                    return node
-                if in_time and any(node.peer.is_connecting for node in self.nodes.values()):
-                    nodes = []
-            if nodes:
-                return nodes[0] if type(route) is ExactRoute else self._choice.narrow(nodes, call, now)
-            if self._closed:
-                raise unavailable("this client was closed", {"waited_s": 0.0})
-            if route is not None and route.redirects and self._is_target_unreachable(route):
-                raise self._pinned_node_error(call, route)
-            if not in_time:
-                if route is None or route.pinned is None:
-                    raise self._no_node_error(call)
-                raise self._pinned_node_error(call, route)
-            if route is not None and not is_noted:
+            if now >= halfway:
+                call = _without_canary(call)
+            if (node := self._choose_now(call, now, may_wait=in_time)) is not None:
+                return node
+            self._check_may_wait(call, in_time=in_time or self._extend(wait))
+            if call.route is not None and not is_noted:
                 is_noted = True
-                route.note(now, "cluster", f"waiting for a node: {route.pinned or self._no_node_reason()}")
-            ends_at = (
-                min(halfway, wait.ends_at) if now < halfway and isinstance(call, RuledCall) else wait.ends_at
-            )
+                call.route.note(
+                    now, "cluster", f"waiting for a node: {call.route.pinned or self._no_node_reason()}"
+                )
+            ends_at = wait.ends_at
+            if now < halfway and isinstance(call, RuledCall):
+                ends_at = min(halfway, ends_at)
             in_time = await self._waiting.changes_before(ends_at) or not wait.is_over()
+
+    def _choose_now(self, call: Call, now: float, *, may_wait: bool) -> Node | None:
+        """Return the node for a call, or None if the call should wait."""
+        self._refresh_stale()
+        if call.route is not None and call.route.pinned is not None:
+            return self._pinned_node(call.route.pinned, call, now)
+        nodes = self._ready if call.method.oneway else self._replying
+        if not nodes:
+            return None
+        try:
+            return self._best_of(nodes, call, now, may_wait=may_wait)
+        except RpcError:
+            if self._has_untried_nodes() and may_wait:
+                return None  # the routers may accept one of those
+            raise
+
+    def _pinned_node(self, address: str, call: Call, now: float) -> Node | None:
+        """Return the node at an address even if it is ejected, because the call cannot go anywhere else."""
+        node = self.nodes.get(address)
+        if node is None:
+            return None
+        if not node.peer.up:
+            node.peer.start(self._retries)  # without waiting for its turn
+            return None
+        return node if type(call.route) is ExactRoute else self._choice.narrow([node], call, now)
+
+    def _best_of(self, nodes: Sequence[Node], call: Call, now: float, *, may_wait: bool) -> Node | None:
+        if isinstance(call, RuledCall) and call.rules.routing is not None:
+            return self._by_rules(nodes, call, now, may_wait=may_wait)
+        if self._missing and call.method.path in self._missing:
+            if (node := self._node_with_method(nodes, call, now)) is not None:
+                return node
+            if may_wait and self._index.connecting():
+                return None
+        return nodes[0] if type(call.route) is ExactRoute else self._choice.narrow(nodes, call, now)
+
+    def _check_may_wait(self, call: Call, *, in_time: bool) -> None:
+        """Raise `RpcError` unless a call without a node should keep waiting."""
+        route = call.route
+        if self._closed:
+            raise unavailable("this client was closed", {"waited_s": 0.0})
+        if route is not None and route.pinned is not None:
+            if not in_time or (route.redirects and self._is_target_unreachable(route)):
+                raise self._pinned_node_error(call, route)
+        elif not in_time:
+            raise self._no_node_error(call)
 
     def _by_rules(self, ready: Sequence[Node], call: RuledCall, now: float, *, may_wait: bool) -> Node | None:
         """Return the node for a call that has routing rules, or None if the call should wait."""
@@ -187,7 +227,7 @@ class Pool(KnownNodes):
             others = [
                 each
                 for address, each in self.listed.items()
-                if address not in self.nodes and address not in self._added
+                if address not in self.nodes and address not in self._membership.extra
             ]
             new, old = RuledNodes(self.nodes.values(), others, ready, *key), self._ruled.get(key)
             self._ruled = {
@@ -215,30 +255,18 @@ class Pool(KnownNodes):
     def _expects_better(self, routing: CallRouting, nodes: RuledNodes, call: RuledCall) -> bool:
         """Return whether a call should wait for a node. Extends the subset if only other nodes satisfy the rules."""
         permitted, ignored, is_forced = routing.permitted(nodes.reachable, nodes.known, call)
-        if connecting := [node for node in self.nodes.values() if node.peer.is_connecting]:
+        if connecting := self._index.connecting():
             lowest = min(node.registration.priority for node in permitted)
             return (
                 bool(ignored)
                 or not nodes.has_method(permitted)
                 or any(node.registration.priority < lowest for node in connecting)
             )
-        if ignored and nodes.wider and (size := self._options.subset):
-            found, still_ignored, _ = routing.permitted(nodes.wider, nodes.known, call)
-            wanted = {each.endpoint.address: each for each in found if not isinstance(each, Node)}
-            if still_ignored >= ignored:  # only a connection reveals a version that the registry lacks
-                others = (
-                    each for each in nodes.wider if routing.uses_versions and not isinstance(each, Node)
-                )
-                wanted = {
-                    each.endpoint.address: each
-                    for each in others
-                    if not (each.version or each.endpoint.is_grpc)
-                }
-            if wanted:
-                self._added |= subset_of_each(wanted, self._owner.client_id, size).keys()
-                self.update([*self.listed.values()])
-                self._refresh_soon()  # another service may already have connected to them
-                return True
+        size = self._options.subset
+        if ignored and size and (candidates := _outside_subset(routing, nodes, call, ignored)):
+            self._change_nodes(self._membership.extend(candidates, size))
+            self._refresh_soon()  # another service may already have connected to them
+            return True
         # A call keeps its rules, so it must not wait forever for a rule that the operator may remove.
         is_bounded = call.deadline < math.inf or not self._waits(call)
         return is_forced and is_bounded and not routing.permitted(nodes.known, nodes.known, call)[2]
@@ -297,6 +325,33 @@ class Pool(KnownNodes):
         return unavailable(message, {})
 
 
+def _without_canary(call: Call) -> Call:
+    """Return a call that no longer waits for a canary to connect, unless a rule forces that."""
+    if (
+        isinstance(call, RuledCall)
+        and call.rules.routing is not None
+        and not call.rules.routing.forces_canary
+    ):
+        return msgspec.structs.replace(call, draw=100.0)
+    return call
+
+
+def _outside_subset(
+    routing: CallRouting, nodes: RuledNodes, call: RuledCall, ignored: int
+) -> list[Registration]:
+    """Return the entries that may satisfy more rules than the subset, whose penalty for unmet rules is `ignored`."""
+    if not nodes.wider:
+        return []
+    found, still_ignored, _ = routing.permitted(nodes.wider, nodes.known, call)
+    if still_ignored < ignored:
+        return [each for each in found if not isinstance(each, Node)]
+    if not routing.uses_versions:
+        return []
+    # Only a native connection reveals a version that the registry lacks.
+    others = (each for each in nodes.wider if not isinstance(each, Node))
+    return [each for each in others if not each.version and not each.endpoint.is_grpc]
+
+
 def _waited_until_deadline(reason: str) -> RpcError:
     message = f"wait_for_ready is set, and the deadline expired; {reason}"
     error = RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
@@ -327,5 +382,11 @@ class Wait:
         now = self._loop.time()
         if self._again and now - self.ends_at > LATE_S:
             self._again = False
-            self.ends_at = min(self._deadline, now + self._wait_s)
+            self.restart()
         return now >= self.ends_at
+
+    def restart(self) -> bool:
+        """Start the wait again, and return whether any time is left."""
+        now = self._loop.time()
+        self.ends_at = min(self._deadline, now + self._wait_s)
+        return now < self.ends_at

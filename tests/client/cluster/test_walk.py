@@ -66,6 +66,10 @@ class MadeUpPeer:
         finally:
             self.open.remove(ending)
 
+    def start(self, retries: object) -> bool:
+        """The walk decides when it is connected."""
+        return False
+
     def warmth(self, now: float) -> float:
         """All of it."""
         return 1.0

@@ -1,0 +1,106 @@
+"""Limits how fast a client connects to the nodes of a service.
+
+Thousands of simultaneous handshakes delay each other until all of them time out. Retrying thousands of dead nodes at
+the usual backoff takes a whole core. Small clusters fit into the initial burst, and never wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import functools
+import heapq
+import itertools
+import math
+import random
+from collections.abc import Callable, Sequence
+
+from rpcfw.registry import Registration
+
+BURST = 100
+FIRST_ATTEMPTS_PER_S = 500
+FAILED_RETRIES_PER_S = 100
+_TICK_S = 0.05
+
+Start = Callable[[], bool]
+"""Starts a connection attempt. It returns False if the attempt is no longer needed."""
+
+
+class Pacer:
+    """A token bucket that starts up to `BURST` attempts at once, and queues the others."""
+
+    def __init__(self, attempts_per_s: int) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._attempts_per_s = attempts_per_s
+        self._tokens = float(BURST)
+        self._filled_at = self._loop.time()
+        self._queue: list[tuple[float, int, Start]] = []
+        self._queued_at = -math.inf
+        self._arrivals = itertools.count()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def had_queue(self, within_s: float) -> bool:
+        """Return whether an attempt is waiting, or had to wait in the last `within_s` seconds."""
+        return bool(self._queue) or self._loop.time() < self._queued_at + within_s
+
+    def submit(self, start: Start, rank: float) -> None:
+        """Start an attempt now, or when its turn comes. Lower ranks go first."""
+        heapq.heappush(self._queue, (rank, next(self._arrivals), start))
+        if self._timer is None:
+            self._run(self._loop.time() - self._filled_at)
+
+    async def turn(self, rank: float) -> None:
+        """Wait until an attempt may start. Lower ranks go first."""
+        allowed: asyncio.Future[None] = self._loop.create_future()
+        self.submit(functools.partial(_allow, allowed), rank)
+        await allowed
+
+    def refund(self) -> None:
+        """Do not count an attempt toward the rate."""
+        self._tokens += 1
+
+    def close(self) -> None:
+        """Drop the waiting attempts."""
+        self._queue.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _run(self, elapsed_s: float) -> None:
+        self._timer = None
+        self._filled_at = self._loop.time()
+        self._tokens = min(BURST, self._tokens + elapsed_s * self._attempts_per_s)
+        while self._queue and self._tokens >= 1:
+            _, _, start = heapq.heappop(self._queue)
+            if start():
+                self._tokens -= 1
+        if self._queue:
+            self._queued_at = self._filled_at
+            # A late timer earns no extra tokens, so a busy client connects more slowly.
+            self._timer = self._loop.call_later(_TICK_S, self._run, _TICK_S, context=contextvars.Context())
+
+
+def _allow(allowed: asyncio.Future[None]) -> bool:
+    if allowed.cancelled():
+        return False
+    allowed.set_result(None)
+    return True
+
+
+def in_connection_order(registrations: Sequence[Registration], client_id: str) -> Sequence[Registration]:
+    """Return new registrations in the order in which a client connects to them.
+
+    Each client has its own order, so that clients that start together do not all load the same nodes. One node of each
+    priority, version, zone and tag comes first, so that routers have a choice from the start.
+    """
+    if len(registrations) <= BURST:
+        return registrations
+    first_of_kind: dict[tuple[object, ...], Registration] = {}
+    others = []
+    for registration in random.Random(client_id).sample(registrations, len(registrations)):
+        labels = registration.endpoint.labels
+        kind = registration.priority, registration.version, labels.get("zone"), labels.get("tag")
+        if kind in first_of_kind:
+            others.append(registration)
+        else:
+            first_of_kind[kind] = registration
+    return [*first_of_kind.values(), *others]

@@ -1,0 +1,149 @@
+"""A client of a large service connects at a bounded rate, and its calls do not suffer from that."""
+
+import asyncio
+
+import pytest
+
+import rpcfw
+from rpcfw._client.cluster import known_nodes, pacing
+from rpcfw.middleware import Broadcast
+from rpcfw.registry import StaticRegistry
+from rpcfw.router import ByTag
+from rpcfw.transport import MemoryTransport
+from tests.client.cluster.fleet import Desk
+from tests.protocols.calls.virtual import virtual_time
+
+URLS = [f"mem://n{number}" for number in range(100)]
+
+
+@pytest.fixture(autouse=True)
+def low_rates(monkeypatch):
+    """Make 100 nodes take as long as 2,500 would."""
+    monkeypatch.setattr(pacing, "BURST", 4)
+    monkeypatch.setattr(known_nodes, "FIRST_ATTEMPTS_PER_S", 20)
+    monkeypatch.setattr(known_nodes, "FAILED_RETRIES_PER_S", 4)
+
+
+class Network(MemoryTransport):
+    def __init__(self):
+        super().__init__()
+        self.attempts = []
+
+    async def connect(self, endpoint, receiver):
+        self.attempts.append(endpoint.address)
+        return await super().connect(endpoint, receiver)
+
+    def serve(self, urls, name="a"):
+        return rpcfw.serve(Desk(name), listen=urls, transports={"mem": self})
+
+    def client(self, listed=URLS, **options):
+        return rpcfw.connect(StaticRegistry(listed), transports={"mem": self}, retry=None, **options)
+
+
+@virtual_time
+async def test_the_first_call_does_not_wait_for_the_other_nodes():
+    network = Network()
+    async with network.serve(URLS), network.client() as client:
+        await client.stub(Desk).who()
+        assert len(network.attempts) == 4
+        await asyncio.sleep(1.01)
+        assert len(network.attempts) == 24
+        await client.ready(Desk, nodes=100)
+    assert sorted(network.attempts) == sorted(URLS)
+
+
+@virtual_time
+async def test_clients_connect_in_different_orders():
+    networks = [Network(), Network()]
+    for network in networks:
+        async with network.client() as client:
+            client.watch(Desk)
+            await asyncio.sleep(1)
+    assert networks[0].attempts[:10] != networks[1].attempts[:10]
+
+
+@virtual_time
+async def test_a_call_waits_until_all_nodes_were_tried():
+    network = Network()
+    async with network.client() as client:
+        with pytest.raises(rpcfw.RpcError, match="no server is reachable"):
+            await client.stub(Desk).who()
+    assert set(network.attempts) == set(URLS)
+
+
+@virtual_time
+async def test_dead_nodes_are_all_retried_at_a_bounded_rate():
+    network = Network()
+    async with network.client() as client:
+        client.watch(Desk)
+        await asyncio.sleep(120)
+        network.attempts.clear()
+        await asyncio.sleep(30)
+    assert len(network.attempts) <= 4 * 30 + 1
+    assert set(network.attempts) == set(URLS)
+
+
+@virtual_time
+async def test_a_restarted_node_overtakes_those_that_died_earlier():
+    network = Network()
+    async with network.client() as client:
+        async with network.serve(URLS[0]):
+            await client.ready(Desk)
+            await asyncio.sleep(120)
+        await asyncio.sleep(1)
+        async with network.serve(URLS[0], "restarted"):
+            assert await client.stub(Desk).who() == "restarted"
+
+
+@virtual_time
+async def test_successful_retries_do_not_count_toward_the_rate():
+    network = Network()
+    async with network.client() as client:
+        client.watch(Desk)
+        await asyncio.sleep(10)
+        async with network.serve(URLS):
+            await asyncio.sleep(3)
+            assert all(node.available for node in client.nodes)
+
+
+@virtual_time
+async def test_a_pinned_call_does_not_wait_for_its_turn():
+    network = Network()
+    async with network.serve(URLS), network.client() as client:
+        for url in URLS[:10]:
+            await rpcfw.with_options(client.stub(Desk), route=rpcfw.CallRoute(pinned=url)).who()
+        assert len(network.attempts) <= 14
+
+
+@virtual_time
+async def test_a_broadcast_reaches_every_node():
+    network = Network()
+    async with network.serve(URLS), network.client(middleware=[Broadcast("tests.Desk.who")]) as client:
+        await client.stub(Desk).who()
+        assert [node.statistics.successes for node in client.nodes] == [1] * 100
+
+
+@pytest.mark.parametrize(("label", "fallback", "others"), [("tag", True, 100), ("shard", False, 30)])
+@virtual_time
+async def test_a_router_finds_the_only_node_with_a_label(label, fallback, others):
+    network = Network()
+    cluster = rpcfw.ClusterOptions(routers=[ByTag(label=label, fallback=fallback)])
+    async with (
+        network.serve(URLS),
+        network.serve("mem://blue", "blue"),
+        network.client([*URLS[:others], f"mem://blue?{label}=blue"], cluster=cluster) as client,
+    ):
+        assert await rpcfw.with_options(client.stub(Desk), metadata={"tag": "blue"}).who() == "blue"
+
+
+@virtual_time
+async def test_a_large_service_does_not_delay_a_small_one_on_the_same_servers():
+    @rpcfw.service("tests.Large")
+    class Large:
+        async def get(self) -> None: ...
+
+    network = Network()
+    async with network.serve(URLS), network.client({"tests.Large": URLS, "tests.Desk": URLS[:3]}) as client:
+        await client.ready(Large)
+        await client.ready(Desk, nodes=3)
+        assert len(network.attempts) <= 7
