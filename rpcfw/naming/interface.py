@@ -16,6 +16,8 @@ REGISTRY = "rpcfw.Registry"
 DEFAULT_PORT = 7400
 LEASE_S = 10.0
 """The default time for which a registration remains after its server has died."""
+ACCEPTS_CHANGES = "rpcfw-registry-changes"
+"""The metadata key with which a watcher asks for changes instead of complete lists. Older registries ignore it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -104,6 +106,8 @@ class Snapshot:
         registrations: the registrations, or None if the client already has this revision.
         is_alone: whether this member of a replicated registry has lost contact with the others, so its data may be
             stale.
+        removed: None if `registrations` is the complete list. Otherwise, the addresses that were removed since the
+            stream's previous item, and `registrations` only has the new and changed entries.
     """
 
     revision: int
@@ -111,6 +115,7 @@ class Snapshot:
     settling_s: float
     registrations: list[Listed] | None
     is_alone: bool = False
+    removed: list[str] | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -174,7 +179,8 @@ class NameService(Protocol):
     def watch(self, service: str, run: str = "", revision: int = -1) -> AsyncIterator[Snapshot]:
         """Yield all registrations of a service, immediately and after each change. Changes may be combined.
 
-        To resume a watch without receiving the same list again, pass the last `run` and `revision` that you saw.
+        To resume a watch without receiving the same list again, pass the last `run` and `revision` that you saw. To
+        receive only the changes after the first list, send the metadata `rpcfw-registry-changes`.
         """
         ...
 

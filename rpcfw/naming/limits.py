@@ -5,9 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable
 
-import rpcfw.registry  # noqa: F401  # before its submodules, or threads can deadlock
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
 MAX_NAME = 200
 """The longest name of a binding or a service, in characters."""
@@ -30,7 +28,7 @@ class RegistryLimits:
     """
 
     max_registrations: int = 20_000
-    max_per_service: int = MAX_REGISTRATIONS
+    max_per_service: int = 4096
     max_service_bytes: int = 8 * 1024 * 1024
     max_names: int = 2_000
     max_leases: int = 20_000

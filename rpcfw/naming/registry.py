@@ -25,7 +25,7 @@ from rpcfw.naming.address import endpoints_of
 from rpcfw.naming.desired_state import DesiredEntry, DesiredState
 from rpcfw.naming.interface import NameService, Refusal
 from rpcfw.naming.replica import RegistryReplica
-from rpcfw.naming.view import Entries, View
+from rpcfw.naming.view import Entries, EntryChanges, View
 from rpcfw.registry import Registration
 from rpcfw.registry.lease_keeper import LEAVING_S
 from rpcfw.registry.remote import TIMEOUT_S, Problems, bytes_of
@@ -344,7 +344,7 @@ class NamingRegistry:
         self,
         replica: RegistryReplica,
         service: str,
-        entries: Entries | None,
+        entries: Entries | EntryChanges | None,
         settled_at: float,
         is_alone: bool,
     ) -> None:

@@ -16,11 +16,12 @@ from typing import Any, Protocol
 
 from rpcfw._client.client import Client
 from rpcfw._core.text.logs import get_logger
+from rpcfw._protocols.calls.stub import with_options
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
 from rpcfw.naming.desired_state import DesiredState, Shard
-from rpcfw.naming.interface import LEASE_S, Granted, NameService, Refusal, Snapshot, Terms
-from rpcfw.naming.view import Entries
+from rpcfw.naming.interface import ACCEPTS_CHANGES, LEASE_S, Granted, NameService, Refusal, Snapshot, Terms
+from rpcfw.naming.view import Entries, EntryChanges
 from rpcfw.registry.lease_keeper import RENEWALS_PER_LEASE
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import EntryReader, Tasks, store_backoff, wait_until
@@ -42,7 +43,7 @@ class ReplicaObserver(Protocol):
         self,
         replica: RegistryReplica,
         service: str,
-        entries: Entries | None,
+        entries: Entries | EntryChanges | None,
         settled_at: float,
         is_alone: bool,
     ) -> None:
@@ -339,7 +340,8 @@ class RegistryReplica:
         backoff, reader = store_backoff(self._rng), _SnapshotReader(self.address, service)
 
         async def read() -> None:
-            stream = self.stub.watch(service, self._run, reader.revision)
+            stub = with_options(self.stub, metadata={ACCEPTS_CHANGES: "1"})
+            stream = stub.watch(service, self._run, reader.revision)
             async with contextlib.aclosing(stream) as snapshots:  # type: ignore[type-var]
                 async for snapshot in snapshots:
                     backoff.reset()
@@ -355,7 +357,7 @@ class RegistryReplica:
 
 
 class _SnapshotReader:
-    """Parses the server lists that a registry sends for one service, caching the registrations it has seen.
+    """Parses the server lists that a registry sends for one service.
 
     Args:
         address: the registry's address, for log messages.
@@ -369,28 +371,24 @@ class _SnapshotReader:
         self.revision = -1
         self._service = service
         self._reader = EntryReader(address)
-        self._known: dict[str, Registration] = {}
 
-    def read(self, snapshot: Snapshot, now: float) -> dict[str, tuple[Registration, float]] | None:
-        """Parse a list of servers received from a registry, or return None if the list is unchanged.
-
-        The result maps each address to its registration and the registration time on the event loop's clock.
-        """
+    def read(self, snapshot: Snapshot, now: float) -> Entries | EntryChanges | None:
+        """Parse a list of servers or the changes to it. Return None if the list is unchanged."""
         self.revision = snapshot.revision
         if snapshot.registrations is None:
             return None
         entries: dict[str, tuple[Registration, float]] = {}
-        known: dict[str, Registration] = {}
+        invalid = []
         for listed in snapshot.registrations:
-            text = listed.registration
-            registration = self._known.get(text) or self._reader.read(
-                self._service, f"{self._service}/{listed.address}", text.encode()
-            )
-            if registration is not None:
-                known[text] = registration
+            key = f"{self._service}/{listed.address}"
+            registration = self._reader.read(self._service, key, listed.registration.encode())
+            if registration is None:
+                invalid.append(listed.address)
+            else:
                 entries[listed.address] = registration, now - (snapshot.now - listed.put_at)
-        self._known = known
-        return entries
+        if snapshot.removed is None:
+            return entries
+        return EntryChanges(entries, snapshot.removed + invalid)
 
 
 async def _for_each(shards: Collection[Shard], send: Callable[[Shard], Coroutine[Any, Any, None]]) -> None:

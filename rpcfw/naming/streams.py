@@ -13,9 +13,10 @@ import dataclasses
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 
+from rpcfw._core.call import serving
 from rpcfw._core.runtime.notifier import KeyedNotifier
 from rpcfw.errors import Code, RpcError
-from rpcfw.naming.interface import Snapshot, Terms
+from rpcfw.naming.interface import ACCEPTS_CHANGES, Snapshot, Terms
 from rpcfw.naming.limits import MAX_NAME, RegistryLimits, check_words
 from rpcfw.naming.requests import client_of_call
 from rpcfw.naming.table import LeaseTable
@@ -72,16 +73,28 @@ class Streams:
         Changes are combined into one update if they occur within 50 ms or if the client reads slowly.
         """
         check_words("service", [service], MAX_NAME)
-        known, refreshed = revision if run == self._run else -1, -1
+        call = serving()
+        accepts_changes = call is not None and ACCEPTS_CHANGES in call.metadata
+        known = revision if run == self._run else -1
+        refreshed = -1
+        may_send_changes = False
         with self._opened():
             while not self.ended:
                 status, current = self._status(), table.revision(service)
-                if (current, self._refreshed) == (known, refreshed):
+                if refreshed != self._refreshed:
+                    # A client derives the age of an entry from the status that came with it, so resend all entries.
+                    may_send_changes = False
+                elif current == known:
                     await self._notifier.next_change(service)
                     continue
-                listed = None if current == known else table.listed(service)
+                listed = removed = None
+                if may_send_changes and (changes := table.changes_since(service, known)):
+                    listed, removed = changes
+                elif current != known:
+                    listed = table.listed(service)
+                    may_send_changes = accepts_changes
                 known, refreshed = current, self._refreshed
-                yield Snapshot(current, status.now, status.settling_s, listed, status.is_alone)
+                yield Snapshot(current, status.now, status.settling_s, listed, status.is_alone, removed)
                 await asyncio.sleep(_GAP_S)
 
     def wake(self, service: str) -> None:

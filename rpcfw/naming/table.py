@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
 
 from rpcfw.errors import Code, RpcError
@@ -46,6 +46,8 @@ class ServiceEntries:
     size: int = 0
     revision: int = 0
     listed: list[Listed] | None = None
+    history: deque[tuple[int, str]] = dataclasses.field(default_factory=deque)
+    """The latest changes, each as the revision before it and the address that changed."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -99,6 +101,18 @@ class LeaseTable:
         if of_service.listed is None:
             of_service.listed = [listed for listed, _ in of_service.entries.values()]
         return of_service.listed
+
+    def changes_since(self, service: str, revision: int) -> tuple[list[Listed], list[str]] | None:
+        """Return the new or changed registrations and the removed addresses, or None if the revision is too old."""
+        of_service = self._by_service.get(service, ServiceEntries())
+        changed: dict[str, tuple[Listed, Lease] | None] = {}
+        for revision_before, address in reversed(of_service.history):
+            changed[address] = of_service.entries.get(f"{service}/{address}")
+            if revision_before == revision:
+                listed = [entry[0] for entry in changed.values() if entry is not None]
+                removed = [address for address, entry in changed.items() if entry is None]
+                return listed, removed
+        return None
 
     def services(self) -> list[str]:
         """Return the sorted names of the services that have registrations."""
@@ -267,7 +281,10 @@ class LeaseTable:
         if of_service is None:
             return ""
         if entry is None and len(of_service.entries) >= bounds.max_per_service:
-            return f"the service has reached the limit of {bounds.max_per_service:,} registrations"
+            return (
+                f"the service has reached the limit of {bounds.max_per_service:,} registrations; "
+                "raise it with `rpcfw registry --limit max_per_service=NUMBER`"
+            )
         before = len(entry[0].registration) if entry is not None else 0
         if of_service.size + size - before > bounds.max_service_bytes:
             return f"the service's registrations would exceed the limit of {bounds.max_service_bytes:,} bytes"
@@ -282,7 +299,7 @@ class LeaseTable:
         of_service.size += len(text)
         of_service.listed = None
         if before is None or before[0].registration != text:
-            self._next_revision(registration.service, of_service)
+            self._next_revision(registration, of_service)
 
     def _forget(self, lease: Lease, key: str) -> None:
         """Remove a registration from a lease."""
@@ -298,12 +315,15 @@ class LeaseTable:
         of_service.listed = None
         if not of_service.entries:
             del self._by_service[service]
-        self._next_revision(service, of_service)
+        self._next_revision(registration, of_service)
 
-    def _next_revision(self, service: str, of_service: ServiceEntries) -> None:
+    def _next_revision(self, changed: Registration, of_service: ServiceEntries) -> None:
+        of_service.history.append((of_service.revision, changed.endpoint.address))
+        while len(of_service.history) > len(of_service.entries):  # the complete list would be shorter
+            of_service.history.popleft()
         self._revision += 1
         of_service.revision = self._revision
-        self._changed(service)
+        self._changed(changed.service)
 
     # ------------------------------------------------------------------------------------------------ names
 

@@ -12,22 +12,33 @@ import math
 from collections.abc import Mapping
 
 from rpcfw.registry import Registration
+from rpcfw.registry.table import RegistrationTable
 
 Entries = Mapping[str, tuple[Registration, float]]
 """Maps each address to its registration and the registration time on the event loop's clock."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class EntryChanges:
+    """The new or changed entries and the removed addresses since a registry's previous report."""
+
+    entries: Entries
+    removed: list[str]
 
 
 @dataclasses.dataclass(slots=True)
 class _Source:
     """The registrations that one registry has reported, and that registry's status."""
 
-    entries: Entries = dataclasses.field(default_factory=dict)
+    entries: dict[str, tuple[Registration, float]] = dataclasses.field(default_factory=dict)
     former: dict[str, tuple[Registration, float]] = dataclasses.field(default_factory=dict)
     """Entries from before the registry restarted that it has not reported again yet."""
     settled_at: float = math.inf
     is_up: bool = False
     trusted_until: float = math.inf
     """If the registry is down, its entries are used until this time, even if another registry is available."""
+    is_used: bool = True
+    """Whether the merged list includes this registry's entries."""
 
 
 class View:
@@ -35,9 +46,15 @@ class View:
 
     def __init__(self) -> None:
         self._sources: dict[str, _Source] = {}
+        self._merged = RegistrationTable()
+        self._changed: set[str] = set()  # the addresses that must be merged again
 
     def update(
-        self, source: str, entries: Entries | None, settled_at: float, alone_until: float | None = None
+        self,
+        source: str,
+        entries: Entries | EntryChanges | None,
+        settled_at: float,
+        alone_until: float | None = None,
     ) -> None:
         """Record the list of servers that one registry reported for this service.
 
@@ -54,10 +71,15 @@ class View:
         elif state.is_up or state.trusted_until == math.inf:
             state.is_up, state.trusted_until = False, alone_until
         state.settled_at = settled_at
-        if entries is not None:
-            state.entries = entries
-            for address in entries:
-                state.former.pop(address, None)
+        if entries is None:
+            return
+        changes = entries if isinstance(entries, EntryChanges) else EntryChanges(entries, [*state.entries])
+        for address in changes.removed:
+            state.entries.pop(address, None)
+        for address, entry in changes.entries.items():
+            state.entries[address] = entry
+            state.former.pop(address, None)
+        self._changed.update(changes.removed, changes.entries)
 
     def disconnected(self, source: str, trusted_until: float) -> None:
         """Mark a registry as unreachable.
@@ -81,21 +103,27 @@ class View:
         If two registries list the same address, the newer registration is used. Returns None instead of an empty set if
         no registry has a complete list yet.
         """
+        complete = [state for state in self._sources.values() if state.is_up and now >= state.settled_at]
+        for state in complete:
+            self._changed.update(state.former)
+            state.former.clear()
         for state in self._sources.values():
-            if state.is_up and now >= state.settled_at:
-                state.former.clear()
-        is_complete = any(state.is_up and now >= state.settled_at for state in self._sources.values())
-        found: dict[str, tuple[Registration, float]] = {}
+            is_used = state.is_up or not complete or now < state.trusted_until
+            if is_used != state.is_used:
+                state.is_used = is_used
+                self._changed.update(state.former, state.entries)
+        for address in self._changed:
+            self._merged.put(address, self._newest(address))
+        self._changed.clear()
+        return self._merged.snapshot() if self._merged.by_address or complete else None
+
+    def _newest(self, address: str) -> Registration | None:
+        newest, newest_at = None, -math.inf
         for state in self._sources.values():
-            if not state.is_up and is_complete and now >= state.trusted_until:
-                continue
-            for part in (state.former, state.entries):
-                for address, (registration, put_at) in part.items():
-                    if address not in found or found[address][1] <= put_at:
-                        found[address] = registration, put_at
-        if not found and not is_complete:
-            return None
-        return frozenset(registration for registration, _ in found.values())
+            entry = state.entries.get(address) or state.former.get(address)
+            if state.is_used and entry is not None and entry[1] >= newest_at:
+                newest, newest_at = entry
+        return newest
 
     def next_change(self, now: float) -> float:
         """Return the time at which cached registry data next expires, or `math.inf` if nothing is due to expire."""

@@ -140,9 +140,11 @@ class FileRegistry:
 
     async def _follow(self) -> None:
         self._taken = None  # the file may have changed since the last watch
+        published = None
         while True:
             await self._read_file()
-            if self._listing is not None:
+            if self._listing is not None and self._listing is not published:
+                published = self._listing
                 for service in self._hub.watched():
                     self._hub.publish(service, self._listing.registrations(service))
             await asyncio.sleep(self._interval_s)
@@ -152,7 +154,9 @@ class FileRegistry:
         loop = asyncio.get_running_loop()
         try:
             # Use a thread, because a network file system or a large file can be slow.
-            found = await loop.run_in_executor(None, _check_file, self._path, self._taken, self._seen)
+            found = await loop.run_in_executor(
+                None, _check_file, self._path, self._taken, self._seen, self._listing
+            )
         except FileNotFoundError:
             self._set_problem(f"{self._path} does not exist")
             return
@@ -185,7 +189,7 @@ class _FileCheck:
     fault: str = ""
 
 
-def _check_file(path: str, taken: _State | None, seen: _State | None) -> _FileCheck:
+def _check_file(path: str, taken: _State | None, seen: _State | None, previous: Listing | None) -> _FileCheck:
     """Read and parse the registry file, unless it is unchanged or still being written. May raise `OSError`."""
     if not stat.S_ISREG(os.stat(path).st_mode):
         raise OSError(errno.EINVAL, "not a regular file")
@@ -204,7 +208,7 @@ def _check_file(path: str, taken: _State | None, seen: _State | None) -> _FileCh
     if state == taken or not (put_in_place or state == seen):
         return _FileCheck(state)
     try:
-        return _FileCheck(state, read=True, listing=_parse(path, data))
+        return _FileCheck(state, read=True, listing=_parse(path, data, previous))
     except ListingFileError as error:
         return _FileCheck(state, read=True, fault=str(error))
 

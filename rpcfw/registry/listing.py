@@ -5,19 +5,25 @@ The lists come from code or from a local file. They are trusted, so labels that 
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.addresses import as_url
 from rpcfw.errors import CopiedError
 from rpcfw.registry.registration import Registration
+from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 
 ANY = "*"
 """The wildcard that matches every service without its own entry."""
-MAX_LISTED = 4096
+MAX_LISTED = MAX_REGISTRATIONS
 """Maximum number of endpoints per service."""
 ENTRY_MEMBERS = ("version", "endpoints")
 """The keys allowed in a service's configuration table."""
+
+_Registrations = weakref.WeakValueDictionary[tuple[str, str, str], Registration]
+"""The registrations that are in use, by service, version and URL."""
 
 
 class ListingError(CopiedError, ValueError):
@@ -39,13 +45,18 @@ class Listing:
 
     Args:
         services: Maps each service name, or `ANY`, to a list of URLs or to a table with `endpoints` and `version`.
+        previous: An earlier version of the list, whose unchanged entries are reused.
 
     Raises:
         ListingError: If an entry is invalid.
     """
 
-    def __init__(self, services: Mapping[str, object]) -> None:
-        self._of: dict[str, tuple[str, tuple[Endpoint, ...]]] = {}
+    def __init__(self, services: Mapping[str, object], previous: Listing | None = None) -> None:
+        self._of: dict[str, tuple[str, dict[str, Endpoint]]] = {}
+        """The version of each service, and its endpoints by their URL."""
+        self._registrations: _Registrations = (
+            previous._registrations if previous else weakref.WeakValueDictionary()
+        )
         for name, written in services.items():
             service = name.strip()
             if service in self._of:
@@ -54,12 +65,24 @@ class Listing:
             urls = written
             if isinstance(written, Mapping):
                 version, urls = _table(service, written)
-            self._of[service] = version, _endpoints(service, urls)
+            _, parsed = previous._entry(service) if previous else ("", {})
+            self._of[service] = version, _endpoints(service, urls, parsed)
 
     def registrations(self, service: str) -> frozenset[Registration]:
         """Return the registrations of a service. The result is empty if the service is not listed."""
-        version, endpoints = self._of.get(service) or self._of.get(ANY) or ("", ())
-        return frozenset(Registration(service, endpoint, version) for endpoint in endpoints)
+        version, endpoints = self._entry(service)
+        found = []
+        for url, endpoint in endpoints.items():
+            registration = self._registrations.get((service, version, url))
+            if registration is None:
+                registration = self._registrations[service, version, url] = Registration(
+                    service, endpoint, version
+                )
+            found.append(registration)
+        return frozenset(found)
+
+    def _entry(self, service: str) -> tuple[str, dict[str, Endpoint]]:
+        return self._of.get(service) or self._of.get(ANY) or ("", {})
 
     def services(self) -> frozenset[str]:
         """Return the names of the services that have endpoints, excluding the `"*"` wildcard."""
@@ -83,22 +106,27 @@ def _table(service: str, table: Mapping[str, Any]) -> tuple[str, object]:
     return version, table.get("endpoints", ())
 
 
-def _endpoints(service: str, urls: object) -> tuple[Endpoint, ...]:
+def _endpoints(service: str, urls: object, parsed: Mapping[str, Endpoint]) -> dict[str, Endpoint]:
     if isinstance(urls, str | bytes) or not isinstance(urls, Iterable):
         raise ListingError(
             service, f'expected a list of URLs such as ["tcp://10.0.0.1:7000"], got {urls!r}', urls
         )
     endpoints: dict[str, Endpoint] = {}
+    addresses: set[str] = set()
     for url in urls:
         try:
-            endpoint = Endpoint.parse(url)
+            endpoint = parsed.get(str(url)) or Endpoint.parse(
+                as_url(url.strip()) if isinstance(url, str) else url
+            )
         except ValueError as error:
             raise ListingError(service, str(error), url) from None
-        if endpoint.address in endpoints:
-            raise ListingError(service, f"{endpoint.address} is listed twice; remove one of the entries", url)
-        endpoints[endpoint.address] = endpoint
+        address = endpoint.address
+        if address in addresses:
+            raise ListingError(service, f"{address} is listed twice; remove one of the entries", url)
+        addresses.add(address)
+        endpoints[str(url)] = endpoint
     if len(endpoints) > MAX_LISTED:
         raise ListingError(
             service, f"too many endpoints: got {len(endpoints):,}, but the limit is {MAX_LISTED:,}"
         )
-    return tuple(endpoints.values())
+    return endpoints

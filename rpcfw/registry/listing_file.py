@@ -16,7 +16,7 @@ from typing import Any
 from rpcfw._core.text.text_input import TextError, hint_at, json_of, text_of
 from rpcfw.registry.listing import ENTRY_MEMBERS, Listing, ListingError
 
-MAX_FILE_BYTES = 1 << 20
+MAX_FILE_BYTES = 8 << 20
 """Maximum file size."""
 FORMAT = 1
 """The newest supported format version. Files do not have to specify a version."""
@@ -28,10 +28,10 @@ class ListingFileError(Exception):
     """Raised when a service discovery file is invalid. The message includes the path and the line number."""
 
 
-def read_listing(path: str, data: bytes) -> Listing:
+def read_listing(path: str, data: bytes, previous: Listing | None = None) -> Listing:
     """Parse the TOML or JSON content of a service discovery file, or raise `ListingFileError`.
 
-    The extension of `path` determines the format.
+    The extension of `path` determines the format. Entries that `previous` has are not parsed again.
     """
     if len(data) > MAX_FILE_BYTES:
         raise ListingFileError(f"{path} is larger than the maximum size of {MAX_FILE_BYTES:,} bytes")
@@ -45,7 +45,7 @@ def read_listing(path: str, data: bytes) -> Listing:
     for name, value in services.items():
         _refuse_unquoted(path, text, name, value)
     try:
-        return Listing(services)
+        return Listing(services, previous)
     except ListingError as error:
         raise ListingFileError(f"{path}, line {_line(text, error.service, error.value)}: {error}") from None
 

@@ -23,8 +23,14 @@ _TLS_LABELS = frozenset({"ca", "cert", "key", "verify_client", "hostname"})
 """Labels that refer to local files or trust settings. They are never written to or read from a registry."""
 
 
+class _Cacheable:
+    """The slots of a registration that are not among its fields."""
+
+    __slots__ = ("__weakref__", "_cached_facts")
+
+
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class Registration:
+class Registration(_Cacheable):
     """A record that a service is available at an endpoint.
 
     Registrations are equal if all their fields are equal, including the endpoint's labels and weight.
@@ -60,11 +66,19 @@ class Registration:
     def _facts(self) -> tuple[Any, ...]:
         return (self.service, str(self.endpoint), self.version, self.instance, self.started_at, self.priority)
 
+    def _identity(self) -> tuple[Any, ...]:
+        """Return the values to compare. They are cached, because formatting the endpoint is slow."""
+        facts = getattr(self, "_cached_facts", None)
+        if facts is None:
+            facts = self._facts()
+            object.__setattr__(self, "_cached_facts", facts)
+        return facts
+
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Registration) and self._facts() == other._facts()
+        return isinstance(other, Registration) and self._identity() == other._identity()
 
     def __hash__(self) -> int:
-        return hash(self._facts())
+        return hash(self._identity())
 
     def to_json(self) -> bytes:
         """Serialize the registration for storage, omitting labels that refer to local files or trust settings."""

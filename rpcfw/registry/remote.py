@@ -10,6 +10,7 @@ import asyncio
 import contextvars
 import random
 import re
+import weakref
 from collections.abc import Callable, Coroutine, Hashable, Iterable
 from typing import Any
 from urllib.parse import SplitResult, parse_qsl, urlsplit
@@ -72,14 +73,17 @@ class Problems:
 
 
 class EntryReader:
-    """Parses the registrations stored in etcd or Redis. Each invalid entry is logged only once."""
+    """Parses the registrations in a store. An unchanged entry is parsed once, and an invalid one is logged once."""
 
     def __init__(self, store: str) -> None:
         self._store = store
         self._logged: set[str] = set()
+        self._parsed = weakref.WeakValueDictionary[tuple[str, bytes], Registration]()
 
     def read(self, service: str, key: str, value: bytes) -> Registration | None:
         """Parse a stored registration. Return `None` if it is invalid or is stored under the wrong service or key."""
+        if (known := self._parsed.get((key, value))) is not None:
+            return known
         try:
             registration = from_network(value)
             if registration.service != service or registration.key != key:
@@ -88,6 +92,7 @@ class EntryReader:
             self._log_once(key, str(error))
             return None
         self._logged.discard(key)
+        self._parsed[key, value] = registration
         return registration
 
     def _log_once(self, key: str, why: str) -> None:

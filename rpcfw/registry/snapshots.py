@@ -18,7 +18,7 @@ from rpcfw.registry.registration import Registration
 
 log = get_logger("rpcfw.registry")
 
-MAX_REGISTRATIONS = 4096
+MAX_REGISTRATIONS = 50_000
 """Default maximum number of registrations per service."""
 
 
@@ -123,7 +123,7 @@ class SnapshotHub:
                 self._first(service)
             while not self.closed:
                 known = self.known(service)
-                if known is None or known == seen:
+                if known is None or known is seen or known == seen:
                     await self._notifier.next_change(service)
                     continue
                 seen = known

@@ -5,7 +5,7 @@ import pytest
 import rpcfw
 from rpcfw._cli.output import CommandError
 from rpcfw._cli.serve import registry
-from rpcfw.naming import NameService
+from rpcfw.naming import NameService, RegistryLimits
 from rpcfw.raft import Peer
 from rpcfw.raft.core import Heartbeat
 
@@ -16,7 +16,7 @@ async def test_the_secret_restricts_peers_but_not_clients(tmp_path):
     (tmp_path / "secret").write_text("shared\n")
     options = registry.PeerOptions(PEER, str(tmp_path / "data"), PEER, str(tmp_path / "secret"))
     async with (
-        registry._replicated(["tcp://127.0.0.1:0"], 10.0, [PEER], options) as server,
+        registry._replicated(["tcp://127.0.0.1:0"], 10.0, RegistryLimits(), [PEER], options) as server,
         rpcfw.connect(server.endpoint) as client,
     ):
         assert await client.stub(NameService).services() == []

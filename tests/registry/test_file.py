@@ -14,6 +14,7 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry import FileRegistry, Registry, open_registry
 from rpcfw.registry.file import MAX_FILE_BYTES
+from rpcfw.registry.listing_file import read_listing
 from rpcfw.testing import registry_contract
 from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing.registry_contract import Check, Offers, registration
@@ -187,10 +188,11 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
             "format = 2\n[services]\n",
             "line 1: the file was written by a newer version of rpcfw (format version 2",
         ),
-        (
+        pytest.param(
             "s.toml",
             "#" * (MAX_FILE_BYTES + 1),
             f"is larger than the maximum size of {MAX_FILE_BYTES:,} bytes",
+            id="too large",
         ),
     ],
 )
@@ -301,7 +303,7 @@ async def test_an_unchanged_file_is_not_read_again(
     path.write_text(LISTS_ONE)
     read: list[str] = []
     parse = module._parse
-    monkeypatch.setattr(module, "_parse", lambda path, data: read.append(path) or parse(path, data))  # type: ignore[func-returns-value]
+    monkeypatch.setattr(module, "_parse", lambda path, *more: read.append(path) or parse(path, *more))  # type: ignore[func-returns-value]
     watched = Watched(path)
     await asyncio.sleep(60.0)
     assert len(read) == 1
@@ -383,3 +385,16 @@ async def test_a_url_may_hold_any_path(tmp_path: Path, virtual_clock: VirtualClo
     path.write_text(LISTS_ONE)
     registry = open_registry(f"file://{tmp_path}/the%20services.toml?interval_s=0.1")
     assert await registry.services() == {ORDERS}
+
+
+def test_an_address_needs_no_scheme():
+    listing = read_listing("services.toml", b'[services]\nStock = [" 10.0.0.1:7000?zone=a", "[::1]:7001"]')
+    urls = {str(entry.endpoint) for entry in listing.registrations("Stock")}
+    assert urls == {"tcp://10.0.0.1:7000?zone=a", "tcp://[::1]:7001"}
+
+
+def test_a_changed_file_keeps_its_unchanged_registrations():
+    before = read_listing("services.toml", b'[services]\nStock = ["a:1"]')
+    (first,) = before.registrations("Stock")
+    after = read_listing("services.toml", b'[services]\nStock = ["a:1", "b:1"]', before)
+    assert sum(entry is first for entry in after.registrations("Stock")) == 1

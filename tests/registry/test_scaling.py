@@ -107,3 +107,34 @@ async def test_zeroconf_scans_its_cache_once_for_a_burst_of_packets(
         registry._received({})
     await expiring
     assert next_expiry.call_count <= 3
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("kind", [Redis, Etcd])
+async def test_a_watcher_does_not_parse_unchanged_entries_again(kind):
+    with owned(kind()) as server:
+        await server.start()
+        registry = open_registry(
+            f"{kind.__name__.lower()}://127.0.0.1:{server.port}?lease_s=3600&timeout_s=60"
+        )
+        async with (
+            registry.register(registration(1)),
+            contextlib.aclosing(registry.watch(ORDERS)) as snapshots,
+        ):
+            (first,) = await anext(snapshots)
+            async with registry.register(registration(2)):
+                assert any(entry is first for entry in await anext(snapshots))
+        await registry.close()
+
+
+@pytest.mark.integration
+async def test_etcd_lists_the_services_of_several_pages(monkeypatch):
+    monkeypatch.setattr("rpcfw.registry.etcd.MAX_KEYS", 2)
+    with owned(Etcd()) as server:
+        await server.start()
+        registry = open_registry(f"etcd://127.0.0.1:{server.port}?lease_s=3600&timeout_s=60")
+        async with contextlib.AsyncExitStack() as stack:
+            for service in "abcde":
+                await stack.enter_async_context(registry.register(registration(service=service)))
+            assert await registry.services() == set("abcde")
+        await registry.close()

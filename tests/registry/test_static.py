@@ -110,8 +110,8 @@ async def test_a_url_lists_addresses() -> None:
         ),
         ({"shop.Orders": [7000]}, "shop.Orders: invalid endpoint 7000"),
         (
-            [f"mem://{number}" for number in range(4097)],
-            "too many endpoints: got 4,097, but the limit is 4,096",
+            (f"mem://{number}" for number in range(50_001)),
+            "too many endpoints: got 50,001, but the limit is 50,000",
         ),
     ],
 )

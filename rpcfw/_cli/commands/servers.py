@@ -202,6 +202,12 @@ def registry(  # noqa: PLR0913  # one parameter per option
             metavar="FILE", help="With --peers: a file with a secret that authenticates the members."
         ),
     ] = "",
+    limit: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=NUMBER", help="Set a limit, such as max_per_service=15000; may be repeated."
+        ),
+    ] = None,
     debug: DebugOption = False,
 ) -> None:
     """Run the built-in service registry.
@@ -230,4 +236,5 @@ def registry(  # noqa: PLR0913  # one parameter per option
             [*map(as_url, listen or [DEFAULT_REGISTRY_ENDPOINT])],
             lease,
             PeerOptions(peers, data, as_url(advertise), peer_secret_file),
+            limit or (),
         )

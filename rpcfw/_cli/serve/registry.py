@@ -19,7 +19,7 @@ from rpcfw._cli.serve.run import RunOptions, loop_factory, prepare_process, serv
 from rpcfw._cli.serve.server_hint import LOOPBACK
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._server.lifespan import failed_in
-from rpcfw.naming import serve
+from rpcfw.naming import RegistryLimits, serve
 from rpcfw.naming.interface import DEFAULT_PORT
 
 
@@ -40,19 +40,23 @@ class PeerOptions:
     peer_secret_file: str = ""
 
 
-def run(listen: Sequence[str], lease_s: float, options: PeerOptions) -> None:
+def run(listen: Sequence[str], lease_s: float, options: PeerOptions, limits: Sequence[str] = ()) -> None:
     """Run a registry until the process receives a stop signal.
 
     Args:
         listen: The endpoints to listen on.
         lease_s: Seconds until a registration expires unless it is renewed.
         options: The replication options.
+        limits: Fields of `RegistryLimits`, each as ``NAME=NUMBER``.
     """
     peers = _peers(options)
+    bounds = _bounds(limits)
 
     def make() -> rpcfw.Server:
         try:
-            return _replicated(listen, lease_s, peers, options) if peers else serve(listen, lease_s=lease_s)
+            if peers:
+                return _replicated(listen, lease_s, bounds, peers, options)
+            return serve(listen, lease_s=lease_s, bounds=bounds)
         except ValueError as error:
             raise CommandError(str(error), Exit.USAGE) from error
 
@@ -69,6 +73,25 @@ def run(listen: Sequence[str], lease_s: float, options: PeerOptions) -> None:
                 raise
             raise CommandError(f"--data {options.data}: {error}", Exit.USAGE) from error
     shutdown.end()
+
+
+def _bounds(limits: Sequence[str]) -> RegistryLimits:
+    """Parse the values of ``--limit``. Raises CommandError if one is invalid."""
+    values = dataclasses.asdict(RegistryLimits())
+    for limit in limits:
+        name, _, number = limit.partition("=")
+        if name not in values:
+            raise CommandError(f"--limit {limit}: the name must be one of {', '.join(values)}", Exit.USAGE)
+        try:
+            values[name] = type(values[name])(number)
+        except ValueError:
+            raise CommandError(
+                f"--limit {limit}: expected a number, as in {name}={values[name]}", Exit.USAGE
+            ) from None
+    try:
+        return RegistryLimits(**values)
+    except ValueError as error:
+        raise CommandError(f"--limit: {error}", Exit.USAGE) from None
 
 
 def _peers(options: PeerOptions) -> list[str]:
@@ -111,7 +134,7 @@ def _url(text: str) -> str:
 
 
 def _replicated(
-    listen: Sequence[str], lease_s: float, peers: Sequence[str], options: PeerOptions
+    listen: Sequence[str], lease_s: float, bounds: RegistryLimits, peers: Sequence[str], options: PeerOptions
 ) -> rpcfw.Server:
     from rpcfw.naming import replicated
 
@@ -123,6 +146,7 @@ def _replicated(
             data=options.data,
             advertise=options.advertise or None,
             lease_s=lease_s,
+            bounds=bounds,
             secret=secret,
         )
     except OSError as error:

@@ -8,6 +8,7 @@ The `lease` module registers servers, and the `watch` module tracks changes. Key
 from __future__ import annotations
 
 import asyncio
+import base64
 import functools
 import os
 import ssl
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from rpcfw.registry.etcd.gateway import Gateway
 
 MAX_KEYS = 20_000
-"""Maximum number of registrations that `EtcdRegistry.services` reads."""
+"""Maximum number of keys that `EtcdRegistry.services` reads in one request."""
 _PORT = 2379
 _OPTIONS = frozenset({"lease_s", "timeout_s", *TLS_OPTIONS})
 
@@ -132,14 +133,20 @@ class EtcdRegistry:
         from rpcfw.registry.etcd.keys import folder_of, range_of, service_of
 
         body = {**range_of(folder_of(self._prefix)), "keys_only": True, "limit": MAX_KEYS}
+        names: set[str] = set()
         try:
             async with asyncio.timeout(self._timeout_s):
-                ranged = await self._gateway.ask("kv/range", body, RangeResponse)
+                while True:
+                    page = await self._gateway.ask("kv/range", body, RangeResponse)
+                    names.update(service_of(self._prefix, entry.key) for entry in page.kvs)
+                    if len(page.kvs) < MAX_KEYS:
+                        break
+                    body["key"] = base64.b64encode(page.kvs[-1].key + b"\0").decode()  # the next possible key
         except StoreUnavailable as error:
             raise RpcError(Code.UNAVAILABLE, str(error)) from error
         except TimeoutError:
             raise RpcError(Code.UNAVAILABLE, f"etcd did not respond within {self._timeout_s:g} s") from None
-        return frozenset(service_of(self._prefix, entry.key) for entry in ranged.kvs) - {""}
+        return frozenset(names) - {""}
 
     async def close(self) -> None:
         """Close the registry, removing this process's registrations if etcd is reachable."""

@@ -31,6 +31,7 @@ from rpcfw.registry.etcd.keys import folder_of, range_of
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import EntryReader, StoreUnavailable, store_backoff
 from rpcfw.registry.snapshots import MAX_REGISTRATIONS
+from rpcfw.registry.table import RegistrationTable
 
 log = get_logger("rpcfw.registry")
 
@@ -76,8 +77,8 @@ class EtcdFollower:
         self._grace_s = grace_s
         self._publish = publish
         self._entries = EntryReader("etcd")
-        self._known: dict[bytes, Registration] = {}
-        self._lost: dict[bytes, _Lost] = {}
+        self._known = RegistrationTable()
+        self._lost: dict[str, _Lost] = {}
         self._head: ResponseHeader | None = None
         """The latest response header, which identifies the cluster and the last known revision."""
         self._to_read = True
@@ -144,7 +145,7 @@ class EtcdFollower:
                 before = self._known
                 self._take_over(await self._range())
                 self._check_at = loop.time() + CHECK_S
-                if self._known != before:
+                if self._known.by_address != before.by_address:
                     raise StoreUnavailable(
                         f"the etcd watch for {self._service} missed an update; reconnecting"
                     )
@@ -173,8 +174,10 @@ class EtcdFollower:
         """Replace the cached registrations with the keys and values that were just read from etcd."""
         if self._is_other_history(ranged.header):
             until = asyncio.get_running_loop().time() + self._grace_s
-            self._lost |= {key: _Lost(registration, until) for key, registration in self._known.items()}
-        self._known = {}
+            self._lost |= {
+                key: _Lost(registration, until) for key, registration in self._known.by_address.items()
+            }
+        self._known = RegistrationTable()
         for entry in ranged.kvs:
             self._put(entry)
         self._head = ranged.header
@@ -193,8 +196,7 @@ class EtcdFollower:
         new_events = [event for event in message.events if event.kv.mod_revision > self._head.revision]
         for event in new_events:
             if event.type == "DELETE":
-                self._known.pop(event.kv.key, None)
-                self._lost.pop(event.kv.key, None)
+                self._remove(event.kv)
             else:
                 self._put(event.kv)
         if new_events:
@@ -205,15 +207,23 @@ class EtcdFollower:
                 self._publish_all()
         return True
 
-    def _put(self, entry: KeyValue) -> None:
+    def _remove(self, entry: KeyValue) -> str:
+        """Remove the registration under an entry's key, and return its address."""
         address = entry.key.decode(errors="replace").removeprefix(self._folder)
-        registration = self._entries.read(self._service, f"{self._service}/{address}", entry.value)
-        self._lost.pop(entry.key, None)
-        self._known.pop(entry.key, None)
-        if registration is not None and len(self._known) <= MAX_REGISTRATIONS:
-            self._known[entry.key] = registration
+        self._lost.pop(address, None)
+        self._known.put(address, None)
+        return address
+
+    def _put(self, entry: KeyValue) -> None:
+        address = self._remove(entry)
+        if len(self._known.by_address) <= MAX_REGISTRATIONS:
+            self._known.put(
+                address, self._entries.read(self._service, f"{self._service}/{address}", entry.value)
+            )
 
     def _publish_all(self) -> None:
         self._published_at, self._publish_at = asyncio.get_running_loop().time(), math.inf
-        lost = {key: lost.registration for key, lost in self._lost.items()}
-        self._publish(frozenset({**lost, **self._known}.values()))
+        snapshot = self._known.snapshot()
+        if self._lost:
+            snapshot |= {lost.registration for lost in self._lost.values()}
+        self._publish(snapshot)

@@ -7,7 +7,6 @@ This module reads the settings and keeps one watch running per Service. The `api
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import functools
 import math
 import os
@@ -20,7 +19,7 @@ from typing import Any
 from rpcfw._core.endpoint import without_password
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.errors import Code, RpcError
-from rpcfw.registry.kubernetes.slices import EndpointSlice, KubernetesOptions, registrations
+from rpcfw.registry.kubernetes.slices import EndpointSlice, KubernetesOptions, PodList, SelectedSlices, select
 from rpcfw.registry.refusal import RefusedRegistration
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import Problems, Tasks, seconds, split_options, store_backoff
@@ -93,7 +92,8 @@ class KubernetesRegistry:
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._problems = Problems(lambda _: None)
         self._tasks = Tasks()
-        self._known: dict[str, list[Registration]] = {}
+        self._known: dict[str, SelectedSlices] = {}  # by Kubernetes Service
+        self._pods: dict[str, PodList] = {}  # by rpcfw service
 
     @classmethod
     def from_url(cls, url: str) -> KubernetesRegistry:
@@ -145,6 +145,7 @@ class KubernetesRegistry:
 
     def _first_watcher(self, service: str) -> None:
         name = self._name_for(service)
+        self._pods[service] = PodList(service, self._options, f"{name}.{self._namespace}.svc")
         if name not in self._tasks:
             self._tasks.start(name, self._follow(name), f"watch {name}")
         elif name in self._known:
@@ -152,6 +153,7 @@ class KubernetesRegistry:
 
     def _last_watcher(self, service: str) -> None:
         self._hub.forget(service)
+        del self._pods[service]
         name = self._name_for(service)
         if name not in map(self._name_for, self._hub.watched()):
             self._tasks.stop(name)
@@ -176,17 +178,16 @@ class KubernetesRegistry:
     def _changed(self, name: str, slices: list[EndpointSlice]) -> None:
         problem = "" if slices else "no EndpointSlices; check that it exists and has a selector"
         try:
-            self._known[name] = registrations(slices, self._options, f"{name}.{self._namespace}.svc")
+            self._known[name] = select(slices, self._options)
         except LookupError as error:
-            self._known[name], problem = [], str(error)
+            self._known[name], problem = {}, str(error)
         self._problems.report(name, problem and f"the Service {self._namespace}/{name} has {problem}")
         self._publish(name)
 
     def _publish(self, name: str) -> None:
         for service in self._hub.watched():
             if self._name_for(service) == name:
-                entries = (dataclasses.replace(entry, service=service) for entry in self._known[name])
-                self._hub.publish(service, entries)
+                self._hub.publish(service, self._pods[service].update(self._known[name]))
 
     def _name_for(self, service: str) -> str:
         return self._name.replace("{service}", re.sub("[^a-z0-9]+", "-", service.lower()).strip("-"))

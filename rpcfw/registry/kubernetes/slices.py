@@ -6,7 +6,8 @@ Conditions and duplicates follow "EndpointSlices" in the Kubernetes documentatio
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Mapping
 from types import MappingProxyType
 
 import msgspec
@@ -14,6 +15,7 @@ import msgspec
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import TIMEOUT_S
+from rpcfw.registry.table import RegistrationTable
 
 _FAMILIES = {"auto": ("IPv4", "IPv6"), "4": ("IPv4",), "6": ("IPv6",)}
 
@@ -33,7 +35,7 @@ class _Conditions(msgspec.Struct, frozen=True):
 
 
 class _Pod(msgspec.Struct, frozen=True, rename="camel"):
-    addresses: list[str]
+    addresses: tuple[str, ...]
     conditions: _Conditions = _Conditions()
     target_ref: Metadata = Metadata()
     node_name: str | None = None
@@ -91,45 +93,92 @@ class KubernetesOptions:
             raise ValueError(f"port must be between 1 and 65535, got {self.port}")
 
 
-def registrations(
-    slices: Iterable[EndpointSlice], options: KubernetesOptions, hostname: str
-) -> list[Registration]:
-    """Return one registration per usable pod, without a service name. `hostname` is the default name for TLS.
+SelectedSlices = Mapping[str, tuple[EndpointSlice, int]]
+"""The slices whose pods receive calls, by name, each with the port to call."""
+
+
+class PodList:
+    """The registrations of a Service's pods. An update only converts the pods that have changed.
+
+    Args:
+        service: The name of the rpcfw service.
+        options: The scheme and the labels of the endpoints.
+        hostname: The default name for TLS.
+    """
+
+    def __init__(self, service: str, options: KubernetesOptions, hostname: str) -> None:
+        self._service = service
+        self._scheme = options.scheme
+        self._labels = {"hostname": hostname} if options.scheme in ("tls", "grpcs") else {}
+        self._labels.update(options.labels)
+        self._slices: SelectedSlices = {}
+        self._table = RegistrationTable()
+        # A pod can be in several slices while it moves between them.
+        self._candidates = defaultdict[str, list[Registration]](list)
+
+    def update(self, slices: SelectedSlices) -> frozenset[Registration]:
+        """Replace the slices, and return one registration for each usable pod."""
+        for name in {**self._slices, **slices}:
+            if self._slices.get(name) != slices.get(name):
+                before, after = _pods_of(self._slices, name), _pods_of(slices, name)
+                for pod, port in before ^ after:
+                    self._change(pod, port, is_listed=(pod, port) in after)
+        self._slices = slices
+        return self._table.snapshot()
+
+    def _change(self, pod: _Pod, port: int, *, is_listed: bool) -> None:
+        priority = _priority(pod.conditions)
+        if not pod.addresses or priority is None:
+            return
+        own = {"zone": pod.zone, "node": pod.node_name, "pod": pod.target_ref.name}
+        labels = self._labels | {name: value for name, value in own.items() if value}
+        endpoint = Endpoint(self._scheme, pod.addresses[0], port, labels=MappingProxyType(labels))
+        registration = Registration(self._service, endpoint, version="", priority=priority)
+        candidates = self._candidates[endpoint.address]
+        if is_listed:
+            candidates.append(registration)
+        else:
+            candidates.remove(registration)
+        self._table.put(endpoint.address, min(candidates, key=lambda each: each.priority, default=None))
+        if not candidates:
+            del self._candidates[endpoint.address]
+
+
+def _pods_of(slices: SelectedSlices, name: str) -> set[tuple[_Pod, int]]:
+    if name not in slices:
+        return set()
+    part, port = slices[name]
+    return {(pod, port) for pod in part.endpoints or ()}
+
+
+def select(slices: list[EndpointSlice], options: KubernetesOptions) -> SelectedSlices:
+    """Return the slices that have the address family and the port to call.
 
     Raises:
         LookupError: If there are pods, but none has the selected address family and port.
     """
-    slices = list(slices)
     filled = sorted((part for part in slices if part.endpoints), key=lambda part: part.metadata.name)
     if not filled:
-        return []
-    # Use a single family, so that a dual-stack pod does not count twice.
-    families = [name for name in _FAMILIES[options.family] if any(p.address_type == name for p in filled)]
-    if not families:
-        raise LookupError(f"no {' or '.join(_FAMILIES[options.family])} addresses; check its ipFamilies")
-    used = [part for part in filled if part.address_type == families[0]]
+        return {}
+    used = _of_one_family(filled, options.family)
     empty = [part for part in slices if not part.endpoints]  # they still show which ports the Service has
-    ports = [*zip(used, _ports_of(used + empty, options), strict=False)]
-    if not any(port for _, port in ports):
+    ports = zip(used, _ports_of(used + empty, options), strict=False)
+    selected = {part.metadata.name: (part, port) for part, port in ports if port}
+    if not selected:
         names = {f"{port.name or port.port}/{port.protocol}" for part in filled for port in part.ports or ()}
         raise LookupError(
             f"no port named {options.port or 'rpc'!r} for {options.scheme}://; select one of its ports "
             f"({', '.join(sorted(names)) or 'none'}) with kubernetes://NAMESPACE/SERVICE:PORT"
         )
-    shared = {"hostname": hostname} if options.scheme in ("tls", "grpcs") else {}
-    found: dict[str, Registration] = {}
-    for part, port in ports:
-        for pod in part.endpoints or ():
-            priority = _priority(pod.conditions)
-            if not port or not pod.addresses or priority is None:
-                continue
-            own = {"zone": pod.zone, "node": pod.node_name, "pod": pod.target_ref.name}
-            labels = {**shared, **options.labels, **{name: value for name, value in own.items() if value}}
-            endpoint = Endpoint(options.scheme, pod.addresses[0], port, labels=MappingProxyType(labels))
-            # A pod can be in several slices while it moves between them. Its best state counts.
-            if endpoint.address not in found or priority < found[endpoint.address].priority:
-                found[endpoint.address] = Registration("", endpoint, version="", priority=priority)
-    return [*found.values()]
+    return selected
+
+
+def _of_one_family(slices: list[EndpointSlice], family: str) -> list[EndpointSlice]:
+    """Return the slices of the first address family that has any, so that a dual-stack pod does not count twice."""
+    for name in _FAMILIES[family]:
+        if found := [part for part in slices if part.address_type == name]:
+            return found
+    raise LookupError(f"no {' or '.join(_FAMILIES[family])} addresses; check its ipFamilies")
 
 
 def _priority(conditions: _Conditions) -> int | None:

@@ -96,11 +96,12 @@ for i = 1, #rows, 2 do
     end
   end
 end
-return found
+return cmsgpack.pack(found)
 """
 """Reads a service's entries. KEYS: see `keys_of`. ARGV: maximum number of entries, maximum entry size in bytes.
 
-Returns the epoch, followed by the address, value and remaining lease time in milliseconds of each entry.
+Returns the epoch, followed by the address, value and remaining lease time in milliseconds of each entry. They are
+packed into one string, because redis-py parses the elements of a reply in Python.
 """
 
 SERVICES = f"""{_NOW}

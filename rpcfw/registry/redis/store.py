@@ -12,6 +12,7 @@ import random
 from collections.abc import AsyncIterator, Callable, Collection
 from typing import Any, cast
 
+import msgpack
 from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
@@ -92,7 +93,8 @@ class RedisServer:
         seconds.
         """
         limit, longest = str(MAX_REGISTRATIONS + 1), str(MAX_REGISTRATION_BYTES + 100)
-        epoch, *flat = await self.run(READ, keys_of(self._prefix, service), limit, longest)
+        packed = await self.run(READ, keys_of(self._prefix, service), limit, longest)
+        epoch, *flat = msgpack.unpackb(packed, raw=True)
         rows = zip(flat[::3], flat[1::3], flat[2::3], strict=True)
         return epoch.decode(errors="replace"), [
             (address.decode(errors="replace"), value.partition(b" ")[2], int(left_ms) / 1000)

@@ -324,3 +324,12 @@ async def test_renaming_the_only_port_keeps_all_pods(kube, old):
         endpoint_slice("b", [pod("10.0.0.2")], [("api", 7000)]),
     ]
     assert await kube.watch("default/greeter") == ["10.0.0.1:7000", "10.0.0.2:7000"]
+
+
+async def test_unchanged_pods_keep_their_registrations(kube):
+    kube.slices = [ONE, TWO]
+    await kube.watch()
+    before = kube.last
+    kube.steps.put_nowait(event("MODIFIED", endpoint_slice("a", [pod("10.0.0.1"), pod("10.0.0.3")])))
+    assert len(await kube.next()) == 3
+    assert set(map(id, before)) < set(map(id, kube.last))
