@@ -130,6 +130,7 @@ nav:
       - reference/calls.md
       - reference/servicers.md
       - reference/mcp.md
+      - reference/discovery.md
       - reference/command-line.md
       - reference/options.md
       - reference/configuration-keys.md

@@ -8,10 +8,11 @@ routing, as in ``?weight=3&zone=a``.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import re
 from collections.abc import Mapping
 from types import MappingProxyType
-from urllib.parse import parse_qsl, quote, urlencode, urlsplit
+from urllib.parse import SplitResult, parse_qsl, quote, urlencode, urlsplit
 
 SCHEMES = ("tcp", "tls", "unix", "mem", "udp", "grpc", "grpcs")
 NETWORK_SCHEMES = ("tcp", "tls", "udp", "grpc", "grpcs")
@@ -63,39 +64,12 @@ class Endpoint:
                 f"invalid endpoint {url!r}: expected a URL string; pass each URL as a separate argument"
             )
         parts = urlsplit(plain_url(url))
-        if parts.scheme not in SCHEMES:
-            raise ValueError(
-                f"invalid endpoint {url!r}: the URL must start with one of {', '.join(f'{s}://' for s in SCHEMES)}"
-            )
         try:
-            port = parts.port
+            host, port, path = _location_of(parts)
+            weight, labels = _weight_and_labels(parts.query)
         except ValueError as error:
-            hint = "; for several addresses, use static://HOST:PORT,HOST:PORT" if "," in parts.netloc else ""
-            raise ValueError(
-                f"invalid endpoint {url!r}: {error}; the port must be a number from 0 to 65535{hint}"
-            ) from None
-        if parts.scheme in NETWORK_SCHEMES and (not parts.hostname or port is None):
-            raise ValueError(
-                f"invalid endpoint {url!r}: missing host or port; "
-                f"expected a URL such as {parts.scheme}://127.0.0.1:7000"
-            )
-        if parts.scheme == "unix" and (parts.netloc or not parts.path):
-            raise ValueError(
-                f"invalid endpoint {url!r}: expected an absolute socket path, as in unix:///run/shop.sock"
-            )
-        if parts.scheme == "mem" and not parts.netloc:
-            raise ValueError(
-                f"invalid endpoint {url!r}: an in-memory endpoint requires a name, as in mem://shop"
-            )
-        labels = dict(parse_qsl(parts.query, keep_blank_values=True))
-        weight = labels.pop("weight", "100")
-        if not weight.isascii() or not weight.isdigit():
-            raise ValueError(
-                f"invalid endpoint {url!r}: weight must be a non-negative integer, got {weight!r}"
-            )
-        host = parts.netloc if parts.scheme == "mem" else parts.hostname or ""
-        path = parts.path if parts.scheme == "unix" else ""
-        return cls(parts.scheme, host, port or 0, path, int(weight), MappingProxyType(labels))
+            raise ValueError(f"invalid endpoint {url!r}: {error}") from None
+        return cls(parts.scheme, host, port, path, weight, labels)
 
     @property
     def is_grpc(self) -> bool:
@@ -123,6 +97,38 @@ class Endpoint:
     def __str__(self) -> str:
         query = dict(self.labels) if self.weight == 100 else {"weight": str(self.weight), **self.labels}
         return f"{self.address}?{urlencode(query)}" if query else self.address
+
+
+def _location_of(parts: SplitResult) -> tuple[str, int, str]:
+    """Return the host, port and path of a URL. Raises ValueError if they do not suit its scheme."""
+    if parts.scheme not in SCHEMES:
+        raise ValueError(f"the URL must start with one of {', '.join(f'{s}://' for s in SCHEMES)}")
+    try:
+        port = parts.port
+    except ValueError as error:
+        hint = "; for several addresses, use static://HOST:PORT,HOST:PORT" if "," in parts.netloc else ""
+        raise ValueError(f"{error}; the port must be a number from 0 to 65535{hint}") from None
+    if parts.scheme == "unix":
+        if parts.netloc or not parts.path:
+            raise ValueError("expected an absolute socket path, as in unix:///run/shop.sock")
+        return "", 0, parts.path
+    if parts.scheme == "mem":
+        if not parts.netloc:
+            raise ValueError("an in-memory endpoint requires a name, as in mem://shop")
+        return parts.netloc, port or 0, ""
+    host = parts.hostname
+    if not host or port is None:
+        raise ValueError(f"missing host or port; expected a URL such as {parts.scheme}://127.0.0.1:7000")
+    return host, port, ""
+
+
+@functools.lru_cache(maxsize=64)  # the instances of a large service share a few zones and tags
+def _weight_and_labels(query: str) -> tuple[int, Mapping[str, str]]:
+    labels = dict(parse_qsl(query, keep_blank_values=True))
+    weight = labels.pop("weight", "100")
+    if not weight.isascii() or not weight.isdigit():
+        raise ValueError(f"weight must be a non-negative integer, got {weight!r}")
+    return int(weight), MappingProxyType(labels)
 
 
 def plain_url(text: str) -> str:

@@ -64,10 +64,11 @@ class Registration(_Cacheable):
         return f"{self.service}/{self.endpoint.address}"
 
     def _facts(self) -> tuple[Any, ...]:
-        return (self.service, str(self.endpoint), self.version, self.instance, self.started_at, self.priority)
+        url = self.endpoint.address, self.endpoint.weight, *self.endpoint.labels.items()
+        return (self.service, url, self.version, self.instance, self.started_at, self.priority)
 
     def _identity(self) -> tuple[Any, ...]:
-        """Return the values to compare. They are cached, because formatting the endpoint is slow."""
+        """Return the values to compare. They are cached, because some registries compare whole lists."""
         facts = getattr(self, "_cached_facts", None)
         if facts is None:
             facts = self._facts()
