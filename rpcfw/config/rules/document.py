@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import msgspec
 
-from rpcfw.config.keys import folded, select
+from rpcfw.config.keys import folded, leaves, select
 from rpcfw.config.rules.matching import RuleKey
-from rpcfw.config.rules.model import Rules
+from rpcfw.config.rules.model import Rules, TargetRules
 from rpcfw.config.snapshot import Snapshot
 from rpcfw.config.source import ConfigError, Source
 
@@ -17,11 +18,45 @@ KEYED = ("weight", "disabled", "route")
 
 
 MISPLACED = "rpcfw.services: unknown table; did you mean rpcfw.rules.services?"
+UNPREFIXED = "rules: not read as traffic rules; did you mean rpcfw.rules.services?"
+_TYPICAL_TARGET = re.compile(r"/?(\w+\.)*[A-Z]\w*([./]\w+)?")
 
 
 def is_misplaced(document: dict[str, Any], name: str) -> bool:
     """Return whether a document has rules directly in the `rpcfw` table."""
     return any(folded(key).partition(".")[0] == "services" for key in select(document, ["rpcfw"], name))
+
+
+def is_unprefixed(document: dict[str, Any]) -> bool:
+    """Return whether a top-level `rules` table holds traffic rules, as opposed to settings of the application."""
+    table = _child(document, "rules")
+    targets = {name: value for name, value in table.items() if "." in str(name)} | _child(table, "services")
+    return any(_looks_like_rules(str(target), rules) for target, rules in targets.items())
+
+
+def _looks_like_rules(target: str, table: object) -> bool:
+    if not (table and isinstance(table, dict) and {*map(folded, table)} <= TargetRules.model_fields.keys()):
+        return False
+    return bool(_TYPICAL_TARGET.fullmatch(target)) or "percent" in _child(table, "canary")
+
+
+def _child(table: dict[str, Any], name: str) -> dict[str, Any]:
+    return next(
+        (value for key, value in table.items() if folded(key) == name and isinstance(value, dict)), {}
+    )
+
+
+def has_settings(document: dict[str, Any]) -> bool:
+    """Return whether a document holds anything besides traffic rules."""
+    return any([*map(folded, key[:2])] != ["rpcfw", "rules"] for key, _ in leaves(document))
+
+
+def described(rules: dict[RuleKey, Any]) -> list[str]:
+    """Return a line of text for each rule."""
+    return [
+        f"{' '.join(filter(None, rule))} = {msgspec.json.encode(value).decode()}"
+        for rule, value in rules.items()
+    ]
 
 
 def stored_rules(document: dict[str, Any], source: Source, target: str = "") -> dict[RuleKey, Any]:

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from rpcfw.config.keys import folded, select
+from rpcfw.config.keys import folded, select, warn_once
 from rpcfw.config.options import Options
-from rpcfw.config.rules.document import KEYED, MISPLACED, by_key, is_misplaced
+from rpcfw.config.rules.document import KEYED, MISPLACED, UNPREFIXED, by_key, is_misplaced, is_unprefixed
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.snapshot import Layer, Setting, Snapshot
@@ -127,22 +127,10 @@ def explain(layers: Sequence[Layer]) -> list[Setting]:
 
 def split(name: str, document: dict[str, Any], problems: list[str] | None = None) -> dict[RuleKey, Any]:
     """Return a document's rules without validating them. Raises ConfigError if the table itself is invalid."""
-    found: dict[RuleKey, Any] = {}
     if isinstance(document, Folder):
-        for file, part in document.files.items():
-            try:
-                rules = split(file, part, problems)
-            except ConfigError as error:
-                if problems is None:
-                    raise
-                problems.append(str(error))
-                continue
-            for rule, value in rules.items():
-                is_table = isinstance(found.get(rule), dict) and isinstance(value, dict)
-                found[rule] = (
-                    merged(found[rule], value) if is_table and not _is_valid(file, rule, value) else value
-                )
-        return found
+        return _split_folder(document, problems)
+    if is_unprefixed(document):
+        warn_once(name, "", UNPREFIXED)
     select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
     if problems is not None and is_misplaced(document, name):
         problems.append(f"{name}: {MISPLACED}")
@@ -155,7 +143,30 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
             raise
         if problems is not None:
             problems.append(str(error))
-    for target, table in section.services.items():
+    return _split_services(section.services)
+
+
+def _split_folder(folder: Folder, problems: list[str] | None) -> dict[RuleKey, Any]:
+    found: dict[RuleKey, Any] = {}
+    for file, part in folder.files.items():
+        try:
+            rules = split(file, part, problems)
+        except ConfigError as error:
+            if problems is None:
+                raise
+            problems.append(str(error))
+            continue
+        for rule, value in rules.items():
+            is_table = isinstance(found.get(rule), dict) and isinstance(value, dict)
+            found[rule] = (
+                merged(found[rule], value) if is_table and not _is_valid(file, rule, value) else value
+            )
+    return found
+
+
+def _split_services(services: dict[str, Any]) -> dict[RuleKey, Any]:
+    found: dict[RuleKey, Any] = {}
+    for target, table in services.items():
         for written, value in table.items() if isinstance(table, dict) else [("", table)]:
             kind = folded(written) if folded(written) in TargetRules.model_fields else written
             if value is None and kind in ("", *KEYED):

@@ -9,6 +9,7 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from rpcfw._core.call import MAX_TIMEOUT_S
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.text.addresses import as_url
 
 FORMAT = 1
 METHOD_RULES = ("timeout_s", "retries", "rate_limit")
@@ -17,8 +18,8 @@ _TARGET = re.compile(r"\w[\w.-]*(/\w+)?|/\w[\w.-]*/\w+")
 
 
 def address_of(url: str) -> str:
-    """Return the address that identifies an instance. Raises ValueError if `url` is not an endpoint."""
-    return Endpoint.parse(url).address
+    """Return the address that identifies an instance. Raises ValueError if `url` is not a URL or `host:port`."""
+    return Endpoint.parse(as_url(url)).address
 
 
 def _check_target(target: str) -> str:
