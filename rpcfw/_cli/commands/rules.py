@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from rpcfw.config.rules.matching import RuleKey
     from rpcfw.config.source import Source
 
+_NOTICE_S = 1.0
+"""The time that processes get to record their rules, in case a key is missing because its store has just restarted."""
+
 T = TypeVar("T")
 Location = Annotated[
     str, typer.Argument(metavar="SOURCE", help="A file, or an etcd, Redis or ZooKeeper URL.")
@@ -66,17 +69,17 @@ def show(
 ) -> None:
     """List the rules in a source."""
     from rpcfw._cli.rule_check import warn_of_unmatched
-    from rpcfw.config.rules.document import MISPLACED, is_misplaced, stored_rules, validated
+    from rpcfw.config.rules.document import stored_rules, validated
     from rpcfw.config.rules.editing import Rule
 
     async def read(opened: Source) -> tuple[dict[str, Any], list[Rule]]:
+        await _warn_of_loss(opened)
         document = await opened.read()
         rules = [Rule(*rule, value) for rule, value in stored_rules(document, opened).items()]
         if rules and not as_json:  # an invalid rule must not hide the others
             rows = [[rule.target, rule.kind, rule.key or "", to_json(rule.value)] for rule in rules]
             put_table(["Target", "Rule", "For", "Value"], rows)
-        if is_misplaced(document, opened.name):
-            say(f"warning: {MISPLACED}")
+        _warn_of_ignored_tables(document, opened.name)
         validated(document, opened)
         return document, rules
 
@@ -120,7 +123,10 @@ def set_(  # noqa: PLR0913  # one per option
         document, was_empty = await peek(opened), getattr(opened, "_absence", str)() == "empty"
         if no_create and not document:
             raise CommandError(f"{opened.name} is missing or empty; restore it, or omit --no-create")
+        if not document and "://" in source:
+            await asyncio.sleep(min(_NOTICE_S, timeout / 4) if timeout else _NOTICE_S)
         rule = await set_rule(opened, target, kind, value, key, author=author)
+        _warn_of_ignored_tables(document, opened.name)
         if was_empty and not document:
             say(f"{opened.name} was empty; processes that kept its earlier contents now discard them")
         if not (document or is_file):
@@ -208,6 +214,47 @@ def undo(
             source, timeout, lambda opened: undo_change(opened, id, author=author)
         )
         put(f"removed {kind} of {target}" if value is None else f"set {kind} of {target} to {to_json(value)}")
+
+
+@app.command(cls=Command, epilog=EXIT_CODES_SHORT)
+def restore(
+    source: Location,
+    *,
+    empty: Annotated[
+        bool,
+        typer.Option("--empty", help="Start again. Processes discard the rules and settings that they kept."),
+    ] = False,
+    timeout: TimeoutOption = 10.0,
+) -> None:
+    """Create a lost source again, with the rules that processes have kept."""
+    from rpcfw.config.rules.document import described
+    from rpcfw.config.rules.editing import restore_rules
+
+    with reporting():
+        rules = _with_source(source, timeout, lambda opened: restore_rules(opened, empty=empty))
+        for line in described(rules):
+            put(f"restored {line}")
+        if not rules:
+            put("created the source without rules")
+
+
+async def _warn_of_loss(source: Source) -> None:
+    from rpcfw.config.rules.document import described, stored_rules
+    from rpcfw.config.rules.history import HOW_TO_RESTORE, read_retained
+
+    if retained := await read_retained(source):
+        say(f"warning: {source.name} is lost, and processes keep these rules; {HOW_TO_RESTORE}")
+        for line in described(stored_rules(retained.document, source)):
+            say(f"  {line}")
+
+
+def _warn_of_ignored_tables(document: dict[str, Any], name: str) -> None:
+    from rpcfw.config.rules.document import MISPLACED, UNPREFIXED, is_misplaced, is_unprefixed
+
+    if is_misplaced(document, name):
+        say(f"warning: {MISPLACED}")
+    if is_unprefixed(document):
+        say(f"warning: {UNPREFIXED}")
 
 
 class _Warnings(logging.Handler):

@@ -15,10 +15,10 @@ from rpcfw._core.text.addresses import as_url
 from rpcfw._core.text.method_names import snake_case, spellings
 from rpcfw.config.keys import folded, select
 from rpcfw.config.rules.document import KEYED, by_key, normalized, stored_rules, validated
-from rpcfw.config.rules.history import log, read_history, update_recorded
+from rpcfw.config.rules.history import log, read_history, read_retained, update_recorded
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
-from rpcfw.config.source import ConfigError, Source
+from rpcfw.config.source import ConfigError, Source, merged
 
 KINDS = tuple(TargetRules.model_fields)
 _SECTION = ("rpcfw", "rules")
@@ -69,6 +69,8 @@ async def set_rule(  # noqa: PLR0913  # four of them are the rule
         raise ConfigError(source.name, kind, "the value is missing; use unset to remove a rule")
     key = as_url(key) if key and kind != "route" else key
     normalized((target, kind, key), value, source)
+    if isinstance(value, dict) and "addresses" in value:  # rpcfw 0.4 rejects host:port
+        value = value | {"addresses": [*map(as_url, value["addresses"])]}
     return (await _edit(source, Rule(target, kind, key, value), author, expected))[0]
 
 
@@ -98,6 +100,30 @@ async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
         normalized(change.rule, change.previous, source)
     await _edit(source, rule := Rule(*change.rule, change.previous), author, change.value)
     return rule
+
+
+async def restore_rules(source: Source, *, empty: bool = False) -> dict[RuleKey, Any]:
+    """Create a lost source again with the rules that processes have retained, or with none. Return its rules."""
+    restored: dict[str, Any] = {"rpcfw": {"rules": {"format": FORMAT}}}
+    if not empty:
+        retained = await read_retained(source)
+        if retained is None:
+            reason = "no process has recorded rules to restore; if the source is lost, write it again or pass --empty"
+            raise ConfigError(source.name, "", reason)
+        if retained.has_settings:
+            reason = "it also held other settings; write it again, with the rules that rpcfw rules show lists"
+            raise ConfigError(source.name, "", reason)
+        restored = merged(restored, retained.document)
+
+    def create(document: dict[str, Any]) -> dict[str, Any]:
+        if document:
+            raise ConfigError(source.name, "", "the source is not lost; edit it with set and unset")
+        return restored
+
+    await source.update(create)
+    with contextlib.suppress(ConfigError):
+        await read_history(source)  # records the discarded rules, so that undo can bring them back
+    return stored_rules(restored, source)
 
 
 async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple[RuleKey, bool]:
@@ -136,12 +162,8 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
         ):
             _check_kind(kind, key, source)
             return document, stored
-        table[names[0]] = value
-        for name in {*names} - (set() if value is None else {names[0]}):
-            table.pop(name, None)
-        while path and not _table(section, path, source):
-            parent = _table(section, path[:-1], source)
-            del parent[_spelling(parent, path.pop())]
+        _replace(table, names, rule)
+        _remove_empty_tables(section, path, source)
         if (problem := _problem(changed, source)) and not (
             _problem(document, source) or _is_amendment(kind, value)
         ):
@@ -152,6 +174,24 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
     if problem:
         log.warning("another rule is invalid, so rpcfw 0.3 ignores this change until you fix it: %s", problem)
     return stored, existed
+
+
+def _replace(table: dict[str, Any], spellings: list[str], rule: Rule) -> None:
+    """Store a rule under its first spelling, and remove the others."""
+    obsolete = set(spellings)
+    if rule.value is not None:
+        name = spellings[0] if rule.kind == "route" else as_url(spellings[0])  # rpcfw 0.4 rejects host:port
+        table[name] = rule.value
+        obsolete.discard(name)
+    for name in obsolete:
+        table.pop(name, None)
+
+
+def _remove_empty_tables(section: dict[str, Any], path: list[str], source: Source) -> None:
+    while path and not _table(section, path, source):
+        *path, name = path
+        parent = _table(section, path, source)
+        del parent[_spelling(parent, name)]
 
 
 def _author(given: str) -> str:
@@ -202,7 +242,7 @@ def _stored_names(names: Iterable[str], kind: str, key: str | None) -> list[str]
 
     def standard(text: str) -> str:
         with contextlib.suppress(ValueError):
-            return folded(text) if key is None else text if kind == "route" else address_of(as_url(text))
+            return folded(text) if key is None else text if kind == "route" else address_of(text)
         return text
 
     wanted = standard(kind if key is None else key)

@@ -13,6 +13,7 @@ from rpcfw.config.config import _opened
 from rpcfw.config.copies import Copy, checkpoint_of, continue_from
 from rpcfw.config.files import DiskSource
 from rpcfw.config.rules.layers import combine, environment, split
+from rpcfw.config.rules.loss import LossRecorder
 from rpcfw.config.rules.model import Rules
 from rpcfw.config.source import ConfigError, Folder, Source
 
@@ -71,6 +72,7 @@ class Follower:
             for source, (_, first) in zip(sources, initial, strict=True)
         ]
         self._layers = [*zip((source.name for source in sources), self._good, strict=True), environment()]
+        self._recorders = [LossRecorder(source) for source in sources]
         self._initial = initial
         self._unread = set(range(len(sources)))
         self._problems: list[str] = []
@@ -108,6 +110,7 @@ class Follower:
             async with asyncio.TaskGroup() as group:
                 for index, source in enumerate(sources):
                     group.create_task(self._follow(index, source), name="rpcfw rules")
+                    group.create_task(self._recorders[index].run(), name="rpcfw rules")
         finally:
             for source in sources:
                 if source not in given:
@@ -132,7 +135,9 @@ class Follower:
                 self._layers[index] = layer
                 self._combine()
             copy.save(checkpoint_of(source), self._good[index])
+            self._recorders[index].on_read(self._good[index])
         except ConfigError as error:
+            self._recorders[index].on_failure(self._good[index])
             if str(error) != reported:
                 logger.warning("cannot read the traffic rules; %s: %s", self._fallback(index), error)
             return str(error)

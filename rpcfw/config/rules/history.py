@@ -1,7 +1,10 @@
-"""The history of a source's traffic rules. It is a separate document, which clients and servers never read.
+"""The history of a source's traffic rules. It is a separate document, from which processes never take rules.
 
 A writer announces its change here, writes the rule, and confirms the change. The announcement makes other writers wait,
 and names the author after a crash. Any other difference from the last known rules is a change made by hand.
+
+To a writer, a source that was lost together with its history looks new. Only the processes that retain its rules know
+better, so they record those rules here.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ log = get_logger("rpcfw.rules")
 
 FORMAT = 1
 BY_HAND = "(by hand)"
+HOW_TO_RESTORE = "run rpcfw rules restore to write them back, or add --empty to it to start again"
 MAX_CHANGES, MAX_BYTES = 200, 200_000
 _LEASE_S = 2.0
 """How long other writers wait for an announced change."""
@@ -55,6 +59,20 @@ class Change(msgspec.Struct):
         return self.target, self.kind, self.key
 
 
+class Retained(msgspec.Struct):
+    """The rules that a process keeps from a lost source.
+
+    Attributes:
+        document: The valid rules. Other settings are omitted, because they may be secret.
+        read_at: The Unix time at which the process read them, or 0 if they come from a local copy.
+        has_settings: Whether the source also held other settings.
+    """
+
+    document: dict[str, Any]
+    read_at: float
+    has_settings: bool
+
+
 class _History(msgspec.Struct):
     format: int = FORMAT
     last_id: int = 0
@@ -62,6 +80,7 @@ class _History(msgspec.Struct):
     changes: list[Change] = []
     rules: list[tuple[RuleKey, Any]] | None = None
     size: int = 0  # of a file that ended with a line break after the last edit
+    retained: Retained | msgspec.UnsetType = msgspec.UNSET
 
     def notice(self, rules: dict[RuleKey, Any]) -> None:
         """Record the differences from the last known rules."""
@@ -73,6 +92,7 @@ class _History(msgspec.Struct):
                     change.time, change.author, self.announced = own.time, own.author, None
                 self._add(change)
         self.rules = [*rules.items()]
+        self.retained = msgspec.UNSET
 
     def confirm(self, own: Change) -> None:
         """Record a change, unless another process has noticed it since the change with the number `own.id`."""
@@ -108,7 +128,10 @@ async def read_history(source: Source) -> list[Change]:
         with contextlib.suppress(ConfigError):  # the source may be broken, or this user may only read
             if not await _damage(source, place, document := await source.read()):
                 history.notice(stored_rules(document, source))
-            if history.last_id != stored.get("last_id") and not await _swap(place, stored, history):
+            is_back = "retained" in stored and not history.retained
+            if (is_back or history.last_id != stored.get("last_id")) and not await _swap(
+                place, stored, history
+            ):
                 history = _parse(await peek(place), place)
     return history.changes
 
@@ -135,6 +158,8 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     if change(document := await peek(source)) == document:
         return None
     if damage := await _damage(source, place, document):
+        if await read_retained(source):
+            damage = f"{damage.partition(';')[0]}; {HOW_TO_RESTORE}"
         raise ConfigError(source.name, "", f"processes keep its rules, because the {damage}")
     is_announced = False
     async with _optional(place, source):
@@ -152,6 +177,40 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
         async with _optional(place, source):
             await place.update(confirm)
     return None
+
+
+async def record_retained(source: Source, retained: Retained) -> None:
+    """Record the rules of a lost source, unless another process has read them later. Raises ConfigError."""
+    if (place := _place(source)) is None:
+        return
+
+    def record(stored: dict[str, Any]) -> dict[str, Any]:
+        history = _parse(stored, place)
+        if history.retained and history.retained.read_at >= retained.read_at:
+            raise _Abort
+        history.retained = retained
+        history.rules = history.rules or [*stored_rules(retained.document, source).items()]
+        return _dump(history)
+
+    with contextlib.suppress(_Abort):
+        await place.update(record)
+
+
+async def read_retained(source: Source) -> Retained | None:
+    """Return the recorded rules of a source that is still lost. Raises ConfigError if the store is unavailable."""
+    if (place := _place(source)) and await _is_missing(source):
+        with contextlib.suppress(ConfigError):
+            return _parse(await peek(place), place).retained or None
+    return None
+
+
+async def _is_missing(source: Source) -> bool:
+    try:
+        if isinstance(source, StoreSource):
+            return await source._get() is None
+        return isinstance(source, DiskSource) and bool(source._absence())
+    except (StoreUnavailable, OSError) as error:
+        raise ConfigError(source.name, "", str(error)) from error
 
 
 async def peek(source: Source) -> dict[str, Any]:
@@ -193,7 +252,8 @@ async def _is_retained(source: StoreSource, place: Source) -> bool:
             return False
         if Copy(source, "rules").restore(copy.copy(source)):  # an edit must not start from a stale copy
             return True
-        return source._can_evict and bool(_parse(await peek(place), place).rules)
+        history = _parse(await peek(place), place)
+        return bool(history.retained or (source._can_evict and history.rules))
     return False
 
 

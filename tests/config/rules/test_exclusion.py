@@ -232,9 +232,17 @@ async def test_a_reopened_client_keeps_the_rules_of_an_emptied_file_and_accepts_
     def table(name):
         return f'[rpcfw.rules.services."{SERVICE}".disabled]\n"mem://{name}" = true\n'
 
+    async def without_thread(function, *arguments):
+        return function(*arguments)
+
+    monkeypatch.setattr(
+        asyncio, "to_thread", without_thread
+    )  # virtual time cannot wait for the history's write
     (path := tmp_path / "rules.toml").write_text(table("b"))
     rules, now = TrafficRules(path), time.time()
-    monkeypatch.setattr("rpcfw.config.files.time", types.SimpleNamespace(time=lambda: now + 600))
+    monkeypatch.setattr(
+        "rpcfw.config.files.time", types.SimpleNamespace(time=lambda: now + 600, time_ns=time.time_ns)
+    )
     async with fleet(Store(), "a", "b"):
         for text, expected in (table("b"), "a"), ("", "a"), (table("a"), "b"):
             path.write_text(text)

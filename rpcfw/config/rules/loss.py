@@ -1,0 +1,72 @@
+"""Records the rules that this process keeps from a lost source, so that an edit on any machine cannot discard them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Any
+
+from rpcfw.config.files import DiskSource
+from rpcfw.config.rules.document import described, has_settings, stored_rules
+from rpcfw.config.rules.history import Retained, log, record_retained
+from rpcfw.config.source import ConfigError, Source
+from rpcfw.config.stores.store import StoreSource
+
+_RECORD_S = 5.0
+"""The interval between checks of the record, which the store may lose as well."""
+
+
+class LossRecorder:
+    """Receives the outcome of each read of one source, together with the document of its rules in effect."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self._read_at = 0.0
+        self._retained: Retained | None = None
+        self._is_due = asyncio.Event()
+        self._has_warned = False
+
+    def on_read(self, rules: dict[str, Any]) -> None:
+        """Stop recording, and log the retained rules that the source no longer has."""
+        if self._retained:
+            before = stored_rules(self._retained.document, self._source)
+            now = stored_rules(rules, self._source)
+            if gone := {rule: value for rule, value in before.items() if rule not in now}:
+                log.warning(
+                    "%s is back without these rules: %s", self._source.name, "; ".join(described(gone))
+                )
+        self._read_at = time.time()
+        self._retained = None
+        self._has_warned = False
+
+    def on_failure(self, rules: dict[str, Any]) -> None:
+        """Start recording if the source is lost, rather than unreachable or invalid."""
+        if rules and (document := _lost_document(self._source)):
+            self._retained = Retained(dict(rules), self._read_at, has_settings(document))
+            self._is_due.set()
+
+    async def run(self) -> None:
+        """Keep the record in the history whenever the source is lost, until cancelled."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_RECORD_S if self._retained else None):
+                    await self._is_due.wait()
+            self._is_due.clear()
+            try:
+                if self._retained:
+                    await record_retained(self._source, self._retained)
+            except Exception as error:  # no failure here may stop this process from following the rules
+                if not self._has_warned:
+                    log.warning("cannot record the retained rules, so an edit may discard them: %s", error)
+                self._has_warned = True
+
+
+def _lost_document(source: Source) -> dict[str, Any]:
+    """Return the last document of a lost key or file, and otherwise an empty one."""
+    with contextlib.suppress(ConfigError, OSError):
+        if isinstance(source, StoreSource) and source._was_lost:
+            return source._parse(source._last)
+        if isinstance(source, DiskSource) and source.name in source._accepted and source._absence():
+            return source._parse(source.name, source._accepted[source.name])
+    return {}
