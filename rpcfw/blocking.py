@@ -31,7 +31,7 @@ from rpcfw._client.thread_streams import Feed, Pipe
 from rpcfw._core.call import Call, Middleware
 from rpcfw._core.call_route import CallRoute
 from rpcfw._core.checks.arguments import explains_names
-from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.endpoint import DEFAULT_LISTEN, Endpoint
 from rpcfw._core.interface import MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw._core.metadata import MetadataChanges, MetadataPairs
 from rpcfw._core.observers.observer import Observer
@@ -534,7 +534,7 @@ def connect(  # noqa: PLR0913  # the arguments of a client
 @explains_names
 def serve(  # noqa: PLR0913  # mirrors the arguments of Server
     *implementations: Any,
-    listen: str | Endpoint | Sequence[str | Endpoint] = "tcp://127.0.0.1:0",
+    listen: str | Endpoint | Sequence[str | Endpoint] = DEFAULT_LISTEN,
     middleware: Sequence[Middleware] = (),
     limits: Limits | None = None,
     grace_s: float = 10.0,

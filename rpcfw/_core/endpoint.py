@@ -23,6 +23,16 @@ ALPN = "alpn"
 """The label that lists the protocols to negotiate in a TLS handshake, separated by commas."""
 
 
+class _DefaultUrl(str):
+    """A string that is never the same object as an equal literal."""
+
+    __slots__ = ()
+
+
+DEFAULT_LISTEN: str = _DefaultUrl("tcp://127.0.0.1:0")
+"""The default of `listen`. Compare with `is` to distinguish it from an explicit request for a free port."""
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Endpoint:
     """The address of a server.

@@ -21,7 +21,7 @@ from rpcfw._core.checks.arguments import (
     check_objects,
     explains_names,
 )
-from rpcfw._core.endpoint import LOCAL_URL, Endpoint
+from rpcfw._core.endpoint import DEFAULT_LISTEN, LOCAL_URL, Endpoint
 from rpcfw._core.interface import check_handled
 from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observation import attached, check_observers
@@ -144,6 +144,7 @@ class Server:
         self.grace_s = grace_s
         self._transports = dict(transports or default_transports())
         self._listen = listenable(listen, self._transports)
+        self._has_default_address = any(url is DEFAULT_LISTEN for url in listen)
         self._own_lifespans = sources_of(lifespan)
         self._has_user_lifespan = bool(self._own_lifespans)  # `Transactions.serve` passes one of its own
         self.implementations = implementations
@@ -296,6 +297,7 @@ class Server:
                     self._transports[scheme] = transport.sharing_ports()
         if listen:
             self._listen = listenable(listen, self._transports)
+            self._has_default_address = False
         if grace_s is not None:
             self.grace_s = grace_s
         if dev:
@@ -529,7 +531,7 @@ class Server:
 @explains_names
 def serve(  # noqa: PLR0913  # mirrors the arguments of Server
     *implementations: Any,
-    listen: str | Endpoint | Sequence[str | Endpoint] = "tcp://127.0.0.1:0",
+    listen: str | Endpoint | Sequence[str | Endpoint] = DEFAULT_LISTEN,
     middleware: Sequence[Middleware] = (),
     limits: Limits | None = None,
     grace_s: float = 10.0,

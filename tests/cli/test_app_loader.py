@@ -215,6 +215,23 @@ async def test_a_server_that_names_no_port_has_the_usual_one_where_its_module_is
 
 
 @pytest.mark.parametrize(
+    ("code", "listen"),
+    [
+        ("rpcfw.serve(Mine(), listen='tcp://127.0.0.1:0')", "tcp://127.0.0.1:0"),
+        ("rpcfw.Server(Mine(), listen=['tcp://127.0.0.1:0'])", "tcp://127.0.0.1:0"),
+        ("rpcfw.serve(Mine())\nserver.reconfigure(listen=['tcp://127.0.0.1:0'])", "tcp://127.0.0.1:0"),
+        ("rpcfw.blocking.serve(Mine(), listen='tcp://127.0.0.1:0')", "tcp://127.0.0.1:0"),
+        ("rpcfw.blocking.serve(Mine())", DEFAULT_ENDPOINT),
+    ],
+)
+async def test_only_a_module_that_asks_for_port_0_keeps_it(tmp_path: Path, code: str, listen: str) -> None:
+    (tmp_path / "guarded.py").write_text(f"{GUARDED}import rpcfw.blocking\nserver = {code}")
+    async with load_to_serve("guarded.py", float) as found:
+        assert isinstance(found.served, rpcfw.Server)
+        assert [str(endpoint) for endpoint in found.served.listen] == [listen]
+
+
+@pytest.mark.parametrize(
     ("target", "said"),
     [
         (

@@ -28,8 +28,6 @@ from rpcfw._server.lifespan import PATIENCE_S, entered, is_manager
 from rpcfw._server.server import Server
 from rpcfw.errors import InterfaceError
 
-_ANY_PORT = "tcp://127.0.0.1:0"
-"""The default endpoint of a server, which listens on a free local port."""
 RPCFW = Path(__file__).resolve().parents[2]
 _MACHINERY = ("importlib", "/asyncio/", "uvloop/")
 """Path fragments that identify traceback frames from importlib and the event loop."""
@@ -75,7 +73,7 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
             server = found.served
             if isinstance(server, Server):
                 # an explicitly named server keeps its ephemeral port, as it would when started from code
-                if not named and [str(endpoint) for endpoint in server.listen] == [_ANY_PORT]:
+                if not named and server._has_default_address:
                     server.reconfigure(listen=[DEFAULT_ENDPOINT])
             elif lost := dropped_settings(module, ["middleware"]):
                 say(f"warning: {target} is served without the {lost} of {where}")
