@@ -85,6 +85,8 @@ class ServiceRegistration:
         self._task: asyncio.Task[None] | None = None
         self._tried = asyncio.Event()
         self._leaving = asyncio.Event()
+        self._wakeup = asyncio.Event()  # set to leave, or to update the registrations
+        self._is_registering = True
         self.registrations: tuple[Registration, ...] = ()
         self.registered = asyncio.Event()
 
@@ -135,7 +137,8 @@ class ServiceRegistration:
         if task is None:
             return
         self._leaving.set()
-        if not self.registered.is_set():
+        self._wakeup.set()
+        if self._is_registering:
             task.cancel()
         try:
             await asyncio.wait([task])
@@ -144,6 +147,11 @@ class ServiceRegistration:
             raise
         if self._owns_registry:
             await self._registry.close()
+
+    def _update(self) -> None:
+        """Replace the registrations in the background, after the server's services have changed."""
+        if self._task is not None:
+            self._wakeup.set()
 
     async def _run(self) -> None:
         """Keep the services registered until `leave()` is called.
@@ -155,7 +163,32 @@ class ServiceRegistration:
                 await self._enter(stack, registration)
             self.registered.set()
             self._tried.set()
-            await self._leaving.wait()
+            while True:
+                self._is_registering = False
+                await self._wakeup.wait()
+                if self._leaving.is_set():
+                    return
+                self._wakeup.clear()
+                self._is_registering = True
+                await self._replace(stack)
+
+    async def _replace(self, held: contextlib.AsyncExitStack) -> None:
+        """Replace the registrations in `held` with the server's current ones.
+
+        The new ones are added first, so that clients never see the server unlisted.
+        """
+        registrations = self._make_registrations()
+        try:
+            async with contextlib.AsyncExitStack() as new:
+                for registration in registrations:
+                    await self._enter(new, registration)
+                await held.aclose()
+                held.push_async_exit(new.pop_all())
+                self.registrations = registrations
+        except RpcError as error:
+            logger.error(
+                "the registry rejected the new services, so the previous ones stay listed: %s", error
+            )
 
     async def _enter(self, stack: contextlib.AsyncExitStack, registration: Registration) -> None:
         """Add one entry to the service registry, retrying for as long as the registry is unavailable.

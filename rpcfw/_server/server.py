@@ -201,6 +201,7 @@ class Server:
             self._host.connections,
         )
         self._local_transport: Transport | None = None
+        self._before_listening: Callable[[], Awaitable[None]] | None = None
         self._callback_middleware = tuple(callback_middleware)
         self._references = References(
             ExportedObjects(self.middleware, self._executors, self.limits.connection),
@@ -402,6 +403,9 @@ class Server:
             self._check_not_ended()
             if self._local_transport is not None:
                 await self._connections.listen_locally(Endpoint.parse(LOCAL_URL), self._local_transport)
+            if self._before_listening is not None:
+                await self._before_listening()
+                self._check_not_ended()
             for endpoint in self._listen:
                 if endpoint.transport.scheme in self._transports:
                     accept = self._host.detect(endpoint, self._connections.accept)

@@ -187,7 +187,8 @@ class FolderRegistry:
         try:
             yield
         finally:
-            path.unlink()
+            if path.read_bytes() == registration.to_json():  # it may have been replaced
+                path.unlink()
             print("left the folder", flush=True)
 
     def read(self):
@@ -394,6 +395,6 @@ def listed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (about / "METADATA").write_text("Metadata-Version: 2.1\nName: folder-registry\nVersion: 1.0\n")
     (about / "entry_points.txt").write_text("[rpcfw.registries]\nfolder = folder_registry:FolderRegistry\n")
     monkeypatch.syspath_prepend(str(site))
-    monkeypatch.setenv("PYTHONPATH", str(site))
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
     (folder / "listed").mkdir()
     return folder / "listed"

@@ -120,6 +120,11 @@ class Registrations:
             else:
                 say(f"not registered at {shown(url)} yet: the registry is unreachable; retrying")
 
+    def update(self) -> None:
+        """Publish the server's current services and versions to all registries, in the background."""
+        for _, membership in self._memberships:
+            membership._update()
+
 
 @contextlib.contextmanager
 def probe_errors(listen: str) -> Iterator[None]:

@@ -31,6 +31,7 @@ from rpcfw._cli.serve.protocols import add_protocols
 from rpcfw._cli.serve.registrations import Registrations
 from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw._cli.serve.shutdown import Shutdown
+from rpcfw._cli.serve.standby import until_ready
 from rpcfw._cli.serve.systemd import READY, notify
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import is_replicated_service
@@ -67,6 +68,8 @@ class RunOptions(ServerSettings):
         sockets: In a worker, the private folder that it shares with the other workers.
         worker: In a worker, its number, starting at 1.
         variables: In a worker, the environment variables that the supervisor adds.
+        required_services: In a worker that must be ready before it listens, the services that other workers are
+            ready for. None if the worker listens immediately.
     """
 
     target: str
@@ -79,6 +82,7 @@ class RunOptions(ServerSettings):
     sockets: str = ""
     worker: int = 0
     variables: dict[str, str] = dataclasses.field(default_factory=dict)
+    required_services: list[str] | None = None
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
@@ -224,7 +228,7 @@ async def serve_opened(
             _following(server, options),
         ):
             if not server.endpoints:
-                await _start(server)
+                await _start(server, options)
             raft_monitors = server._raft_monitors()  # the server only has them while it runs
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
             try:
@@ -296,7 +300,9 @@ async def _server(
     return served
 
 
-async def _start(server: rpcfw.Server) -> None:
+async def _start(server: rpcfw.Server, options: RunOptions) -> None:
+    if (required := options.required_services) is not None:
+        server._before_listening = functools.partial(until_ready, server.health, required, options.worker)
     try:
         await server.start()
     except ValueError as error:  # an endpoint that cannot be served, such as TLS without a certificate

@@ -153,6 +153,7 @@ class Supervisor:
         self._group = WorkerGroup()
         group: Any = self._group  # implements the part of Server that `Registrations` uses
         self._registrations = Registrations(group, options)
+        self._group.on_new_services = self._registrations.update
         self._all_serve = asyncio.Event()
         self._failure: BaseException | None = None
         self._leaving: asyncio.Task[None] | None = None
@@ -160,7 +161,6 @@ class Supervisor:
         self._keepers: dict[int, asyncio.Task[None]] = {}  # by worker number
         self._outdated = asyncio.Event()  # a rolling restart was requested
         self._directory = _working_directory()
-        self._is_registered = bool(options.registries)
         self._copies = copies
 
     def reserve(self, listen: Sequence[str]) -> None:
@@ -286,7 +286,9 @@ class Supervisor:
                 return f"two workers cannot share {url}; use a tcp:// or tls:// endpoint"
         say(f"SIGHUP: restarting {self._counted()}, one at a time")
         os.chdir(self._directory)
-        for number in range(1, self._count + 1):
+        # Fill the vacancies first, because `steer_to_replacement` requires that all workers listen.
+        listening = {worker.number for worker in self._workers if worker in self._group}
+        for number in sorted(range(1, self._count + 1), key=lambda number: number in listening):
             if self._outdated.is_set() or self._ending.is_set():
                 return "interrupted"
             worker = await self._start(number, _REPLACEMENT)
@@ -305,7 +307,7 @@ class Supervisor:
         return ""
 
     async def _replacement_serves(self, worker: WorkerProcess) -> bool:
-        """Wait until a new worker is serving. Another SIGHUP stops it, because its startup may never finish."""
+        """Wait until a new worker is serving. Another SIGHUP stops it, because it may never become ready."""
         starting = asyncio.create_task(self._wait_until_serving(worker))
         interrupted = asyncio.create_task(_first_of(self._outdated, self._stopping))
         try:
@@ -354,10 +356,12 @@ class Supervisor:
         path = str(self._sockets / f"{number}{suffix}") if self._metrics else self._options.metrics
         has_crashed = number in self._served and not suffix  # a rolling restart must report invalid settings
         variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" * has_crashed}
+        options = dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
+        ready = self._group.ready_services()
+        if suffix == _REPLACEMENT or (has_crashed and ready):
+            options.required_services = ready
         async with self._starting:
-            worker = await WorkerProcess.start(
-                number, dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
-            )
+            worker = await WorkerProcess.start(number, options)
         self._workers.add(worker)
         if self._stopping.is_set():
             worker.order(Order(drain_s=self._grace_s))
@@ -379,8 +383,6 @@ class Supervisor:
         worker.grace_s = status.grace_s
         if self._options.grace_s is None:
             self._grace_s = status.grace_s
-        if self._is_registered and status.services != {spec.name: spec.version for spec in self._group.specs}:
-            say(f"warning: {worker} has other services or versions; restart rpcfw run to register them")
         if worker.number not in self._served:
             self._served.add(worker.number)
             if len(self._served) == self._count:

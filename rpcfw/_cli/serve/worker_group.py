@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 
 from rpcfw._cli.serve.worker_messages import WorkerStatus
 from rpcfw._core.endpoint import Endpoint
@@ -32,9 +32,10 @@ class WorkerGroup:
 
     Attributes:
         instance: Identifies this run of the supervisor. Each worker also has its own identifier.
-        specs: The services, available once a worker is serving.
+        specs: The services, available once a worker is serving. They change when all workers report the same new ones.
         endpoints: The listening endpoints, empty until a worker is serving.
         health: A service is healthy if at least one responsive worker reports it as healthy.
+        on_new_services: Called after `specs` has changed.
     """
 
     def __init__(self, endpoints: Sequence[str] = ()) -> None:
@@ -42,16 +43,24 @@ class WorkerGroup:
         self.specs: list[OfferedService] = []
         self.endpoints: tuple[Endpoint, ...] = ()
         self.health = Health(())
+        self.on_new_services: Callable[[], None] = lambda: None
         self._hanging: set[Hashable] = set()
         self._endpoints: tuple[Endpoint, ...] = ()
         self.listen_at(endpoints)
         self._statuses: dict[Hashable, WorkerStatus] = {}
         self._before_drain: list[Callable[[], Awaitable[None]]] = []
 
+    def __contains__(self, worker: Hashable) -> bool:
+        return worker in self._statuses
+
     @property
     def is_serving(self) -> bool:
         """Whether at least one worker process is serving, even if its event loop is currently blocked."""
         return bool(self._statuses)
+
+    def ready_services(self) -> list[str]:
+        """Return the services that at least one responsive worker is ready for."""
+        return [name for name in self.health.services() if self.health.status(name) is Status.SERVING]
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
         """Set the endpoints where the workers will listen."""
@@ -61,15 +70,16 @@ class WorkerGroup:
         """Record the status that a worker has reported."""
         if not self.endpoints:
             self.endpoints = self._endpoints
-            self.specs = [OfferedService(name, version) for name, version in status.services.items()]
-            self.health = Health(status.services)
+            self._offer(status.services)
         self._statuses[worker] = status
+        self._update_services()
         self._update_health()
 
     def remove(self, worker: Hashable) -> None:
         """Remove a worker that has stopped serving."""
         self._statuses.pop(worker, None)
         self._hanging.discard(worker)
+        self._update_services()
         self._update_health()
 
     def set_hanging(self, worker: Hashable, hangs: bool) -> None:
@@ -94,6 +104,19 @@ class WorkerGroup:
         for outcome in outcomes:
             if isinstance(outcome, Exception):
                 logger.warning("failed to deregister the workers from a registry: %s", outcome)
+
+    def _offer(self, services: Mapping[str, str]) -> None:
+        self.specs = [OfferedService(name, version) for name, version in services.items()]
+        self.health = Health(services)
+
+    def _update_services(self) -> None:
+        if not self._statuses or self.health.ended:
+            return
+        first, *others = (status.services for status in self._statuses.values())
+        offered = {spec.name: spec.version for spec in self.specs}
+        if first != offered and all(other == first for other in others):
+            self._offer(first)
+            self.on_new_services()
 
     def _update_health(self) -> None:
         running = [status for worker, status in self._statuses.items() if worker not in self._hanging]

@@ -1,0 +1,38 @@
+"""Keeps a new worker from listening until it is ready.
+
+The kernel distributes connections among all workers that listen on a port, whatever their health.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Sequence
+
+from rpcfw._cli.output import say
+from rpcfw.health import Health
+
+REMINDER_S = 60.0
+"""Seconds between the warnings of a worker that is not ready."""
+
+
+async def until_ready(health: Health, required: Sequence[str], worker: int) -> None:
+    """Wait until all readiness checks pass and no `required` service is NOT_SERVING, or the server shuts down."""
+    while problem := _problem(health, required):
+        say(
+            f"warning: the new worker {worker} (pid {os.getpid()}) is not ready: {problem}; "
+            "the other workers take all calls until it is; to try another release, send SIGHUP"
+        )
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REMINDER_S):
+                while _problem(health, required) == problem:
+                    await health.changed()
+
+
+def _problem(health: Health, required: Sequence[str]) -> str:
+    if health.ended:
+        return ""
+    problems = [f"the readiness check {name} fails" for name in health._failing.values()]
+    problems += [f"{name} is NOT_SERVING" for name in health.unhealthy() if name in required]
+    return ", ".join(problems)
