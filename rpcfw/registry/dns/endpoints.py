@@ -1,7 +1,6 @@
 """Converts the DNS records of a name to endpoints with weights, priorities and a TTL.
 
-The only state is each host's last known addresses, which are used if some lookups fail. Priorities and weights follow
-RFC 2782.
+Each host's last known addresses are used if some lookups fail. Priorities and weights follow RFC 2782.
 """
 
 from __future__ import annotations
@@ -14,12 +13,12 @@ from types import MappingProxyType
 
 from rpcfw._core.endpoint import NETWORK_SCHEMES, Endpoint
 from rpcfw._core.text.logs import get_logger
-from rpcfw.registry.dns.lookup import Lookup, LookupFailed, SrvRecord
+from rpcfw.registry.dns.lookup import DnsAnswer, Lookup, LookupFailed, SrvRecord
 
 log = get_logger("rpcfw.registry")
 
 MAX_TARGETS = 256
-"""Maximum number of SRV records used per name."""
+"""Maximum number of SRV records used per name, not counting those whose addresses are in the same response."""
 _MAX_CONCURRENT_LOOKUPS = 16
 _FAMILIES = {"auto": ("A", "AAAA"), "4": ("A",), "6": ("AAAA",), "any": ("A", "AAAA")}
 
@@ -101,6 +100,8 @@ class Finder:
         self._lookup = lookup
         self._options = options
         self._hosts: dict[str, _Host] = {}
+        self._additional: Mapping[tuple[str, str], DnsAnswer] = {}
+        self._is_truncated = False
 
     async def find(self) -> Found:
         """Query DNS and return the endpoints for the name. Raise `LookupFailed` if there is no usable response."""
@@ -121,7 +122,17 @@ class Finder:
         answer = await self._lookup.targets(self.name)
         if not answer.records:
             return Found((), answer.ttl_s or 0.0, "" if answer.exists else _missing(self.name))
-        targets = _bounded(self.name, answer.records)
+        if answer.is_truncated and not self._is_truncated:
+            log.warning(
+                "the name server truncated %s to %d SRV records; divide the servers among several names",
+                self.name,
+                len(answer.records),
+            )
+        self._is_truncated = answer.is_truncated
+        self._additional = answer.additional
+        resolved = [target for target in answer.records if not self._needs_lookup(target.host)]
+        unresolved = [target for target in answer.records if self._needs_lookup(target.host)]
+        targets = sorted([*resolved, *_bounded(self.name, unresolved)])
         names = sorted({target.host for target in targets})
         gate = asyncio.Semaphore(_MAX_CONCURRENT_LOOKUPS)
         answers = await asyncio.gather(*(self._resolve_host(name, gate) for name in names))
@@ -138,6 +149,12 @@ class Finder:
         ttl_s = min([answer.ttl_s or 0.0, *(host.ttl_s for host in self._hosts.values())])
         missing = [name for name, host in self._hosts.items() if not host.exists]
         return Found(endpoints, ttl_s, _missing(missing[0]) if missing else "")
+
+    def _needs_lookup(self, host: str) -> bool:
+        """Return whether the latest SRV response lacks addresses that are needed for a host."""
+        family = self._options.family
+        kinds = ("A",) if family == "auto" else _FAMILIES[family]
+        return any((host, kind) not in self._additional for kind in kinds)
 
     def _weighted(self, targets: Sequence[SrvRecord]) -> tuple[Ranked, ...]:
         domain = self.name.split(".", 2)[-1]
@@ -162,7 +179,7 @@ class Finder:
         found: list[str] = []
         ttls: list[float] = []
         for kind in _FAMILIES[self._options.family]:
-            answer = await self._lookup.addresses(host, kind)
+            answer = self._additional.get((host, kind)) or await self._lookup.addresses(host, kind)
             if not answer.exists:
                 return _Host(exists=False)
             if answer.records:
@@ -187,7 +204,7 @@ def _bounded(name: str, targets: Sequence[SrvRecord]) -> list[SrvRecord]:
     """Return at most `MAX_TARGETS` SRV records, preferring those with the lowest priority number."""
     if len(targets) > MAX_TARGETS:
         log.warning(
-            "%s has %d SRV records, which exceeds the limit of %d; ignoring the excess",
+            "%s has %d SRV records without addresses, which exceeds the limit of %d; ignoring the excess",
             name,
             len(targets),
             MAX_TARGETS,

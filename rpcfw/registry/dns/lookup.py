@@ -6,7 +6,7 @@ This is the only module that uses dnspython, and it does not expose any of that 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, Protocol
 
@@ -25,11 +25,15 @@ class DnsAnswer:
         records: Address strings or `SrvRecord` objects. May be empty.
         ttl_s: The time to live in seconds, or `None` if there are no records.
         exists: Whether the name exists.
+        additional: The addresses that came with SRV records, by host and kind (`A` or `AAAA`).
+        is_truncated: Whether the name server omitted records, even over TCP.
     """
 
     records: tuple[Any, ...]
     ttl_s: float | None = None
     exists: bool = True
+    additional: Mapping[tuple[str, str], DnsAnswer] = dataclasses.field(default_factory=dict, hash=False)
+    is_truncated: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
@@ -75,20 +79,21 @@ class DnsResolver:
 
     async def addresses(self, host: str, kind: str) -> DnsAnswer:
         """Return a host's `A` or `AAAA` records, depending on `kind`, or raise `LookupFailed`."""
-        records, ttl_s, exists = await self._ask(host, kind)
-        return DnsAnswer(tuple(sorted({record.address for record in records})), ttl_s, exists)
+        answer = await self._ask(host, kind)
+        return DnsAnswer(_addresses_in(answer.records), answer.ttl_s, answer.exists)
 
     async def targets(self, name: str) -> DnsAnswer:
         """Return the SRV records of a name, or raise `LookupFailed`."""
-        records, ttl_s, exists = await self._ask(name, "SRV")
+        answer = await self._ask(name, "SRV")
         targets = {
             SrvRecord(record.priority, record.weight, record.target.to_text(omit_final_dot=True), record.port)
-            for record in records
+            for record in answer.records
             if record.target.to_text() != "." and record.port  # "." means that the service is not offered
         }
-        return DnsAnswer(tuple(sorted(targets)), ttl_s, exists)
+        return dataclasses.replace(answer, records=tuple(sorted(targets)))
 
-    async def _ask(self, name: str, kind: str) -> tuple[Sequence[Any], float | None, bool]:
+    async def _ask(self, name: str, kind: str) -> DnsAnswer:
+        """Send a query, and return an answer whose records are still dnspython's objects."""
         dns = self._dns
         try:
             if self._resolver is None:
@@ -97,15 +102,25 @@ class DnsResolver:
                 name, kind, lifetime=self._timeout_s, search=not self._nameserver
             )
         except dns.resolver.NXDOMAIN:
-            return (), None, False
+            return DnsAnswer((), exists=False)
         except dns.resolver.NoAnswer:
-            return (), None, True
+            return DnsAnswer(())
         except (dns.exception.DNSException, OSError, ValueError) as error:
             self._resolver = None  # reload the system configuration, in case the name servers have changed
             raise LookupFailed(
                 f"failed to look up {kind} records for {name}: {error or type(error).__name__}"
             ) from None
-        return tuple(answer), float(answer.chaining_result.minimum_ttl), True
+        additional: dict[tuple[str, str], DnsAnswer] = {}
+        for rrset in answer.response.additional:
+            if rrset.rdclass == answer.rdclass and rrset.rdtype.name in ("A", "AAAA"):
+                host = rrset.name.to_text(omit_final_dot=True)
+                additional[host, rrset.rdtype.name] = DnsAnswer(_addresses_in(rrset), float(rrset.ttl))
+        return DnsAnswer(
+            tuple(answer),
+            float(answer.chaining_result.minimum_ttl),
+            additional=additional,
+            is_truncated=bool(answer.response.flags & dns.flags.TC),
+        )
 
     def _configured(self) -> Any:
         resolver = self._dns.asyncresolver.Resolver(configure=not self._nameserver)
@@ -114,10 +129,15 @@ class DnsResolver:
         return resolver
 
 
+def _addresses_in(records: Iterable[Any]) -> tuple[str, ...]:
+    return tuple(sorted({record.address for record in records}))
+
+
 def _library() -> ModuleType:
     try:
         import dns.asyncresolver
         import dns.exception
+        import dns.flags
         import dns.resolver
     except ImportError as error:
         raise ImportError(MISSING) from error
