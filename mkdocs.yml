@@ -89,6 +89,7 @@ nav:
       - recipes/migrating-from-fastapi.md
       - recipes/migrating-from-grpcio.md
       - recipes/dubbo.md
+      - recipes/consul.md
       - examples/grpc/README.md
       - examples/chat/README.md
       - examples/conduit/README.md

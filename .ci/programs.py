@@ -54,7 +54,7 @@ NPM_PACKAGES = [
     "typescript@5.9.3",
 ]
 """The npm packages that the tests use, as ``name@version``."""
-CONDA_PACKAGES = ["grpcurl=1.9.3", "kubernetes-server=1.34"]
+CONDA_PACKAGES = ["consul=1.7.3", "grpcurl=1.9.3", "kubernetes-server=1.34"]
 """The programs from conda-forge that the tests use, as ``name=version``."""
 GLIBC_PACKAGES = ["sysroot_linux-64=2.39", "libstdcxx"]
 """The libraries for protobuf's conformance runner, which requires a newer glibc than Debian 12 has."""
