@@ -31,7 +31,7 @@ from rpcfw._cli.serve.protocols import add_protocols
 from rpcfw._cli.serve.registrations import Registrations
 from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw._cli.serve.shutdown import Shutdown
-from rpcfw._cli.serve.standby import until_ready
+from rpcfw._cli.serve.steering import until_ready
 from rpcfw._cli.serve.systemd import READY, notify
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import is_replicated_service

@@ -1,5 +1,6 @@
-"""Directs new connections away from a worker that is being replaced.
+"""Directs new connections away from a worker that is not ready yet, or is being replaced.
 
+The kernel distributes connections among all workers that listen on a port, so a new worker waits before it listens.
 Each worker has its own listening socket, and Linux resets the connections that are queued on a socket when it closes.
 Source: socket(7), SO_ATTACH_REUSEPORT_CBPF.
 """
@@ -7,16 +8,44 @@ Source: socket(7), SO_ATTACH_REUSEPORT_CBPF.
 from __future__ import annotations
 
 import array
+import asyncio
 import contextlib
 import os
 import socket
 import struct
 import sys
+from collections.abc import Sequence
 
+from rpcfw._cli.output import say
+from rpcfw.health import Health
+
+REMINDER_S = 60.0
+"""Seconds between the warnings of a worker that is not ready."""
 HANDSHAKES_S = 0.25
 """Seconds that a worker keeps accepting after steering, for the handshakes that are in progress."""
 _SO_ATTACH_REUSEPORT_CBPF = 51
 _BPF_RETURN = 0x06
+
+
+async def until_ready(health: Health, required: Sequence[str], worker: int) -> None:
+    """Wait until all readiness checks pass and no `required` service is NOT_SERVING, or the server shuts down."""
+    while problem := _problem(health, required):
+        say(
+            f"warning: the new worker {worker} (pid {os.getpid()}) is not ready: {problem}; "
+            "the other workers take all calls until it is; to try another release, send SIGHUP"
+        )
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(REMINDER_S):
+                while _problem(health, required) == problem:
+                    await health.changed()
+
+
+def _problem(health: Health, required: Sequence[str]) -> str:
+    if health.ended:
+        return ""
+    problems = [f"the readiness check {name} fails" for name in health._failing.values()]
+    problems += [f"{name} is NOT_SERVING" for name in health.unhealthy() if name in required]
+    return ", ".join(problems)
 
 
 def steer_to_replacement(workers: int) -> None:
