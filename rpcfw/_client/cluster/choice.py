@@ -41,7 +41,10 @@ class RuledNodes:
         self.reachable: Sequence[Any] = tuple(
             node for node in nodes if node.available and (is_oneway or not node.peer.one_way)
         )
-        self._lacking, usual = lacking, set(ready)
+        self.connecting = [node for node in nodes if node.peer.is_connecting]
+        self.expected = (*self.reachable, *self.connecting)
+        self._lacking = lacking
+        usual = set(ready)
         self._ranks = {
             node: (
                 node.address in lacking,
@@ -49,7 +52,8 @@ class RuledNodes:
             )
             for node in self.reachable
         }
-        self.state = self._ranks, [(node, node.registration, node.served_version) for node in nodes], others
+        descriptions = [(node, node.registration, node.served_version) for node in nodes]
+        self.state = self._ranks, descriptions, others, self.connecting
         self.wider = (*self.reachable, *others) if others else ()
         self.best: Callable[[Sequence[Any]], Sequence[Node]] = Derived(self._best).of
 

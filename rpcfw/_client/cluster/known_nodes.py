@@ -21,9 +21,9 @@ from rpcfw._client.cluster.node import Node, WarmingNode
 from rpcfw._client.cluster.node_index import NodeIndex, NodeSet, without
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.pacing import (
-    FAILED_RETRIES_PER_S,
     FIRST_ATTEMPTS_PER_S,
     Pacer,
+    RetryPacers,
     in_connection_order,
 )
 from rpcfw._client.cluster.peer import Peer
@@ -86,7 +86,7 @@ class KnownNodes:
         self._changed_nodes: NodeSet = {}  # their entries in the index are out of date
         # Each service has its own pacers, so that a large one does not delay the others.
         self._first_attempts = Pacer(FIRST_ATTEMPTS_PER_S)
-        self._retries = Pacer(FAILED_RETRIES_PER_S)
+        self._retries = RetryPacers()
         self._refreshes = 0
         self._owner = owner
         # Returns one of the nodes passed in.

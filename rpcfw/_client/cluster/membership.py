@@ -57,7 +57,11 @@ class Membership:
         self._entries_at = defaultdict[str, list[Registration]](list)  # a registry may list an address twice
 
     def update(self, registrations: Iterable[Registration]) -> Changes:
-        """Replace all entries. Those of a set are sorted, and others keep their order."""
+        """Replace all entries.
+
+        New nodes are added in the order of the result. That is the user's order for a list of URLs. A registry's
+        snapshot has no order, so its changes are sorted to keep simulations repeatable.
+        """
         if isinstance(registrations, frozenset):
             snapshot = registrations
             changed = sorted(snapshot ^ self._snapshot, key=_address)
@@ -76,18 +80,21 @@ class Membership:
                 self._entries_at[address].remove(registration)
             changes[address] = _chosen(self._entries_at[address])
         for address, entry in changes.items():
-            self._list(address, entry)
+            self._set_entry(address, entry)
         return changes if self._subset_size is None else self._within_subset(changes, self._subset_size)
 
-    def extend(self, candidates: Iterable[Registration], size: int) -> Changes:
+    def extend(self, candidates: Iterable[Registration]) -> Changes:
         """Add a subset of the candidates to the client's own subset."""
+        size = self._subset_size
+        if size is None:
+            return {}
         ranked = RankedAddresses(self._client_id)
         for registration in candidates:
             ranked.add(registration.endpoint.address, registration.priority)
         self.extra |= ranked.first(size)
         return self._within_subset({}, size)
 
-    def _list(self, address: str, entry: Registration | None) -> None:
+    def _set_entry(self, address: str, entry: Registration | None) -> None:
         previous = self.listed.get(address)
         if self._subset_size is not None:
             if previous is not None:

@@ -73,7 +73,7 @@ class NodeIndex:
         If `patient` is true, the result is empty while a node with a lower value is connecting for the first time.
         """
         for _, group in sorted(self._by_priority.items()):
-            if len(group) == len(self._is_available):
+            if len(group) == len(self._is_available):  # all nodes have this priority
                 return usable
             if nodes := tuple(filter(group.__contains__, usable)):
                 return nodes

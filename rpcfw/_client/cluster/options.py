@@ -49,8 +49,8 @@ class ClusterOptions:
             `max_missed_heartbeats`.
         attempt_s: the timeout for one connection attempt, including the handshake.
         max_backoff_s: the maximum delay between connection attempts, with 20% jitter. A node that becomes reachable is
-            used again within `attempt_s + max_backoff_s` seconds, unless many nodes are down: a client makes at most
-            100 failed retries per second for each service.
+            used again within `attempt_s + max_backoff_s` seconds, unless many nodes are down, because the rate of
+            retries is limited.
         wait_s: how long a call waits for a reachable node before it fails with UNAVAILABLE.
         stale_node_grace_s: how long to keep using a responsive node after the registry stops listing it. This prevents
             failed calls if the registry loses its data. A server that shuts down notifies clients directly.

@@ -1,7 +1,7 @@
 """Limits how fast a client connects to the nodes of a service.
 
 Thousands of simultaneous handshakes delay each other until all of them time out. Retrying thousands of dead nodes at
-the usual backoff takes a whole core. Small clusters fit into the initial burst, and never wait.
+the usual backoff takes a whole core. With the default backoff, small clusters stay below the limits.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from rpcfw.registry import Registration
 BURST = 100
 FIRST_ATTEMPTS_PER_S = 500
 FAILED_RETRIES_PER_S = 100
+_RECENT_S = 30.0
 _TICK_S = 0.05
 
 Start = Callable[[], bool]
@@ -34,7 +35,7 @@ class Pacer:
         self._attempts_per_s = attempts_per_s
         self._tokens = float(BURST)
         self._filled_at = self._loop.time()
-        self._queue: list[tuple[float, int, Start]] = []
+        self._queue: list[tuple[int, int, Start]] = []
         self._queued_at = -math.inf
         self._arrivals = itertools.count()
         self._timer: asyncio.TimerHandle | None = None
@@ -43,13 +44,13 @@ class Pacer:
         """Return whether an attempt is waiting, or had to wait in the last `within_s` seconds."""
         return bool(self._queue) or self._loop.time() < self._queued_at + within_s
 
-    def submit(self, start: Start, rank: float) -> None:
+    def submit(self, start: Start, rank: int) -> None:
         """Start an attempt now, or when its turn comes. Lower ranks go first."""
         heapq.heappush(self._queue, (rank, next(self._arrivals), start))
         if self._timer is None:
             self._run(self._loop.time() - self._filled_at)
 
-    async def turn(self, rank: float) -> None:
+    async def turn(self, rank: int) -> None:
         """Wait until an attempt may start. Lower ranks go first."""
         allowed: asyncio.Future[None] = self._loop.create_future()
         self.submit(functools.partial(_allow, allowed), rank)
@@ -60,7 +61,7 @@ class Pacer:
         self._tokens += 1
 
     def close(self) -> None:
-        """Drop the waiting attempts."""
+        """Drop the waiting attempts. The caller must cancel the tasks that wait in `turn`."""
         self._queue.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -77,6 +78,27 @@ class Pacer:
             self._queued_at = self._filled_at
             # A late timer earns no extra tokens, so a busy client connects more slowly.
             self._timer = self._loop.call_later(_TICK_S, self._run, _TICK_S, context=contextvars.Context())
+
+
+class RetryPacers:
+    """Separate queues for nodes that have just gone down, and for those that have been down for long.
+
+    In one queue, a server that restarts would wait behind thousands of dead ones. If it went first instead, a mass
+    failure would keep the others from being retried at all.
+    """
+
+    def __init__(self) -> None:
+        self._recent = Pacer(FAILED_RETRIES_PER_S)
+        self._old = Pacer(FAILED_RETRIES_PER_S)
+
+    def after(self, down_for_s: float) -> Pacer:
+        """Return the pacer for a node that has been down for this long."""
+        return self._recent if down_for_s < _RECENT_S else self._old
+
+    def close(self) -> None:
+        """Drop the waiting attempts."""
+        self._recent.close()
+        self._old.close()
 
 
 def _allow(allowed: asyncio.Future[None]) -> bool:

@@ -16,7 +16,7 @@ from typing import Any
 from rpcfw._client.channels import Services, channel_to
 from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.cluster.pacing import Pacer
+from rpcfw._client.cluster.pacing import RetryPacers
 from rpcfw._client.cluster.silence import CHECK_INTERVAL_S, Silence
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.runtime.backoff import Backoff
@@ -33,8 +33,6 @@ logger = get_logger("rpcfw.cluster")
 
 _NUMBERS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
-_MAX_DEMOTION_S = 60.0
-"""The most that a retry is moved back in the queue because its server has been down for long."""
 _MAX_NAMES = 64
 """The maximum number of unhealthy service names to read from a heartbeat."""
 
@@ -94,7 +92,7 @@ class Peer:
         self._wakeup: asyncio.Future[float] | None = None
         self._keeping: asyncio.Task[None] | None = None
 
-    def start(self, retries: Pacer) -> bool:
+    def start(self, retries: RetryPacers) -> bool:
         """Start a background task that keeps the peer connected until `close` or `leave` is called.
 
         Returns False if it is already running, or if the peer needs no connection.
@@ -172,7 +170,7 @@ class Peer:
             keeping.cancel()
             await asyncio.wait([keeping])
 
-    async def _keep_connected(self, channel: Channel, retries: Pacer) -> None:
+    async def _keep_connected(self, channel: Channel, retries: RetryPacers) -> None:
         """Keep the server connected and exchange heartbeats, reconnecting with exponential backoff."""
         loop, longest_s, short = asyncio.get_running_loop(), self._options.max_backoff_s, 0
         while True:
@@ -203,22 +201,21 @@ class Peer:
                 wait_s = backoff.delay_s(short - 1)
             await asyncio.sleep(wait_s)
 
-    async def _connect(self, channel: Channel, retries: Pacer) -> PooledConnection:
+    async def _connect(self, channel: Channel, retries: RetryPacers) -> PooledConnection:
         """Return a connection. Every attempt but the first waits for its turn."""
         now = asyncio.get_running_loop().time()
-        # A server that has just gone down is the most likely to return, so it overtakes those that died earlier.
+        rank = 1
         if self._failing_since is None:
             self._failing_since = now
-            rank = -math.inf
-        else:
-            rank = now + min(now - self._failing_since, _MAX_DEMOTION_S)
+            rank = 0  # the connection may only have reached its maximum age
+        pacer = retries.after(now - self._failing_since)
         is_retry = self.attempted and not channel.connections
         if is_retry:
-            await retries.turn(rank)
+            await pacer.turn(rank)
         connection = await channel.connected()
         self._failing_since = None
         if is_retry:
-            retries.refund()  # so that a fleet recovers quickly from a network partition
+            pacer.refund()  # so that a fleet recovers quickly from a network partition
         return connection
 
     async def _exchange_heartbeats(self, channel: Channel, connection: PooledConnection) -> None:

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -31,8 +31,14 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
 from rpcfw.registry import Registration
 
+Candidate = TypeVar("Candidate", Node, Registration)
+
 _MAX_LISTED_NODES = 5
 """The maximum number of nodes listed in an error message."""
+_MAX_URGENT_NODES = 10
+"""How many nodes connect without waiting for their turn, if a traffic rule needs them."""
+_NO_CANARY = 100.0
+"""A call goes to a canary if its draw is below the canary's percentage, which this value never is."""
 
 
 class Pool(KnownNodes):
@@ -163,7 +169,8 @@ class Pool(KnownNodes):
                 call = _without_canary(call)
             if (node := self._choose_now(call, now, may_wait=in_time)) is not None:
                 return node
-            self._check_may_wait(call, in_time=in_time or self._extend(wait))
+            in_time = in_time or self._extend(wait)
+            self._check_may_wait(call, in_time=in_time)
             if call.route is not None and not is_noted:
                 is_noted = True
                 call.route.note(
@@ -222,27 +229,13 @@ class Pool(KnownNodes):
 
     def _by_rules(self, ready: Sequence[Node], call: RuledCall, now: float, *, may_wait: bool) -> Node | None:
         """Return the node for a call that has routing rules, or None if the call should wait."""
-        key = call.method.oneway, frozenset(self._missing.get(call.method.path, ()))
-        if key not in self._ruled or self._ruled[key][0] != self._refreshes:
-            others = [
-                each
-                for address, each in self.listed.items()
-                if address not in self.nodes and address not in self._membership.extra
-            ]
-            new, old = RuledNodes(self.nodes.values(), others, ready, *key), self._ruled.get(key)
-            self._ruled = {
-                each: known for each, known in self._ruled.items() if known[0] >= self._refreshes - 1
-            }
-            # Balancers keep their position for as long as they receive the same list.
-            self._ruled[key] = self._refreshes, old[1] if old and old[1].state == new.state else new
-        nodes, routing = self._ruled[key][1], call.rules.routing
+        routing = call.rules.routing
         assert routing is not None
-        if (
-            len(nodes.reachable) < len(nodes.known)
-            and self._expects_better(routing, nodes, call)
-            and may_wait
-        ):
-            return None
+        nodes = self._ruled_nodes(ready, call)
+        if len(nodes.reachable) < len(nodes.known):
+            is_better_coming = self._seek_better_nodes(routing, nodes, call)
+            if is_better_coming and may_wait:
+                return None
         node = self._choice.by_rules(routing, nodes, call, now)
         if self._outlier is not None and self._outlier.out and not routing.excludes(node):
             for each in self.nodes.values():  # excluded nodes must not count toward `max_ejected`
@@ -252,24 +245,48 @@ class Pool(KnownNodes):
                     self._refresh_soon()
         return node
 
-    def _expects_better(self, routing: CallRouting, nodes: RuledNodes, call: RuledCall) -> bool:
-        """Return whether a call should wait for a node. Extends the subset if only other nodes satisfy the rules."""
-        permitted, ignored, is_forced = routing.permitted(nodes.reachable, nodes.known, call)
-        if connecting := self._index.connecting():
+    def _ruled_nodes(self, ready: Sequence[Node], call: Call) -> RuledNodes:
+        """Return the candidates for a call. They are cached until the next refresh."""
+        key = call.method.oneway, frozenset(self._missing.get(call.method.path, ()))
+        refresh, cached = self._ruled.get(key, (-1, None))
+        if cached is not None and refresh == self._refreshes:
+            return cached
+        others = [
+            each
+            for address, each in self.listed.items()
+            if address not in self.nodes and address not in self._membership.extra
+        ]
+        nodes = RuledNodes(self.nodes.values(), others, ready, *key)
+        if cached is not None and cached.state == nodes.state:
+            nodes = cached  # balancers keep their position for as long as they receive the same list
+        self._ruled = {each: entry for each, entry in self._ruled.items() if entry[0] >= self._refreshes - 1}
+        self._ruled[key] = self._refreshes, nodes
+        return nodes
+
+    def _seek_better_nodes(self, routing: CallRouting, nodes: RuledNodes, call: RuledCall) -> bool:
+        """Connect to nodes that suit a call better than the reachable ones, and return whether to wait for them."""
+        permitted, penalty, is_forced = routing.permitted(nodes.reachable, nodes.known, call)
+        if nodes.connecting:
             lowest = min(node.registration.priority for node in permitted)
-            return (
-                bool(ignored)
-                or not nodes.has_method(permitted)
-                or any(node.registration.priority < lowest for node in connecting)
-            )
-        size = self._options.subset
-        if ignored and size and (candidates := _outside_subset(routing, nodes, call, ignored)):
-            self._change_nodes(self._membership.extend(candidates, size))
+            if not nodes.has_method(permitted) or any(
+                node.registration.priority < lowest for node in nodes.connecting
+            ):
+                return True
+        if not penalty and not is_forced:
+            return False
+        if better := _better_among(nodes.expected, routing, nodes, call, penalty):
+            for node in better[:_MAX_URGENT_NODES]:
+                node.peer.start(self._retries)
+            return True
+        if self._options.subset and (entries := _better_among(nodes.wider, routing, nodes, call, penalty)):
+            self._change_nodes(self._membership.extend(entries))
             self._refresh_soon()  # another service may already have connected to them
             return True
         # A call keeps its rules, so it must not wait forever for a rule that the operator may remove.
-        is_bounded = call.deadline < math.inf or not self._waits(call)
-        return is_forced and is_bounded and not routing.permitted(nodes.known, nodes.known, call)[2]
+        if not is_forced or (call.deadline == math.inf and self._waits(call)):
+            return False
+        _, _, matches_no_known_node = routing.permitted(nodes.known, nodes.known, call)
+        return not matches_no_known_node
 
     def _node_with_method(self, ready: Sequence[Node], call: Call, now: float) -> Node | None:
         """Select a node that is not known to lack the call's method. Ejected and standby nodes are a last resort."""
@@ -332,24 +349,27 @@ def _without_canary(call: Call) -> Call:
         and call.rules.routing is not None
         and not call.rules.routing.forces_canary
     ):
-        return msgspec.structs.replace(call, draw=100.0)
+        return msgspec.structs.replace(call, draw=_NO_CANARY)
     return call
 
 
-def _outside_subset(
-    routing: CallRouting, nodes: RuledNodes, call: RuledCall, ignored: int
-) -> list[Registration]:
-    """Return the entries that may satisfy more rules than the subset, whose penalty for unmet rules is `ignored`."""
-    if not nodes.wider:
+def _better_among(
+    candidates: Sequence[Candidate], routing: CallRouting, nodes: RuledNodes, call: RuledCall, penalty: int
+) -> list[Candidate]:
+    """Return the unconnected candidates that may satisfy more rules than the reachable nodes.
+
+    The candidates start with the reachable nodes, whose penalty for unmet rules is `penalty`.
+    """
+    unconnected = candidates[len(nodes.reachable) :]
+    if not unconnected:
         return []
-    found, still_ignored, _ = routing.permitted(nodes.wider, nodes.known, call)
-    if still_ignored < ignored:
-        return [each for each in found if not isinstance(each, Node)]
+    found, new_penalty, _ = routing.permitted(candidates, nodes.known, call)
+    if new_penalty < penalty:
+        return [each for each in found if not (isinstance(each, Node) and each.available)]
     if not routing.uses_versions:
         return []
     # Only a native connection reveals a version that the registry lacks.
-    others = (each for each in nodes.wider if not isinstance(each, Node))
-    return [each for each in others if not each.version and not each.endpoint.is_grpc]
+    return [each for each in unconnected if not each.version and not each.endpoint.is_grpc]
 
 
 def _waited_until_deadline(reason: str) -> RpcError:
@@ -362,7 +382,7 @@ def _waited_until_deadline(reason: str) -> RpcError:
 class Wait:
     """A timeout for a call that is waiting for an available node.
 
-    The timeout restarts once if this process was paused during the wait.
+    The timeout restarts by itself, once, if this process was paused during the wait.
 
     Attributes:
         ends_at: the time at which the wait ends.

@@ -1,11 +1,13 @@
 """A client of a large service connects at a bounded rate, and its calls do not suffer from that."""
 
 import asyncio
+import json
 
 import pytest
 
 import rpcfw
 from rpcfw._client.cluster import known_nodes, pacing
+from rpcfw.config import TrafficRules
 from rpcfw.middleware import Broadcast
 from rpcfw.registry import StaticRegistry
 from rpcfw.router import ByTag
@@ -21,7 +23,7 @@ def low_rates(monkeypatch):
     """Make 100 nodes take as long as 2,500 would."""
     monkeypatch.setattr(pacing, "BURST", 4)
     monkeypatch.setattr(known_nodes, "FIRST_ATTEMPTS_PER_S", 20)
-    monkeypatch.setattr(known_nodes, "FAILED_RETRIES_PER_S", 4)
+    monkeypatch.setattr(pacing, "FAILED_RETRIES_PER_S", 4)
 
 
 class Network(MemoryTransport):
@@ -147,3 +149,35 @@ async def test_a_large_service_does_not_delay_a_small_one_on_the_same_servers():
         await client.ready(Large)
         await client.ready(Desk, nodes=3)
         assert len(network.attempts) <= 7
+
+
+@virtual_time
+async def test_a_mass_failure_does_not_delay_a_node_that_died_earlier():
+    network = Network()
+    async with network.client() as client:
+        async with network.serve(URLS[1:]):
+            await client.ready(Desk, nodes=99)
+            await asyncio.sleep(40)
+        await asyncio.sleep(1)
+        async with network.serve(URLS[0], "back"):
+            assert await client.stub(Desk).who() == "back"
+
+
+@pytest.mark.parametrize("pool", ["blue", "gone"])
+async def test_a_rule_does_not_wait_for_the_queue(pool, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(known_nodes, "FIRST_ATTEMPTS_PER_S", 0)
+    route = {"route": {"all": {"labels": {"pool": pool}}}}
+    (path := tmp_path / "rules.json").write_text(
+        json.dumps({"rpcfw": {"rules": {"services": {"tests.Desk": route}}}})
+    )
+    network = Network()
+    options = {"rules": TrafficRules(path), "wait_for_ready": True, "timeout_s": 30}
+    async with (
+        network.serve(URLS),
+        network.serve("mem://blue"),
+        network.client([*URLS, "mem://blue?pool=blue"], **options) as client,
+    ):
+        route = rpcfw.CallRoute()
+        await rpcfw.with_options(client.stub(Desk), route=route).who()
+    assert route.tried == ["mem://blue"] or pool == "gone"
+    assert len(network.attempts) <= 5
