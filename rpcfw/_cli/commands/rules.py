@@ -240,10 +240,10 @@ def restore(
 
 async def _warn_of_loss(source: Source) -> None:
     from rpcfw.config.rules.document import described, stored_rules
-    from rpcfw.config.rules.history import HOW_TO_RESTORE, read_retained
+    from rpcfw.config.rules.history import read_retained
 
     if retained := await read_retained(source):
-        say(f"warning: {source.name} is lost, and processes keep these rules; {HOW_TO_RESTORE}")
+        say(f"warning: {source.name} is lost, and processes keep these rules; {retained.advice}")
         for line in described(stored_rules(retained.document, source)):
             say(f"  {line}")
 

@@ -31,7 +31,6 @@ log = get_logger("rpcfw.rules")
 
 FORMAT = 1
 BY_HAND = "(by hand)"
-HOW_TO_RESTORE = "run rpcfw rules restore to write them back, or add --empty to it to start again"
 MAX_CHANGES, MAX_BYTES = 200, 200_000
 _LEASE_S = 2.0
 """How long other writers wait for an announced change."""
@@ -71,6 +70,13 @@ class Retained(msgspec.Struct):
     document: dict[str, Any]
     read_at: float
     has_settings: bool
+
+    @property
+    def advice(self) -> str:
+        """How an operator can get the source back."""
+        if self.has_settings:
+            return "write the source again, with its other settings and the rules that rpcfw rules show lists"
+        return "run rpcfw rules restore to write them back, or add --empty to it to start again"
 
 
 class _History(msgspec.Struct):
@@ -155,11 +161,13 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
         history.size = source._size_of_lines() if isinstance(source, DiskSource) else 0
         return _dump(history)
 
-    if change(document := await peek(source)) == document:
+    document = await peek(source)
+    retained = None if document else await read_retained(source)
+    if change(document) == document and not retained:
         return None
     if damage := await _damage(source, place, document):
-        if await read_retained(source):
-            damage = f"{damage.partition(';')[0]}; {HOW_TO_RESTORE}"
+        if retained:
+            damage = f"{damage.partition(';')[0]}; {retained.advice}"
         raise ConfigError(source.name, "", f"processes keep its rules, because the {damage}")
     is_announced = False
     async with _optional(place, source):

@@ -9,7 +9,7 @@ from typing import Any
 
 from rpcfw.config.files import DiskSource
 from rpcfw.config.rules.document import described, has_settings, stored_rules
-from rpcfw.config.rules.history import Retained, log, record_retained
+from rpcfw.config.rules.history import Retained, log, read_history, record_retained
 from rpcfw.config.source import ConfigError, Source
 from rpcfw.config.stores.store import StoreSource
 
@@ -18,7 +18,10 @@ _RECORD_S = 5.0
 
 
 class LossRecorder:
-    """Receives the outcome of each read of one source, together with the document of its rules in effect."""
+    """Writes the rules of one source to its history while the source is lost, and removes them when it is back.
+
+    Call `on_read` or `on_failure` after each read, with the document of the rules in effect.
+    """
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -30,6 +33,7 @@ class LossRecorder:
     def on_read(self, rules: dict[str, Any]) -> None:
         """Stop recording, and log the retained rules that the source no longer has."""
         if self._retained:
+            self._is_due.set()
             before = stored_rules(self._retained.document, self._source)
             now = stored_rules(rules, self._source)
             if gone := {rule: value for rule, value in before.items() if rule not in now}:
@@ -56,6 +60,9 @@ class LossRecorder:
             try:
                 if self._retained:
                     await record_retained(self._source, self._retained)
+                else:
+                    # This removes the record, which a later restore would mistake for the current rules.
+                    await read_history(self._source)
             except Exception as error:  # no failure here may stop this process from following the rules
                 if not self._has_warned:
                     log.warning("cannot record the retained rules, so an edit may discard them: %s", error)

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+import rpcfw
 from rpcfw.config import ConfigError, TrafficRules
 from rpcfw.config.opening import open_source
 from rpcfw.config.rules import history
@@ -143,3 +144,16 @@ async def test_a_process_that_cannot_record_its_rules_warns_and_keeps_following(
         await logged(caplog, "cannot record the retained rules")
         await run("set", path, f"{SERVICE} retries 1")
         await logged(caplog, "is back without these rules")
+
+
+async def test_the_record_is_removed_when_the_source_is_written_by_hand(path, caplog):
+    record = path.with_name(".rules.json.history.json")
+    async with rpcfw.connect("mem://unused", rules=TrafficRules(path)), asyncio.timeout(60):
+        path.unlink()
+        await recorded(path)
+        assert "rpcfw rules restore" in (await run("unset", path, f"{SERVICE} canary")).stderr
+        path.write_text(json.dumps(canary(5)))
+        while "retained" in record.read_text():
+            await asyncio.sleep(0.05)
+    path.unlink()
+    assert "no process has recorded rules" in (await run("restore", path)).stderr
