@@ -129,6 +129,8 @@ class CallMetrics(Observer):
         on_first: Called on the first call to each method.
     """
 
+    _counts_type = MethodCounts
+
     def __init__(
         self,
         side: Side,
@@ -183,7 +185,7 @@ class CallMetrics(Observer):
             self._on_first()
             if len(self.methods) >= MAX_METHODS:
                 path, method = OTHER, None
-            counts = self.methods.setdefault(path, MethodCounts(self.buckets_s))
+            counts = self.methods.setdefault(path, self._counts_type(self.buckets_s))
         if counts.method is None and method is not None:  # a rejected request has only the path
             counts.method = method
             if method.kind is not CallKind.UNARY:

@@ -11,8 +11,9 @@ import dataclasses
 import hmac
 import os
 import secrets
+import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,8 @@ from rpcfw._server.server import Server
 from rpcfw.auth import bearer_token
 from rpcfw.auth.followed_file import FollowedText
 from rpcfw.errors import Code, RpcError
-from rpcfw.telemetry.calls import CallMetrics
-from rpcfw.telemetry.outcomes import OTHER
+from rpcfw.telemetry.calls import CallMetrics, MethodCounts
+from rpcfw.telemetry.outcomes import OTHER, declared_name
 from rpcfw.transport.forks import close_on_fork
 
 STATISTICS = "rpcfw.Statistics"
@@ -38,6 +39,9 @@ BOUNDS_S = tuple(0.00002 * 1.25**step for step in range(70))
 _HIDDEN = (OTHER, f"{STATISTICS}/", "rpcfw.Health/", "rpcfw.Reflection/")
 _WORKER_TIMEOUT_S = 0.5
 _MIN_TOKEN_CHARS = 16
+_MAX_CAUSES = 20
+"""The combinations of code and exception type that a method records. Other errors are only counted by code."""
+_MAX_NAME_CHARS = 100
 
 
 class _Outcomes(CallMetrics, OutcomeCounter):
@@ -57,6 +61,19 @@ _outgoing = _Outcomes(Side.CLIENT)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class ErrorCause:
+    """The errors of one method that have the same code and exception type, and the latest sampled trace among them.
+
+    It has no message, because messages can contain user data.
+    """
+
+    code: str
+    exception: str
+    count: int = 0
+    trace_id: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class Totals:
     """The finished calls of one method. `buckets` maps an index of `BOUNDS_S` to a number of unary calls."""
 
@@ -64,6 +81,7 @@ class Totals:
     errors: int
     buckets: dict[int, int]
     codes: dict[str, int] = dataclasses.field(default_factory=dict[str, int])
+    causes: list[ErrorCause] = dataclasses.field(default_factory=list[ErrorCause])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -138,7 +156,40 @@ def require_token(token: str) -> None:
         raise RpcError(Code.UNAUTHENTICATED, WRONG_TOKEN, executed=False)
 
 
+class _ServedCounts(MethodCounts):
+    """Also records the causes of errors. A successful call runs none of this code."""
+
+    __slots__ = ("causes",)
+
+    def __init__(self, buckets_s: Sequence[float]) -> None:
+        super().__init__(buckets_s)
+        self.causes: dict[tuple[str, str], ErrorCause] = {}
+
+    def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
+        super().failed(took_s, code, error, refused=refused)
+        if code is Code.CANCELLED or declared_name(self.method, error):
+            return
+        key = code.name, type(error).__name__[:_MAX_NAME_CHARS]
+        if key in self.causes or len(self.causes) < _MAX_CAUSES:
+            before = self.causes.get(key) or ErrorCause(*key)
+            self.causes[key] = ErrorCause(*key, before.count + 1, _sampled_trace_id() or before.trace_id)
+
+
+def _sampled_trace_id() -> str:
+    """Return the trace ID of the call that is being served, or "" if its trace is not exported."""
+    trace = sys.modules.get("opentelemetry.trace")
+    if trace is None:
+        return ""
+    span = trace.get_current_span()
+    if getattr(span, "kind", None) is not trace.SpanKind.SERVER:  # such as a span around the server's start
+        return ""
+    context = span.get_span_context()
+    return f"{context.trace_id:032x}" if context.trace_flags.sampled else ""
+
+
 class _Incoming(_Outcomes):
+    _counts_type = _ServedCounts
+
     def __init__(self, reporter: StatisticsService) -> None:
         super().__init__(Side.SERVER)
         self.reporter = reporter
@@ -225,5 +276,6 @@ def _totals(metrics: CallMetrics) -> dict[str, Totals]:
                 codes[code.name] = outcome.count
         is_unary = counts.method is not None and counts.method.kind is CallKind.UNARY
         buckets = {index: count for index, count in enumerate(durations.buckets) if count and is_unary}
-        found[path] = Totals(durations.count, sum(codes.values()), buckets, codes)
+        causes = list(counts.causes.values()) if isinstance(counts, _ServedCounts) else []
+        found[path] = Totals(durations.count, sum(codes.values()), buckets, codes, causes)
     return found
