@@ -14,23 +14,32 @@ from types import TracebackType
 from typing import Any, Self
 
 import rpcfw
+from rpcfw._cli.call.pace import Pace
+from rpcfw._cli.output import say
 from rpcfw._cli.targets import first_snapshot, grpc_schemas
 from rpcfw._core.endpoint import Endpoint
+from rpcfw._core.metadata import grouped
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import RpcError
 from rpcfw.generic import GenericStub, service_from_schema
 from rpcfw.registry import Registration, Registry
 from rpcfw.transport import Transport
+from rpcfw.transport.descriptors import descriptor_limit
 
 POLL_S = 1.25
 """Seconds between status requests to a server. Servers accept at most one ping per second."""
 NAMES_S = 5.0
 """Interval between requests for the list of service names."""
 MAX_SERVICES = 1000
-MAX_SERVERS = 1000
-"""Maximum number of registry entries that `rpcfw services` lists."""
-_AT_A_TIME = 32
+QUERIES_PER_S = 500
+"""The maximum rate of status requests to servers that are new or answered last time."""
+RETRIES_PER_S = 100
+"""The maximum rate of status requests to the other servers."""
+_REST_PER_ENTRY_S = 0.0003
+"""A live list pauses between updates in proportion to its length, because showing it takes time too."""
+_MAX_REST_S = 4.0
+_ASSUMED_DESCRIPTORS = 65_536
 _MAX_BACKOFF_S = 0.8
 _GRPC_HEALTH = "grpc.health.v1.Health"
 
@@ -94,13 +103,23 @@ class Entry:
 
 
 class StatusClients:
-    """An async context manager that holds the connections used to query server status."""
+    """An async context manager that holds the connections used to query server status.
+
+    Queries are paced. Open connections may use half of the process's file descriptors, and queries in progress another
+    quarter. Further servers get a new connection for each query.
+    """
 
     def __init__(self, timeout_s: float, transports: Mapping[str, Transport] | None = None) -> None:
         self._timeout_s = timeout_s
         self._transports = transports
         self._clients: dict[str, rpcfw.Client] = {}
-        self._slots = asyncio.Semaphore(_AT_A_TIME)
+        descriptors = descriptor_limit() or _ASSUMED_DESCRIPTORS
+        self._slots = asyncio.Semaphore(descriptors // 4)
+        self._max_kept = descriptors // 2
+        self._kept: set[str] = set()
+        self._failed: set[str] = set()
+        self._queries = Pace(QUERIES_PER_S)
+        self._retries = Pace(RETRIES_PER_S)  # a separate queue, so that dead servers do not delay the others
 
     async def __aenter__(self) -> Self:
         return self
@@ -115,16 +134,32 @@ class StatusClients:
     async def ask(self, endpoint: Endpoint, listed: Iterable[Registration] = ()) -> ServerState:
         """Query a server's status. Connection errors are reported in the result instead of being raised.
 
-        A gRPC server is asked for the health of each service that `listed` has at its address.
+        A gRPC server is asked for the health of each service in `listed`, which are its registrations.
         """
+        address = endpoint.address
+        pace = self._retries if address in self._failed else self._queries
+        await pace.wait()
+        async with self._slots:
+            state = await self._query(endpoint, listed)
+            if state.reason:
+                self._failed.add(address)
+            else:
+                self._failed.discard(address)
+            if len(self._kept) < self._max_kept:
+                self._kept.add(address)
+            if address not in self._kept:
+                await self._disconnect(address)
+        return state
+
+    async def _query(self, endpoint: Endpoint, listed: Iterable[Registration]) -> ServerState:
         if endpoint.scheme == "udp":
             return ServerState(reason="a server that is reached by datagrams cannot be asked", silent=True)
         try:
-            async with self._slots, asyncio.timeout(self._timeout_s):
+            async with asyncio.timeout(self._timeout_s):
                 channel = self._channel(endpoint)
                 connection = await channel.connected()
                 if not isinstance(connection, ClientConnection):  # a gRPC server reports no load
-                    names = {one.service for one in listed if one.endpoint.address == endpoint.address}
+                    names = {one.service for one in listed}
                     return ServerState(
                         {"unhealthy": await _unhealthy(self._clients[endpoint.address], names)}
                     )
@@ -142,9 +177,14 @@ class StatusClients:
 
     async def forget(self, address: str) -> None:
         """Close the connection to a server."""
-        client = self._clients.pop(address, None)
-        if client is not None:
+        self._kept.discard(address)
+        self._failed.discard(address)
+        await self._disconnect(address)
+
+    async def _disconnect(self, address: str) -> None:
+        if (client := self._clients.get(address)) is not None:
             await client.close()
+            self._clients.pop(address, None)  # only now, so that a cancelled close is finished later
 
     def _channel(self, endpoint: Endpoint) -> Channel:
         client = self._clients.get(endpoint.address)
@@ -181,20 +221,27 @@ async def take_inventory(
     Raises RpcError if the registry is unavailable or does not support listing services.
     """
     wanted = names or await service_names(registry, timeout_s, where)
+    if not names and len(wanted) > MAX_SERVICES:
+        say(_cut_notice(MAX_SERVICES, len(wanted), "services"))
+        wanted = wanted[:MAX_SERVICES]
     snapshots = await asyncio.gather(*(first_snapshot(registry, name, timeout_s, where) for name in wanted))
     listed = in_order(registration for snapshot, _ in snapshots for registration in snapshot)
-    endpoints = {registration.endpoint.address: registration.endpoint for registration in listed}
+    servers = grouped((one.endpoint.address, one) for one in listed)
     async with StatusClients(timeout_s, transports) as clients:
-        states = await asyncio.gather(*(clients.ask(endpoint, listed) for endpoint in endpoints.values()))
-    by_address = dict(zip(endpoints, states, strict=True))
+        states = await asyncio.gather(*(clients.ask(own[0].endpoint, own) for own in servers.values()))
+    by_address = dict(zip(servers, states, strict=True))
     return [entry_of(registration, by_address[registration.endpoint.address]) for registration in listed]
+
+
+def _cut_notice(shown: int, total: int, what: str) -> str:
+    return f"only {shown:,} of {total:,} {what} are shown; pass the names of the services that you need"
 
 
 async def service_names(registry: Registry, timeout_s: float, where: str) -> list[str]:
     """Return the service names in a registry. Raises RpcError if the request fails."""
     try:
         async with asyncio.timeout(timeout_s):
-            return sorted(await registry.services())[:MAX_SERVICES]
+            return sorted(await registry.services())
     except TimeoutError:
         problem = registry.problem or f"no response within {timeout_s:g} s"
         raise RpcError(rpcfw.Code.UNAVAILABLE, f"cannot query {where}: {problem}") from None
@@ -207,7 +254,7 @@ class LiveInventory:
     RpcError if the registry does not support listing services. An unreachable registry is retried.
     """
 
-    max_entries = MAX_SERVERS
+    max_entries: int | None = None
 
     def __init__(
         self,
@@ -223,6 +270,11 @@ class LiveInventory:
         self._where = where
         self._clients = StatusClients(timeout_s, transports)
         self._listed: dict[str, frozenset[Registration]] = {}
+        self._is_list_stale = False
+        self._entries: dict[Registration, Entry] = {}
+        self._servers: Mapping[str, Sequence[Registration]] = {}
+        self._omitted_entries = 0
+        self._omitted_services = 0
         self._states: dict[str, ServerState] = {}
         self._following: dict[str, asyncio.Task[None]] = {}
         self._pollers: dict[str, asyncio.Task[None]] = {}
@@ -234,6 +286,15 @@ class LiveInventory:
     def problem(self) -> str:
         """The error message that explains why the list of servers may be out of date, or an empty string."""
         return self._problem or self._registry.problem
+
+    @property
+    def omitted(self) -> str:
+        """A notice that the list is cut because of its length, or an empty string."""
+        if self._omitted_entries:
+            return _cut_notice(len(self._entries), len(self._entries) + self._omitted_entries, "instances")
+        if self._omitted_services:
+            return _cut_notice(MAX_SERVICES, MAX_SERVICES + self._omitted_services, "services")
+        return ""
 
     @property
     def silent(self) -> bool:
@@ -267,14 +328,27 @@ class LiveInventory:
     async def __aiter__(self) -> AsyncIterator[list[Entry]]:
         while True:
             self._updated.clear()
-            listed = in_order(
-                (one for snapshot in self._listed.values() for one in snapshot), self.max_entries
-            )
-            await self._update_pollers({one.endpoint.address: one.endpoint for one in listed})
-            yield [entry_of(one, self._states.get(one.endpoint.address)) for one in listed]
+            if self._is_list_stale:
+                self._update_entries()
+                await self._update_pollers()
+            yield list(self._entries.values())
+            rest_s = min(len(self._entries) * _REST_PER_ENTRY_S, _MAX_REST_S)
+            await asyncio.sleep(rest_s)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(POLL_S):
+                async with asyncio.timeout(POLL_S - rest_s):
                     await self._updated.wait()
+
+    def _update_entries(self) -> None:
+        """Apply the registry's latest lists. The entries of unchanged registrations are reused."""
+        self._is_list_stale = False
+        listed = in_order(one for snapshot in self._listed.values() for one in snapshot)
+        shown = listed[: self.max_entries]
+        self._omitted_entries = len(listed) - len(shown)
+        self._servers = grouped((one.endpoint.address, one) for one in shown)
+        self._entries = {
+            one: self._entries.get(one) or entry_of(one, self._states.get(one.endpoint.address))
+            for one in shown
+        }
 
     async def _poll_service_names(self) -> None:
         while True:
@@ -289,6 +363,7 @@ class LiveInventory:
         for name in names:
             if name not in self._following and len(self._following) < MAX_SERVICES:
                 self._follow(name)
+        self._omitted_services = len(set(names) - self._following.keys())
 
     def _follow(self, name: str) -> None:
         self._following[name] = asyncio.get_running_loop().create_task(self._watch(name))
@@ -298,24 +373,27 @@ class LiveInventory:
         async with contextlib.aclosing(watch) as snapshots:
             async for snapshot in snapshots:
                 self._listed[name] = snapshot
+                self._is_list_stale = True
                 self._updated.set()
 
-    async def _update_pollers(self, endpoints: Mapping[str, Endpoint]) -> None:
+    async def _update_pollers(self) -> None:
         """Start polling newly listed servers, and stop polling those that were removed."""
-        for address in [address for address in self._pollers if address not in endpoints]:
+        removed = self._pollers.keys() - self._servers.keys()
+        for address in removed:
             self._pollers.pop(address).cancel()
             self._states.pop(address, None)
-            await self._clients.forget(address)
-        for address, endpoint in endpoints.items():
+        await asyncio.gather(*map(self._clients.forget, removed))
+        for address, registrations in self._servers.items():
             if address not in self._pollers:
-                self._pollers[address] = asyncio.get_running_loop().create_task(self._poll_status(endpoint))
+                self._pollers[address] = asyncio.create_task(self._poll_status(registrations[0].endpoint))
 
     async def _poll_status(self, endpoint: Endpoint) -> None:
         address = endpoint.address
         while True:
             before = self._states.get(address)
-            listed = (registration for snapshot in self._listed.values() for registration in snapshot)
-            state = self._states[address] = await self._clients.ask(endpoint, listed)
+            state = self._states[address] = await self._clients.ask(endpoint, self._servers[address])
+            for registration in self._servers[address]:
+                self._entries[registration] = entry_of(registration, state)
             if before is None or _changed(before, state):
                 self._updated.set()
             await asyncio.sleep(POLL_S)
@@ -327,10 +405,9 @@ def _changed(before: ServerState, after: ServerState) -> bool:
     return flags[0] != flags[1]
 
 
-def in_order(registrations: Any, limit: int = MAX_SERVERS) -> list[Registration]:
-    """Sort registrations by service and address, and return the first `limit`."""
-    found: list[Registration] = sorted(registrations, key=lambda one: (one.service, str(one.endpoint)))
-    return found[:limit]
+def in_order(registrations: Iterable[Registration]) -> list[Registration]:
+    """Sort registrations by service and address."""
+    return sorted(registrations, key=lambda one: (one.service, str(one.endpoint)))
 
 
 def entry_of(registration: Registration, state: ServerState | None) -> Entry:

@@ -8,12 +8,22 @@ import datetime
 import math
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
 from rpcfw._cli.access import Access
 from rpcfw._cli.call.inventory import Entry, LiveInventory, take_inventory
-from rpcfw._cli.output import CommandError, Exit, put, put_table, say, table_of, to_json
+from rpcfw._cli.output import (
+    CommandError,
+    Exit,
+    put,
+    put_rendered,
+    put_table,
+    say,
+    table_lines,
+    table_of,
+    to_json,
+)
 from rpcfw._cli.targets import TargetServers, opened, transports_of
 from rpcfw._core.endpoint import SCHEMES
 from rpcfw._core.endpoint import without_password as shown
@@ -40,6 +50,8 @@ HEADERS = (
 _OPTIONAL_COLUMNS = ("INSTANCE", "UP SINCE", "WEIGHT", "LABELS", "VERSION")
 """The table columns that are hidden, in this order, when the terminal is too narrow."""
 _GAP = 3
+_FRAME_LINES = 6
+"""The lines that the live table needs for its headers and its footer."""
 _NOTE_WIDTH = 40
 """Width reserved for the NOTE column if it has any content."""
 _LONGEST = 60
@@ -84,22 +96,33 @@ async def registry_at(access: Access, timeout_s: float) -> Registry:
         return StaticRegistry({info.name: [access.url] for info in await servers.infos()})
 
 
-async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> None:
+async def _updates(live: LiveInventory) -> AsyncIterator[list[Entry]]:
+    """Yield each new list, and report on stderr when it is cut."""
+    reported = ""
     async for entries in live:
+        if live.omitted and live.omitted != reported:
+            say(live.omitted)
+        reported = live.omitted
+        yield entries
+
+
+async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> None:
+    async for entries in _updates(live):
         put(to_json([entry.document() for entry in entries]))
 
 
 async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> None:
     """Print the table of services whenever a registration or health status changes. Used for non-terminal output."""
     printed: object = None
-    async for entries in live:
+    async for entries in _updates(live):
         known = [(entry.registration, entry.health, entry.reason) for entry in entries]
         if (known, live.problem, live.silent) == printed:
             continue
         printed = known, live.problem, live.silent
         put(f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S}  {_state(live, url)}")
         if entries:
-            put_table(*_table(entries))
+            # Laying out thousands of rows takes seconds, during which the status queries would time out.
+            put_rendered(await asyncio.to_thread(table_lines, *_table(entries)))
         elif not live.silent:
             put(_nothing(url, names))
 
@@ -111,8 +134,11 @@ async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> N
 
     console = Console(highlight=False)
     with Live(console=console, auto_refresh=False, transient=False) as screen:
-        async for entries in live:
-            parts: list[RenderableType] = [table_of(*_table(entries))]
+        async for entries in _updates(live):
+            visible = entries[: max(1, console.height - _FRAME_LINES)]
+            parts: list[RenderableType] = [table_of(*_table(visible))]
+            if len(visible) < len(entries):  # above the table, whose last lines are cropped if notes wrap
+                parts.insert(0, Text(f"Not all {len(entries):,} rows fit; omit --watch to list them all"))
             if not entries:
                 parts = [Text(as_line(_state(live, url) if live.silent else _nothing(url, names)))]
             parts += [Text(), Text(as_line(_footer(live, url, entries)))]

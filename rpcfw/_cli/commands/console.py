@@ -42,6 +42,12 @@ def console(  # noqa: PLR0913  # one parameter per option
         Path | None,
         typer.Option(metavar="FILE", help="The token that the servers require for their statistics."),
     ] = None,
+    trace_url: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL", help="Link errors to this page of a trace viewer, with {trace_id} in it."
+        ),
+    ] = None,
     debug: DebugOption = False,
 ) -> None:
     """Serve a web page that shows the services in a registry.
@@ -68,5 +74,6 @@ def console(  # noqa: PLR0913  # one parameter per option
                 rules or (),
                 admin_token_file,
                 statistics_token_file,
+                trace_url or "",
             )
         )

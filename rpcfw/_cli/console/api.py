@@ -12,7 +12,7 @@ import msgspec
 
 import rpcfw
 from rpcfw._cli.call.inventory import SERVING, Entry
-from rpcfw._cli.console.effects import released
+from rpcfw._cli.console.effects import new_dangers, released, roles
 from rpcfw._cli.console.fleet import Fleet
 from rpcfw._cli.console.forms import arguments_of, documentation
 from rpcfw._cli.console.rates import Timeline
@@ -51,10 +51,17 @@ class Credentials:
 class Console:
     """The back end of the console. Run `follow_fleet` while it is served."""
 
-    def __init__(self, fleet: Fleet, rules: RuleSources, credentials: Credentials) -> None:
+    def __init__(
+        self, fleet: Fleet, rules: RuleSources, credentials: Credentials, trace_url: str = ""
+    ) -> None:
         self._fleet, self._rules, self._credentials = fleet, rules, credentials
         self._entries: list[Entry] = []
-        self._state: dict[str, Any] = {"writable": bool(credentials.admin_token()), "rules": None}
+        self._state: dict[str, Any] = {
+            "writable": bool(credentials.admin_token()),
+            "rules": None,
+            "roles": [],
+            "trace_url": trace_url,
+        }
         self._changed = Notifier()
         self._editing = asyncio.Lock()  # concurrent edits would time out while competing for the history
 
@@ -82,8 +89,9 @@ class Console:
             return documentation(await schema_from(client, service, metadata=self._credentials.metadata))
 
     async def timeline(self, service: str) -> dict[str, Any]:
-        """Return the rates and errors of a service in the last 15 minutes."""
-        return self._fleet.timelines.get(service, Timeline()).document(asyncio.get_running_loop().time())
+        """Return the rates and errors of a service in the last 15 minutes, and the latest changes of all rules."""
+        timeline = self._fleet.timelines.get(service, Timeline())
+        return {**timeline.document(asyncio.get_running_loop().time()), "changes": self._rules.markers()}
 
     async def history(self) -> list[dict[str, Any]]:
         """Return the changes of all rule sources, newest first."""
@@ -142,6 +150,15 @@ class Console:
                 async for item in items:
                     yield _shown(to_json(item))
 
+    async def dangers(self, target: str, kind: str, key: str | None, value: str | None) -> list[str]:
+        """Return the reasons to ask the user before an `edit` with these arguments. Nothing is saved."""
+        await self.unlock()
+        rule = self._rules.spelled(target, kind, key)
+        with _rejecting_input():
+            async with self._editing:  # an edit in progress may drain the only other instance
+                after = self._sources().after(rule, ... if value is None else parse_json(value))
+        return new_dangers(rule[0], self._rules.combined.rules, after, self._entries)
+
     async def edit(
         self, target: str, kind: str, key: str | None, value: str | None, expected: str = "", author: str = ""
     ) -> str | None:
@@ -198,6 +215,7 @@ class Console:
 
     def _publish(self, **parts: Any) -> None:
         if self._rules.sources:
+            parts["roles"] = roles(self._rules.combined.rules, self._entries)
             parts["rules"] = self._rules.summary(
                 self._fleet.warnings(self._rules.combined.rules, self._entries)
             )

@@ -47,6 +47,7 @@ class ConsoleOptions:
     rules: Sequence[str] = ()
     admin_token_file: Path | None = None
     statistics_token_file: Path | None = None
+    trace_url: str = ""
 
 
 class _Site(Http):
@@ -85,6 +86,7 @@ def run(options: ConsoleOptions) -> None:
 async def serve(options: ConsoleOptions) -> None:
     """Print the console's address, and serve it until cancelled. Raises CommandError if an option is invalid."""
     access = options.access
+    _check_trace_url(options.trace_url)
     admin = read_secret_token(options.admin_token_file, "--admin-token-file")
     statistics = read_secret_token(options.statistics_token_file, "--statistics-token-file")
 
@@ -107,9 +109,9 @@ async def serve(options: ConsoleOptions) -> None:
         registry = await registry_at(access, TIMEOUT_S)
         stack.push_async_callback(registry.close)
         fleet = Fleet(registry, options.names, without_password(access.url), transports, statistics)
-        console = Console(
-            fleet, rules := RuleSources(sources), Credentials(own_admin_token, access.metadata, transports)
-        )
+        rules = RuleSources(sources)
+        credentials = Credentials(own_admin_token, access.metadata, transports)
+        console = Console(fleet, rules, credentials, options.trace_url)
         await stack.enter_async_context(fleet)
         await stack.enter_async_context(rpcfw.Server(console, listen=[], protocols=[site], grace_s=0))
         put(f"console: {site.endpoints[0]}/")
@@ -120,6 +122,15 @@ async def serve(options: ConsoleOptions) -> None:
                 tasks.create_task(rules.follow(name))
             tasks.create_task(_poll(own_admin_token))
             await console.follow_fleet()
+
+
+def _check_trace_url(url: str) -> None:
+    if url and not (url.startswith(("http://", "https://")) and "{trace_id}" in url):
+        raise CommandError(
+            f"--trace-url must be an HTTP URL that contains {{trace_id}}, got {without_password(url)!r}; "
+            "for Jaeger, use http://HOST:16686/trace/{trace_id}",
+            Exit.USAGE,
+        )
 
 
 async def _poll(read_tokens: Callable[[], str]) -> None:

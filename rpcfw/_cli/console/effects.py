@@ -7,9 +7,66 @@ from types import SimpleNamespace
 from typing import Any
 
 from rpcfw._cli.call.inventory import SERVING, UNKNOWN, Entry
+from rpcfw._core.metadata import grouped
 from rpcfw.config.rules.matching import RuleKey, selects
-from rpcfw.config.rules.model import Rules, TargetRules
+from rpcfw.config.rules.model import Canary, Rules, TargetRules
 from rpcfw.config.rules.routing import Routing
+
+
+def roles(rules: Rules, entries: Sequence[Entry]) -> list[dict[str, Any]]:
+    """Return the addresses of the drained instances and of the canary, for each service that has rules."""
+    by_service = grouped((entry.registration.service, entry.registration) for entry in entries)
+    found: list[dict[str, Any]] = []
+    for name, table in rules.services.items():
+        canary = table.canary
+        selected = [
+            each.endpoint.address for each in by_service.get(name, ()) if canary and selects(canary, each)
+        ]
+        found.append({"service": name, "drained": sorted(_drained(table)), "canary": selected})
+    return found
+
+
+def _drained(table: TargetRules) -> set[str]:
+    disabled = {address for address, is_disabled in table.disabled.items() if is_disabled}
+    return disabled | {address for address, weight in table.weight.items() if not weight}
+
+
+def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Entry]) -> list[str]:
+    """Return warnings if a change would start to send calls to a rolled-back canary or to nobody."""
+    old = before.services.get(service, TargetRules())
+    new = after.services.get(service, TargetRules())
+    own = [entry for entry in entries if entry.registration.service == service]
+    rolled_back = old.canary if old.canary and not old.canary.percent else None
+    calls = list(_samples(service, old, [entry.registration for entry in own]))
+    today = _dangers(service, old, rolled_back, own, calls)
+    afterwards = _dangers(service, new, rolled_back, own, calls)
+    return sorted(
+        {danger for known, danger in zip(today, afterwards, strict=True) if danger not in ("", known)}
+    )
+
+
+def _dangers(
+    service: str,
+    table: TargetRules,
+    rolled_back: Canary | None,
+    entries: Sequence[Entry],
+    calls: Sequence[Any],
+) -> Iterator[str]:
+    """Yield what is wrong with the destination of each call, or "" if nothing is."""
+    known: list[Any] = [each.registration for each in entries]
+    live: list[Any] = [each.registration for each in entries if each.health in (SERVING, UNKNOWN)]
+    routing = Routing(service, table, None)
+    drained = _drained(table)
+    for call in calls:
+        plan = routing._plan(live, known, call, lambda *_: True)
+        if not live or any(rule.is_forced for rule in plan.ignored):
+            yield "No permitted instance would be left, so calls would fail."
+        elif any(node.endpoint.address in drained for node in plan.nodes):
+            yield "No instance would be left, so calls would fall back to drained instances."
+        elif rolled_back and any(selects(rolled_back, node) for node in plan.nodes):
+            yield "Calls would go to the canary that was rolled back."
+        else:
+            yield ""
 
 
 def routing_warnings(

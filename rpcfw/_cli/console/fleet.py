@@ -10,7 +10,8 @@ from typing import Any
 import msgspec
 
 import rpcfw
-from rpcfw._cli.call.inventory import Entry, LiveInventory, ServerState, StatusClients
+from rpcfw._cli.call.inventory import POLL_S, QUERIES_PER_S, Entry, LiveInventory, ServerState, StatusClients
+from rpcfw._cli.console.departures import Departures
 from rpcfw._cli.console.effects import routing_warnings
 from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline, Window, total
 from rpcfw._core.endpoint import Endpoint
@@ -22,29 +23,28 @@ from rpcfw.registry import Registration, Registry
 from rpcfw.telemetry.statistics import STATISTICS, WRONG_TOKEN, Report, StatisticsService
 from rpcfw.transport import Transport
 
-MAX_ENTRIES = 5000
+MAX_ENTRIES = 20_000
 TIMEOUT_S = 1.5
 _PROBE_S = 30.0
-_SHOWN = ("address", "weight", "labels", "health")
 _UNIDENTIFIED_SHARE = 0.2
 """Callers and servers are polled at different times, so a smaller difference between their rates is ignored."""
 
 
 class _Pollers(StatusClients):
-    """Status clients that also read statistics. All servers are queried at once, so none can delay another."""
+    """Status clients that also read statistics."""
 
     def __init__(self, transports: Mapping[str, Transport] | None, token: Callable[[], str]) -> None:
         super().__init__(TIMEOUT_S, transports)
-        self._slots = asyncio.Semaphore(2 * MAX_ENTRIES)
         self._token = token
         self.windows: dict[str, dict[str, Window]] = {}
         self.errors = ErrorCounts(asyncio.get_running_loop().time())
         self.hints: dict[str, str] = {}
         self._probe_at: dict[str, float] = {}
 
-    async def ask(self, endpoint: Endpoint, listed: Iterable[Registration] = ()) -> ServerState:
+    async def _query(self, endpoint: Endpoint, listed: Iterable[Registration]) -> ServerState:
         """Query a server's status, and update its statistics or the hint that explains why they are missing."""
-        state, address = await super().ask(endpoint, listed), endpoint.address
+        state = await super()._query(endpoint, listed)
+        address = endpoint.address
         windows: dict[str, Window] = {}
         if state.reason:
             hint = ""
@@ -104,6 +104,31 @@ class _Pollers(StatusClients):
         await super().forget(address)
 
 
+class _ServiceRates:
+    """Adds up the calls of one service by version and by method. A server with several addresses counts once."""
+
+    def __init__(self, service: str) -> None:
+        self._prefix = f"{service}/"
+        self.versions: dict[str, Rate] = defaultdict(Rate)
+        self.methods: dict[str, Rate] = defaultdict(Rate)
+        self.server_versions: dict[str, str] = {}
+
+    def add(self, version: str, windows: Mapping[str, Window]) -> Rate:
+        """Add the worker processes of an instance, and return the instance's rate."""
+        own = Rate()
+        for server, window in windows.items():
+            of_version = self.versions[version]  # an idle version is listed too
+            for path, rate in window.incoming.items():
+                if not path.startswith(self._prefix):
+                    continue
+                own.add(rate)
+                if server not in self.server_versions:
+                    self.methods[path.removeprefix(self._prefix)].add(rate)
+                    of_version.add(rate)
+            self.server_versions[server] = version
+        return own
+
+
 class Fleet(LiveInventory):
     """A live inventory that includes call statistics."""
 
@@ -120,6 +145,7 @@ class Fleet(LiveInventory):
         super().__init__(registry, names, TIMEOUT_S, where, transports)
         self._clients = self._polled = _Pollers(transports, token)
         self.timelines: dict[str, Timeline] = defaultdict(Timeline)
+        self._departures: dict[str, Departures] = defaultdict(Departures)
 
     def warnings(self, rules: Rules, entries: Sequence[Entry], previews: bool = False) -> dict[RuleKey, str]:
         """Return the reason for each rule that matches nothing or leaves no instance."""
@@ -137,62 +163,87 @@ class Fleet(LiveInventory):
 
     def summary(self, entries: Sequence[Entry]) -> dict[str, Any]:
         """Update the timelines. Return the services with their instances and methods, and the calls between them."""
-        instances: dict[str, list[dict[str, Any]]] = defaultdict(list)
-        instances |= {name: [] for name, listed in sorted(self._listed.items()) if not listed}
-        now, versions = asyncio.get_running_loop().time(), defaultdict[str, dict[str, Rate]](dict)
-        methods: dict[str, dict[str, Rate]] = {}
-        processes: dict[str, tuple[Window, set[str]]] = {}
-        counted: dict[tuple[str, str], str] = {}  # the versions; a server can have several addresses
-        for entry in entries:
-            service, address = entry.registration.service, entry.registration.endpoint.address
-            windows, own = self._polled.windows.get(address, {}), Rate()
-            version = entry.registration.version
-            for server, window in windows.items():
-                version = version or window.versions.get(service, "")
-                of_version = versions[service].setdefault(version, Rate())
-                processes.setdefault(window.process, (window, set()))[1].add(service)
-                by_method = methods.setdefault(service, defaultdict(Rate))
-                for path, rate in window.incoming.items():
-                    if path.startswith(f"{service}/"):
-                        own.add(rate)
-                        if (server, service) not in counted:
-                            by_method[path.partition("/")[2]].add(rate)
-                            of_version.add(rate)
-                counted[server, service] = version
-            shown = {key: value for key, value in entry.document().items() if key in _SHOWN}
-            shown["version"] = version
-            shown["reason"] = entry.reason.removesuffix(" (--timeout)")  # the console has no such option
-            hint = self._polled.hints.get(address, "")
-            instances[service].append({**shown, "rate": own.document() if windows else None, "hint": hint})
-        totals = {service: total(rates.values()) for service, rates in methods.items()}
-        for service, rate in totals.items():
-            self.timelines[service].add(now, rate)
-        for (server, path, code), count in self._polled.errors.take(now).items():
-            service, _, method = path.partition("/")
-            if service in instances:
-                version = counted.get((server, service), "") if server else "(callers)"
-                self.timelines[service].add_errors(now, (version, method, code), count)
-        services = [
-            {
-                "name": name,
-                "instances": listed,
-                "rate": totals[name].document() if name in totals else None,
-                "versions": {key: rate.document() for key, rate in versions[name].items()},
-                "methods": [
-                    {"name": key, "rate": rate.document()}
-                    for key, rate in sorted(methods.get(name, {}).items())
-                ],
-            }
-            for name, listed in instances.items()
-        ]
-        limit = f"only the first {MAX_ENTRIES:,} instances are shown" if len(entries) >= MAX_ENTRIES else ""
-        calls = _calls(processes.values(), totals)
+        now = asyncio.get_running_loop().time()
+        down: dict[str, Sequence[Entry]] = {
+            name: [] for name in sorted(self._listed) if not self._listed[name]
+        }
+        by_service = {**down, **grouped((entry.registration.service, entry) for entry in entries)}
+        rates = {name: _ServiceRates(name) for name in by_service}
+        services = [self._service(now, name, own, rates[name]) for name, own in by_service.items()]
+        self._update_timelines(now, rates)
+        totals = {name: total(each.versions.values()) for name, each in rates.items()}
         return {
             "registry": self._where,
-            "problem": self.problem or limit,
+            "problem": "; ".join(filter(None, [self.problem, self.omitted])),
+            "poll_s": max(POLL_S, len(self._servers) / QUERIES_PER_S),
             "services": services,
-            "calls": calls,
+            "calls": _calls(self._processes(entries), totals),
         }
+
+    def _service(
+        self, now: float, name: str, entries: Sequence[Entry], rates: _ServiceRates
+    ) -> dict[str, Any]:
+        instances = [self._instance(entry, rates) for entry in entries]
+        departures = self._departures[name]
+        if self._omitted_entries:  # an instance that no longer fits in the list has not left
+            departures.update(now, self._listed[name])
+        else:
+            departures.update(now, (entry.registration for entry in entries))
+        gone = [
+            _described(Entry(registration, "GONE", reason=f"left the registry {now - at:.0f} s ago"))
+            for registration, at in departures.gone.values()
+        ]
+        return {
+            "name": name,
+            "instances": instances,
+            "gone": gone,
+            "rate": total(rates.versions.values()).document() if rates.versions else None,
+            "versions": {key: rate.document() for key, rate in rates.versions.items()},
+            "methods": [
+                {"name": key, "rate": rate.document()} for key, rate in sorted(rates.methods.items())
+            ],
+        }
+
+    def _instance(self, entry: Entry, rates: _ServiceRates) -> dict[str, Any]:
+        """Describe an instance, and add its calls to `rates`."""
+        shown = _described(entry)
+        windows = self._polled.windows.get(shown["address"], {})
+        for window in windows.values():
+            shown["version"] = shown["version"] or window.versions.get(entry.registration.service, "")
+        shown["rate"] = rates.add(shown["version"], windows).document() if windows else None
+        shown["hint"] = self._polled.hints.get(shown["address"], "")
+        return shown
+
+    def _update_timelines(self, now: float, rates: Mapping[str, _ServiceRates]) -> None:
+        for service, each in rates.items():
+            if each.versions:
+                self.timelines[service].add(now, each.versions)
+        for kind, errors in self._polled.errors.take(now).items():
+            service, _, method = kind.path.partition("/")
+            if service in rates:
+                version = rates[service].server_versions.get(kind.server, "") if kind.server else "(callers)"
+                self.timelines[service].add_errors((version, method, kind.code, kind.exception), errors)
+
+    def _processes(self, entries: Sequence[Entry]) -> Iterable[tuple[Window, set[str]]]:
+        """Return the reports and the services of each process."""
+        found: dict[str, tuple[Window, set[str]]] = {}
+        for entry in entries:
+            for window in self._polled.windows.get(entry.registration.endpoint.address, {}).values():
+                _, services = found.setdefault(window.process, (window, set()))
+                services.add(entry.registration.service)
+        return found.values()
+
+
+def _described(entry: Entry) -> dict[str, Any]:
+    endpoint = entry.registration.endpoint
+    return {
+        "address": endpoint.address,
+        "weight": endpoint.weight,
+        "labels": dict(endpoint.labels),
+        "health": entry.health,
+        "version": entry.registration.version,
+        "reason": entry.reason.removesuffix(" (--timeout)"),  # the console has no such option
+    }
 
 
 def _calls(processes: Iterable[tuple[Window, set[str]]], served: Mapping[str, Rate]) -> list[dict[str, Any]]:

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
+from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rpcfw.config.copies import Copy, checkpoint_of
 from rpcfw.config.files import DiskSource
-from rpcfw.config.rules import editing
+from rpcfw.config.rules import editing, layers
 from rpcfw.config.rules.document import stored_rules
 from rpcfw.config.rules.editing import StaleRule, list_rules, set_rule, undo_change, unset_rule
 from rpcfw.config.rules.follower import open_all
 from rpcfw.config.rules.history import Change, read_history
 from rpcfw.config.rules.layers import combine, split
 from rpcfw.config.rules.matching import RuleKey
+from rpcfw.config.rules.model import Rules
 from rpcfw.config.source import ConfigError, Source
 from rpcfw.config.stores.store import StoreSource
 
 _TIMEOUT_S, _POLL_S = 2.0, 5.0
+_MAX_MARKERS = 200
 
 
 class RuleSources:
@@ -36,6 +40,8 @@ class RuleSources:
         self.combined = combine([])
         self._values: dict[RuleKey, Any] = {}
         self._written: dict[str, dict[RuleKey, Any]] = {}
+        self._markers: deque[tuple[float, RuleKey, Any]] = deque(maxlen=_MAX_MARKERS)
+        self._followed: set[str] = set()  # the first read of a source is not a change
         self._copies = {name: Copy(source, "console") for name, source in self.sources.items()}
         for name, copy in self._copies.items():
             self._apply(name, copy.restore(self.sources[name]) or {})
@@ -75,6 +81,24 @@ class RuleSources:
             "details": details,
             "problem": problem,
         }
+
+    def markers(self) -> list[dict[str, Any]]:
+        """Return the latest changes of the rules in effect. Unlike the history, they include edits made by hand."""
+        now = time.monotonic()
+        return [
+            {"age": round(now - at, 1), "target": target, "kind": kind, "key": key, "value": value}
+            for at, (target, kind, key), value in self._markers
+        ]
+
+    def after(self, rule: RuleKey, value: Any) -> Rules:
+        """Return the rules that `edit` would put into effect."""
+        written = {name: dict(self._written.get(name, {})) for name in self.sources}
+        last = [*self.sources][-1]
+        if value is ...:
+            written[self.combined.origins.get(rule, last)].pop(rule, None)
+        else:
+            written[last][rule] = value
+        return combine([(name, layers._document(rules)) for name, rules in written.items()]).rules
 
     async def edit(self, rule: RuleKey, value: Any, expected: Any, author: str) -> str:
         """Set a rule in the last source, or remove it from its own if `value` is `...`. Return a warning, if any."""
@@ -126,7 +150,11 @@ class RuleSources:
         if document != self._documents[name]:
             self._documents[name] = document
             self.combined = combine([*self._documents.items()], self.combined.documents)
-            self._values = {rule[:3]: rule.value for rule in list_rules(self.combined.rules)}
+            values = {rule[:3]: rule.value for rule in list_rules(self.combined.rules)}
+            for rule in self._values | values:
+                if name in self._followed and self._values.get(rule) != values.get(rule):
+                    self._markers.append((time.monotonic(), rule, values.get(rule)))
+            self._values = values
             accepted = zip(self.sources, self.combined.documents, strict=True)
             self._written = {layer[0]: split(*layer) for layer in accepted}
 
@@ -141,3 +169,4 @@ class RuleSources:
             self._problems.pop(name, None)
         except (ConfigError, TimeoutError) as error:
             self._problems[name] = str(error) or f"{name}: no response within {_TIMEOUT_S:g} s"
+        self._followed.add(name)

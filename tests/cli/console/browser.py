@@ -17,6 +17,11 @@ TIMEOUT_S = 60.0
 """Only a hang takes this long."""
 PRELUDE = """
 var $ = (selector) => document.querySelector(selector), $$ = (selector) => [...document.querySelectorAll(selector)];
+function reach(selector, across) {  // scrolls to an element, but never sideways, and returns a point in it
+  scrollBy(0, $(selector).getBoundingClientRect().top - innerHeight / 2);
+  const box = $(selector).getBoundingClientRect();
+  return [box.left + across * box.width, box.top + box.height / 2];
+}
 """
 KEY_CODES = {"Enter": 13, "Tab": 9, "Escape": 27}
 
@@ -86,6 +91,30 @@ class Page:
         keys = {"key": key, "code": key, "windowsVirtualKeyCode": KEY_CODES[key]}
         await self.send("Input.dispatchKeyEvent", type="keyDown", text="\r" if key == "Enter" else "", **keys)
         await self.send("Input.dispatchKeyEvent", type="keyUp", **keys)
+
+    async def resize(self, width, height):
+        await self.send(
+            "Emulation.setDeviceMetricsOverride",
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=False,
+        )
+
+    async def hover(self, selector, across=0.5):
+        """Move the pointer to a share of an element's width."""
+        x, y = await self.until(f"reach({selector!r}, {across})")
+        await self.send("Input.dispatchMouseEvent", type="mouseMoved", x=x, y=y)
+
+    async def tap(self, selector):
+        """Click a button that a finger can reach. This is one step, so that an update cannot move the button away."""
+        await self.until(f"""
+            const button = $({selector!r});
+            const isOnTop = document.elementFromPoint(...reach({selector!r}, 0.5)) === button;
+            const isUsable = isOnTop && button.offsetHeight >= 44 && !button.disabled;
+            if (isUsable) button.click();
+            isUsable
+        """)
 
     async def screenshot(self):
         return base64.b64decode((await self.send("Page.captureScreenshot"))["data"])

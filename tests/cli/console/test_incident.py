@@ -9,7 +9,7 @@ import time
 import pytest
 
 import rpcfw
-from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline
+from rpcfw._cli.console.rates import ErrorCounts, Occurrences, Rate, Timeline
 from rpcfw._cli.console.rules import RuleSources
 from rpcfw.config import TrafficRules, open_source
 from rpcfw.grpc import Grpc
@@ -124,7 +124,7 @@ def test_errors_of_older_servers_are_counted_without_a_code():
     errors = ErrorCounts(0)
     for count in (5, 7, 8):
         errors.add(count, Report("s", "p", count, {"a/b": Totals(count, count, {})}, {}))
-    assert errors.take(8) == {("s", "a/b", ""): 3}
+    assert errors.take(8) == {("s", "a/b", "", ""): Occurrences(3, 8)}
 
 
 @pytest.mark.parametrize(("uptime_s", "counted"), [(1, 9), (100, 4)])
@@ -133,7 +133,9 @@ def test_each_error_since_the_start_of_the_console_is_counted_once(uptime_s, cou
     for now, count in ((2, 5), (60, 8), (60, 7), (61, 9)):
         totals = {"a/b": Totals(count, count, {}, {"UNIMPLEMENTED": count})}
         errors.add(now, Report("s", "p", now, totals, totals, {}, uptime_s))
-    assert errors.take(61) == {(server, "a/b", "UNIMPLEMENTED"): counted for server in ("s", "")}
+    assert errors.take(61) == {
+        (server, "a/b", "UNIMPLEMENTED", ""): Occurrences(counted, 61) for server in ("s", "")
+    }
 
 
 @pytest.mark.slow_cases
@@ -177,8 +179,8 @@ async def test_an_edit_finds_another_spelling_and_reports_a_rule_that_stays(tmp_
 def test_a_timeline_is_bounded_and_expires():
     timeline = Timeline()
     for now in range(3600):
-        timeline.add(now, Rate(1))
-        timeline.add_errors(now, (str(now), "place", "INTERNAL"), 1)
+        timeline.add(now, {"1.0": Rate(1)})
+        timeline.add_errors((str(now), "place", "INTERNAL", "KeyError"), Occurrences(1, now))
     stored = timeline.document(0)
     assert (len(stored["points"]), len(stored["errors"])) == (180, 15 * 50 + 1)
     assert sum(row[3] for row in stored["errors"]) == 900
@@ -223,9 +225,9 @@ async def test_a_bad_canary_is_found_and_rolled_back_with_one_click(tmp_path):
         await page.press("Enter")
         await page.shows("Saved", "form.card")
         await page.type("[name=percent]", "75")
-        await page.shows("1.1\tplace\tFAILED_PRECONDITION", "[aria-label=Errors]")
+        await page.shows("1.1 canary 50%\tplace\tFAILED_PRECONDITION", "[aria-label=Errors]")
         assert await page.value("$$('[aria-label=Errors] tbody tr').length") == 1
-        await page.until("$('.chart.bad path').getAttribute('d').includes(' 2h0')")
+        await page.until("$('[data-chart=Errors] path:last-child').getAttribute('d').includes(' 0h0')")
         await page.press("Enter", "[aria-label=Versions] th:nth-child(6) button")
         await page.shows("100%", "[aria-label=Versions] tbody tr")
 

@@ -3,13 +3,18 @@
 import { session, setToken, unlock } from "./api.js";
 import { h, patch, serviceUrl } from "./dom.js";
 import { graphView } from "./graph.js";
+import { applyRoles } from "./health.js";
 import { methodsView } from "./methods.js";
 import { historyView, rulesView } from "./rules.js";
 import { instancesView, servicesView } from "./services.js";
 
 const $ = (selector) => document.querySelector(selector);
-const SILENCE_MS = 10_000; // a state arrives every second or two
-let state, update, events, leaving, timer;
+const SILENCE_MS = 10_000; // a state arrives every few seconds
+let state;
+let update;
+let events;
+let leaving;
+let timer;
 
 function viewOf(page, encoded, tab) {
   if (page === "graph") return graphView();
@@ -19,7 +24,14 @@ function viewOf(page, encoded, tab) {
   const name = new URLSearchParams(`name=${encoded}`).get("name");
   const [nodes, updateTab] = tab === "methods" ? methodsView(name, leaving.signal) : instancesView(name);
   const link = (to, text) => h("a", { href: serviceUrl(name, to), "aria-current": to === tab && "page" }, text);
-  return [[h("h1", {}, name), h("nav", { "aria-label": "Service" }, link("", "Instances"), link("methods", "Documentation")), ...nodes], updateTab];
+  return [
+    [
+      h("h1", {}, name),
+      h("nav", { "aria-label": "Service" }, link("", "Instances"), link("methods", "Documentation")),
+      ...nodes,
+    ],
+    updateTab,
+  ];
 }
 
 function show() {
@@ -30,9 +42,11 @@ function show() {
   }
   if (!state) return;
   patch($("#outcome"));
+  $("#confirm").close();
   leaving?.abort();
   leaving = new AbortController();
-  const [, page, name, tab = ""] = location.hash.split("/"), [nodes, updateView] = viewOf(page, name, tab);
+  const [, page, name, tab = ""] = location.hash.split("/");
+  const [nodes, updateView] = viewOf(page, name, tab);
   const current = ["graph", "rules", "history"].includes(page) ? `#/${page}` : "#/";
   for (const link of $("header nav").children) link.ariaCurrent = link.hash === current ? "page" : null;
   $("main").replaceChildren(...nodes);
@@ -55,10 +69,14 @@ function connect() {
   clearTimeout(timer);
   if (document.hidden) return; // browsers allow six connections per host, so background tabs give up theirs
   const own = (events = new EventSource("events"));
-  const after = (ms, run) => { clearTimeout(timer); timer = setTimeout(run, ms); };
+  const after = (ms, run) => {
+    clearTimeout(timer);
+    timer = setTimeout(run, ms);
+  };
   own.onmessage = ({ data }) => {
     after(SILENCE_MS, own.onerror);
     state = JSON.parse(data);
+    applyRoles(state);
     document.body.classList.remove("stale");
     (update ? refresh : show)();
   };
@@ -83,7 +101,8 @@ function setTheme(theme) {
   patch($("#theme"), theme === "dark" ? "Light theme" : "Dark theme");
 }
 
-$("#theme").onclick = () => setTheme((localStorage.theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark"));
+$("#theme").onclick = () =>
+  setTheme((localStorage.theme = document.documentElement.dataset.theme === "dark" ? "light" : "dark"));
 $("#lock").onclick = () => (session.token ? setToken("") : askForToken());
 $("dialog [type=button]").onclick = () => $("dialog").close();
 $("dialog form").onsubmit = (event) => {
@@ -92,7 +111,10 @@ $("dialog form").onsubmit = (event) => {
   unlock($("dialog input").value.trim()).then(() => $("dialog").close(), askForToken);
 };
 addEventListener("token", refresh);
-addEventListener("hashchange", () => { show(); $("main").focus({ preventScroll: true }); });
+addEventListener("hashchange", () => {
+  show();
+  $("main").focus({ preventScroll: true });
+});
 document.addEventListener("visibilitychange", connect);
 setTheme(localStorage.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light"));
 show();

@@ -1,18 +1,21 @@
 // Builds and updates elements. Strings always become text nodes, so data from a service is never parsed as markup.
 
-const SVG_TAGS = new Set(["svg", "g", "path", "rect", "text", "title"]);
-const PAGE_ROWS = 50, { compare } = new Intl.Collator("en", { numeric: true });
+const SVG_TAGS = new Set(["svg", "g", "line", "path", "rect", "text", "title"]);
+const PAGE_ROWS = 50;
+const { compare } = new Intl.Collator("en", { numeric: true });
 
 /** Create an element from "tag.class.class". Attributes named "on..." are event handlers. */
 export function h(selector, attributes = {}, ...children) {
   const [tag, ...classes] = selector.split(".");
-  const node = SVG_TAGS.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  const node = SVG_TAGS.has(tag)
+    ? document.createElementNS("http://www.w3.org/2000/svg", tag)
+    : document.createElement(tag);
   if (classes.length) node.classList.add(...classes);
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("on")) node[name] = value;
     else if (value !== false && value != null) node.setAttribute(name, value === true ? "" : value);
   }
-  node.append(...children.flat(2).filter((child) => child != null && child !== false));
+  node.append(...children.flat(Infinity).filter((child) => child != null && child !== false && child !== ""));
   return node;
 }
 
@@ -30,7 +33,8 @@ export function patch(parent, ...wanted) {
     else if (node.nodeType === Node.TEXT_NODE) old.data === node.data || (old.data = node.data);
     else {
       for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
-      for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+      for (const { name, value } of node.attributes)
+        if (old.getAttribute(name) !== value) old.setAttribute(name, value);
       old.onclick = node.onclick;
       patch(old, ...node.childNodes);
     }
@@ -40,24 +44,40 @@ export function patch(parent, ...wanted) {
 
 /** Wrap an update so that the row under the pointer stays there when the tables above it grow. */
 export const anchored = (update) => (data) => {
-  const row = document.querySelector("tr:hover"), top = row?.getBoundingClientRect().top;
+  const row = document.querySelector("tr:hover");
+  const top = row?.getBoundingClientRect().top;
   update(data);
   if (row?.isConnected && row.getBoundingClientRect().top !== top) scrollBy(0, row.getBoundingClientRect().top - top);
 };
 
-export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 1 ? 2 : value < 100 ? 1 : 0 });
+export const number = (value) =>
+  value.toLocaleString("en", { maximumFractionDigits: value < 1 ? 2 : value < 100 ? 1 : 0 });
+export const percent = (share) => `${number(100 * share)}%`;
+export function duration(ms) {
+  if (ms == null) return "–";
+  return ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`;
+}
 export const badge = (tone, text) => h(`span.badge.${tone}`, {}, text);
 export const empty = (text) => h("p.card.empty", {}, text);
 export const field = (label, control) => h("label", {}, label, control);
 export const serviceUrl = (name, tab = "") => `#/service/${encodeURIComponent(name)}/${tab}`;
 
-/** Return a table with a filter and pages, and a function that updates its rows. A column is [title, cell, class, sort key]. */
+/** Return a table with a filter and pages, and a function that updates its rows.
+ * A column is [title, cell, class, sort key]. */
 export function table(title, columns, keyOf, textOf = keyOf) {
-  let rows = [], nothing = "", page = 0, sorted, direction, places = new Map();
+  let rows = [];
+  let nothing = "";
+  let page = 0;
+  let sorted;
+  let direction;
+  let places = new Map();
   const body = h("div.stack");
-  const turn = (to) => { page = to; draw(); };
+  const turn = (to) => {
+    page = to;
+    draw();
+  };
   const label = `Filter ${title.toLowerCase()}`;
-  const filter = h("input", { type: "search", placeholder: label, "aria-label": label, oninput: () => turn(0) });
+  const filter = h("input", { type: "search", placeholder: "Filter", "aria-label": label, oninput: () => turn(0) });
   function sortBy(column) {
     direction = sorted === column ? -direction : column[2] === "number" ? -1 : 1;
     [sorted, places] = [column, new Map()];
@@ -65,31 +85,72 @@ export function table(title, columns, keyOf, textOf = keyOf) {
   }
   function inOrder(found) {
     if (!sorted) return found;
-    const isHeld = places.size && body.querySelector("tbody:hover, tbody :focus-visible"); // a button must not move away
-    const rank = isHeld ? (row) => direction * (places.get(keyOf(row)) ?? rows.length) : sorted[3] ?? ((row) => h("p", {}, sorted[1](row)).textContent);
-    found = found.map((row) => [rank(row) ?? -1, row]).sort(([a], [b]) => direction * (typeof a === "number" ? a - b : compare(a, b))).map(([, row]) => row);
+    // The order is frozen while the user points at a row, so that a button cannot move away.
+    const isHeld = places.size && body.querySelector("tbody:hover, tbody :focus-visible");
+    const [, cell, , sortKey] = sorted;
+    function rank(row) {
+      if (isHeld) return direction * (places.get(keyOf(row)) ?? rows.length);
+      return sortKey ? sortKey(row) : h("p", {}, cell(row)).textContent;
+    }
+    found = found
+      .map((row) => [rank(row) ?? -1, row])
+      .sort(([a], [b]) => direction * (typeof a === "number" ? a - b : compare(a, b)))
+      .map(([, row]) => row);
     places = new Map(found.map((row, index) => [keyOf(row), index]));
     return found;
   }
-  const heading = (column) => h("th", { class: column[2], scope: "col", "aria-sort": sorted === column && (direction > 0 ? "ascending" : "descending") },
-    column[0] === "Actions" ? column[0] : h("button", { onclick: () => sortBy(column) }, column[0]));
+  const heading = (column) =>
+    h(
+      "th",
+      {
+        class: column[2],
+        scope: "col",
+        "aria-sort": sorted === column && (direction > 0 ? "ascending" : "descending"),
+      },
+      column[0] === "Actions" ? column[0] : h("button", { onclick: () => sortBy(column) }, column[0]),
+    );
   function draw() {
     const wanted = filter.value.trim().toLowerCase();
     const found = inOrder(rows.filter((row) => textOf(row).toLowerCase().includes(wanted)));
     page = Math.max(0, Math.min(page, Math.ceil(found.length / PAGE_ROWS) - 1));
-    const first = page * PAGE_ROWS, shown = found.slice(first, first + PAGE_ROWS);
+    const first = page * PAGE_ROWS;
+    const shown = found.slice(first, first + PAGE_ROWS);
     filter.hidden = rows.length < 2 && !filter.value;
     if (!found.length) return patch(body, empty(rows.length ? `Nothing matches “${filter.value}”.` : nothing));
-    const cells = (row) => columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row)));
-    patch(body,
-      h("div.card", {}, h("table", { "aria-label": title },
-        h("thead", {}, h("tr", {}, columns.map(heading))),
-        h("tbody", {}, shown.map((row) => h("tr", { "data-key": keyOf(row) }, cells(row)))))),
-      found.length > PAGE_ROWS && h("div.row", {},
-        h("button", { disabled: !page, onclick: () => turn(page - 1) }, "Previous"),
-        h("button", { disabled: first + PAGE_ROWS >= found.length, onclick: () => turn(page + 1) }, "Next"),
-        h("span.muted", {}, `${number(first + 1)}–${number(first + shown.length)} of ${number(found.length)}`)));
+    const cells = (row) => columns.map(([name, cell, kind]) => h("td", { class: kind, "data-label": name }, cell(row)));
+    patch(
+      body,
+      h(
+        "div.card",
+        {},
+        h(
+          "table",
+          { "aria-label": title },
+          h("thead", {}, h("tr", {}, columns.map(heading))),
+          h(
+            "tbody",
+            {},
+            shown.map((row) => h("tr", { "data-key": keyOf(row) }, cells(row))),
+          ),
+        ),
+      ),
+      found.length > PAGE_ROWS &&
+        h(
+          "div.row",
+          {},
+          h("button", { disabled: !page, onclick: () => turn(page - 1) }, "Previous"),
+          h("button", { disabled: first + PAGE_ROWS >= found.length, onclick: () => turn(page + 1) }, "Next"),
+          h("span.muted", {}, `${number(first + 1)}–${number(first + shown.length)} of ${number(found.length)}`),
+        ),
+    );
   }
   const node = h("section.stack", {}, h("div.row", {}, h("h2", {}, title), filter), body);
-  return [node, (newRows, ifEmpty) => { rows = newRows; nothing = ifEmpty; draw(); }];
+  return [
+    node,
+    (newRows, ifEmpty) => {
+      rows = newRows;
+      nothing = ifEmpty;
+      draw();
+    },
+  ];
 }

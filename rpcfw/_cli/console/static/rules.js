@@ -1,93 +1,170 @@
-// The traffic rules, their history, and the controls that change them. Every edit names the value that it replaces.
+// The traffic rules, their history, and the form that sets one.
 
-import { lockReason, refreshing, request } from "./api.js";
+import { lockReason, refreshing } from "./api.js";
 import { badge, empty, field, h, patch, table } from "./dom.js";
+import {
+  action,
+  current,
+  describe,
+  edit,
+  isRuleOf,
+  linesOf,
+  nameOf,
+  NO_SOURCE,
+  remove,
+  rollBackButton,
+  rulesOf,
+  undo,
+} from "./edits.js";
 
-const NO_SOURCE = "To see and edit traffic rules, start the console with --rules SOURCE.";
 const FORCE = "Fail instead of falling back";
-const FULL_SHARE = " Without a canary rule, its instances receive a full share of the calls.";
-const BALANCERS = ["power_of_two", "round_robin", "smooth_weighted", "weighted_random", "least_in_flight", "least_loaded", "shortest_response"];
-const SELECTOR = [["version", "Version", "text"], ["labels", "Labels", "pairs"], ["addresses", "Addresses", "lines"], ["force", FORCE, "checkbox"]];
-/** For each kind of rule: its description, its fields as [name, label, type], and the label of its key if it has one. */
+const MAX_SUGGESTIONS = 100;
+const BALANCERS = [
+  "power_of_two",
+  "round_robin",
+  "smooth_weighted",
+  "weighted_random",
+  "least_in_flight",
+  "least_loaded",
+  "shortest_response",
+];
+const SELECTOR = [
+  ["version", "Version", "text"],
+  ["labels", "Labels", "pairs"],
+  ["addresses", "Addresses", "lines"],
+  ["force", FORCE, "checkbox"],
+];
+/** For each kind of rule: its description, its fields as [name, label, type], and the label of its key, if any. */
 const KINDS = {
-  canary: ["Sends a percentage of the calls to the instances that meet all conditions.", [["percent", "Percent", "number"], ...SELECTOR]],
+  canary: [
+    "Sends a percentage of the calls to the instances that meet all conditions.",
+    [["percent", "Percent", "number"], ...SELECTOR],
+  ],
   weight: ["Overrides the load balancing weight of an instance.", [["value", "Weight", "number"]], "Instance"],
   disabled: ["Stops sending calls to an instance.", [["value", "Disabled", "checkbox"]], "Instance"],
-  route: ["Sends matching calls to the selected instances.", [["metadata", "Calls with metadata", "pairs"], ["methods", "Calls to methods", "lines"], ...SELECTOR], "Route name"],
+  route: [
+    "Sends matching calls to the selected instances.",
+    [["metadata", "Calls with metadata", "pairs"], ["methods", "Calls to methods", "lines"], ...SELECTOR],
+    "Route name",
+  ],
   by_tag: ["Routes each call by the tag in this metadata key.", [["value", "Metadata key", "text"]]],
   force: ["Fails calls if the routing rules leave no reachable instance.", [["value", FORCE, "checkbox"]]],
   balancer: ["Selects the load balancer.", [["value", "Balancer", BALANCERS]]],
   timeout_s: ["Sets the timeout of a service or method.", [["value", "Seconds", "number"]]],
   retries: ["Sets the number of retries for a service or method.", [["value", "Retries", "number"]]],
-  rate_limit: ["Limits the calls that each server process accepts.", [["rate_per_s", "Calls per second", "number"], ["burst", "Burst", "number"], ["per_caller", "Per caller", "checkbox"]]],
+  rate_limit: [
+    "Limits the calls that each server process accepts.",
+    [
+      ["rate_per_s", "Calls per second", "number"],
+      ["burst", "Burst", "number"],
+      ["per_caller", "Per caller", "checkbox"],
+    ],
+  ],
 };
 
-export const rulesOf = ({ rules }) => (rules ? (rules.all ??= rules.listed.map((rule, index) => ({ ...rule, ...rules.details[index] }))) : []);
-const nameOf = ({ target, kind, key }) => `${target} ${kind} ${key ?? ""}`.trim();
-const current = (state, rule) => rulesOf(state).find((one) => nameOf(one) === nameOf(rule));
-const linesOf = (value) => (Array.isArray(value) ? value : value instanceof Object ? Object.entries(value).map((pair) => pair.join("=")) : [value]);
-const describe = (value) => (value instanceof Object ? Object.entries(value).map(([name, part]) => (name === "percent" ? `${part}%` : `${name} ${linesOf(part).join(", ")}`)).join(" · ") : `${value ?? "not set"}`);
-const edit = ({ target, kind, key }, value, old) => request("edit", { target, kind, key, value, expected: old?.value ?? "null", author: localStorage.author });
-const NAME_COLUMNS = [["Service or method", (rule) => rule.target], ["Rule", (rule) => [badge("muted", rule.kind), h("code", {}, rule.key)]]];
-
-/** Return a button that requires the admin token. It ignores the second click of a double click, which could revert the first. */
-function action(state, label, run, selector = "button") {
-  const title = state.rules ? lockReason(state) : NO_SOURCE;
-  return h(selector, { disabled: Boolean(title), title, onclick: (event) => void (event.detail > 1 || run()) }, label);
-}
-
-function report(done, saving) {
-  const show = (tone, text) => patch(document.querySelector("#outcome"), h(`strong.${tone}`, {}, text));
-  show("muted", "Saving…");
-  saving.then((warning) => show(warning ? "warn" : "good", warning ? `${done}, but ${warning}` : done), (error) => show("bad", error.message));
-}
-
-export function drainButton(state, target, key) {
-  const rule = { target, kind: "disabled", key }, old = current(state, rule);
-  if (old?.value !== "true") return action(state, "Drain", () => report(`Drained ${key}`, edit(rule, "true", old)));
-  return action(state, "Restore", () => report(`Restored ${key}`, edit(rule, old.sources[0] === state.rules.source ? null : "false", old)));
-}
+const NAME_COLUMNS = [
+  ["Service or method", (rule) => rule.target],
+  ["Rule", (rule) => [badge(rule.kind === "canary" ? "canary" : "muted", rule.kind), h("code", {}, rule.key)]],
+];
 
 /** Return the control for a field, and a function that reads its value, which is undefined if the field is empty. */
 function control([name, label, type], initial) {
   const isList = type === "pairs" || type === "lines";
-  const node = Array.isArray(type) ? h("select", { name }, type.map((one) => h("option", {}, one)))
-    : isList ? h("textarea", { name, rows: 2, spellcheck: "false", placeholder: type === "pairs" ? "name=value, one per line" : "One per line" })
-    : h("input", { name, type, step: "any", checked: initial ?? name === "value", required: type !== "checkbox" && ["value", "percent", "rate_per_s"].includes(name) });
+  const node = Array.isArray(type)
+    ? h(
+        "select",
+        { name },
+        type.map((one) => h("option", {}, one)),
+      )
+    : isList
+      ? h("textarea", {
+          name,
+          rows: 2,
+          spellcheck: "false",
+          placeholder: type === "pairs" ? "name=value, one per line" : "One per line",
+        })
+      : h("input", {
+          name,
+          type,
+          step: "any",
+          checked: initial ?? name === "value",
+          required: type !== "checkbox" && ["value", "percent", "rate_per_s"].includes(name),
+        });
   if (initial != null) node.value = linesOf(initial).join("\n");
   const untouched = initial != null && node.value;
   function pair(line) {
     if (!line.includes("=")) throw new Error(`${label}: write “${line}” as name=value`);
     return line.split(/\s*=\s*(.*)/, 2);
   }
-  return [field(label, node), () => {
-    if (type === "checkbox") return node.checked || (name === "value" ? false : undefined); // older clients reject "force"
-    if (node.value === untouched) return initial;
-    const lines = node.value.split("\n").map((line) => line.trim()).filter(Boolean);
-    if (!lines.length || !isList) return lines[0] && (type === "number" ? Number(lines[0]) : lines[0]);
-    if (type === "lines") return lines;
-    const pairs = Object.fromEntries(lines.map(pair));
-    if (Object.keys(pairs).length < lines.length) throw new Error(`${label}: use each name only once`);
-    return pairs;
-  }];
+  return [
+    field(label, node),
+    () => {
+      // An unchecked option is left out, because older clients reject "force".
+      if (type === "checkbox") return node.checked || (name === "value" ? false : undefined);
+      if (node.value === untouched) return initial;
+      const lines = node.value
+        .split("\n")
+        .map((line) => line.trim())
+        .filter(Boolean);
+      if (!lines.length || !isList) return lines[0] && (type === "number" ? Number(lines[0]) : lines[0]);
+      if (type === "lines") return lines;
+      const pairs = Object.fromEntries(lines.map(pair));
+      if (Object.keys(pairs).length < lines.length) throw new Error(`${label}: use each name only once`);
+      return pairs;
+    },
+  ];
 }
 
 /** Return the rules of one service, or of all, and a form to set one. Updates never touch the form's fields. */
 export function rulesPanel(service) {
-  let state, controls, replaced;
-  const problem = h("p.notice.bad"), help = h("p.muted"), fields = h("div.fields"), preview = h("p.notice.muted.preview"), conflict = h("p.notice.warn"), notice = h("span.muted");
-  const failure = h("p.notice.bad", { role: "alert" }), status = h("span", { role: "status" }), save = h("button.primary", {}, "Save rule");
-  const targets = h("datalist", { id: "targets" }), addresses = h("datalist", { id: "addresses" });
-  const target = h("input", { name: "service", value: service, list: "targets", required: true, placeholder: "shop.Orders or shop.Orders/place", oninput: rebase });
-  const kind = h("select", { name: "kind", onchange: () => choose(kind.value) }, Object.keys(KINDS).map((name) => h("option", {}, name)));
-  const key = h("input", { name: "key", list: "addresses", oninput: rebase }), keyField = field("Key", key);
-  const spellings = new Map(), chosen = () => spellings.get(nameOf(typed())) ?? typed(); // previews report the stored spelling
+  let state;
+  let controls;
+  let replaced;
+  const problem = h("p.notice.bad");
+  const help = h("p.muted");
+  const fields = h("div.fields");
+  const preview = h("p.notice.muted.preview");
+  const conflict = h("p.notice.warn");
+  const notice = h("span.muted");
+  const failure = h("p.notice.bad", { role: "alert" });
+  const status = h("span", { role: "status" });
+  const save = h("button.primary", {}, "Save rule");
+  const targets = h("datalist", { id: "targets" });
+  const addresses = h("datalist", { id: "addresses" });
+  const target = h("input", {
+    name: "service",
+    value: service,
+    list: "targets",
+    required: true,
+    placeholder: "shop.Orders or shop.Orders/place",
+    oninput: rebase,
+  });
+  const kind = h(
+    "select",
+    { name: "kind", onchange: () => choose(kind.value) },
+    Object.keys(KINDS).map((name) => h("option", {}, name)),
+  );
+  const key = h("input", { name: "key", list: "addresses", oninput: rebase });
+  const keyField = field("Key", key);
+  const spellings = new Map();
+  const chosen = () => spellings.get(nameOf(typed())) ?? typed(); // previews report the stored spelling
   const typed = () => ({ target: target.value.trim(), kind: kind.value, key: key.required ? key.value.trim() : null });
-  const isBlank = () => [...fields.querySelectorAll("input:not([type=checkbox]), [name=value], textarea")].every((one) => !one.value);
-  const loadPreview = refreshing("preview", ({ rule: [target, kind, key], selected, total, warning }, sent) => {
-    spellings.set(nameOf(sent), { target, kind, key });
-    patch(preview, `Selects ${selected.length} of ${total} instances `, selected.slice(0, 20).map((address) => badge("accent", address)), selected.length > 20 && "…", h("span.warn", {}, warning));
-  }, (error) => patch(preview, error.message));
+  const isBlank = () =>
+    [...fields.querySelectorAll("input:not([type=checkbox]), [name=value], textarea")].every((one) => !one.value);
+  const loadPreview = refreshing(
+    "preview",
+    ({ rule: [target, kind, key], selected, total, warning }, sent) => {
+      spellings.set(nameOf(sent), { target, kind, key });
+      patch(
+        preview,
+        `Selects ${selected.length} of ${total} instances `,
+        selected.slice(0, 20).map((address) => badge("accent", address)),
+        selected.length > 20 && `and ${selected.length - 20} more `,
+        h("span.warn", {}, warning),
+      );
+    },
+    (error) => patch(preview, error.message),
+  );
 
   function rebase() {
     replaced = current(state, chosen());
@@ -95,11 +172,14 @@ export function rulesPanel(service) {
     update(state);
   }
   function choose(name, value) {
-    const [description, wanted, keyLabel] = KINDS[(kind.value = name)];
+    kind.value = name;
+    const [description, wanted, keyLabel] = KINDS[name];
     controls = wanted.map((one) => [one[0], ...control(one, one[0] === "value" ? value : value?.[one[0]])]);
     fields.replaceChildren(...controls.map(([, node]) => node));
-    [help.textContent, keyField.firstChild.data] = [description, keyLabel ?? ""];
-    keyField.hidden = !(key.required = Boolean(keyLabel));
+    help.textContent = description;
+    keyField.firstChild.data = keyLabel ?? "";
+    key.required = Boolean(keyLabel);
+    keyField.hidden = !keyLabel;
     if (state) rebase();
   }
   function fill(rule, value = JSON.parse(rule.value)) {
@@ -116,7 +196,9 @@ export function rulesPanel(service) {
     event.preventDefault();
     status.textContent = failure.textContent = "";
     try {
-      const rule = chosen(), value = entered(), warning = await edit(rule, value, replaced);
+      const rule = chosen();
+      const value = entered();
+      const warning = await edit(rule, value, replaced);
       if (nameOf(rule) === nameOf(chosen())) replaced = { value };
       patch(status, h(warning ? "span.warn" : "span.good", {}, warning ? `Saved, but ${warning}` : "Saved"));
       update(state);
@@ -124,69 +206,148 @@ export function rulesPanel(service) {
       failure.textContent = error.message;
     }
   }
-  const rollBack = (rule) => report(`Rolled back ${nameOf(rule)}`, edit(rule, JSON.stringify({ ...JSON.parse(rule.value), percent: 0 }), rule));
-  const remove = (rule) => confirm(`Remove the ${rule.kind} rule of ${rule.target}?${rule.kind === "canary" ? FULL_SHARE : ""}`) &&
-    report(`Removed ${nameOf(rule)}`, edit(rule, null, rule));
-  const [list, setRows] = table("Rules in effect", [
-    ...NAME_COLUMNS,
-    ["Value", (rule) => [describe(JSON.parse(rule.value)), h("small.warn", {}, rule.warning)]],
-    ["Source", ({ sources }) => [h("code.path", {}, sources.at(-1)), sources.length > 1 && h("small.muted", {}, `overrides ${sources.slice(0, -1).join(", ")}`)]],
-    ["Actions", (rule) => [JSON.parse(rule.value).percent > 0 ? action(state, "Roll back", () => rollBack(rule), "button.bad") : "", " ",
-      action(state, "Edit", () => fill(rule)), " ", action(state, "Remove", () => remove(rule))], "number"],
-  ], nameOf);
+  const [list, setRows] = table(
+    "Rules in effect",
+    [
+      ...NAME_COLUMNS,
+      ["Value", (rule) => [describe(JSON.parse(rule.value)), h("small.warn", {}, rule.warning)]],
+      [
+        "Source",
+        ({ sources }) => [
+          h("code.path", {}, sources.at(-1)),
+          sources.length > 1 && h("small.muted", {}, `overrides ${sources.slice(0, -1).join(", ")}`),
+        ],
+      ],
+      [
+        "Actions",
+        (rule) => [
+          rollBackButton(state, rule),
+          " ",
+          action(state, "Edit", () => fill(rule)),
+          " ",
+          action(state, "Remove", () => remove(rule)),
+        ],
+        "number",
+      ],
+    ],
+    nameOf,
+  );
 
   function update(latest) {
     state = latest;
-    if ((list.hidden = form.hidden = !state.rules)) return;
-    const now = current(state, chosen()), instances = state.services.find((one) => one.name === target.value)?.instances ?? [];
+    list.hidden = form.hidden = !state.rules;
+    if (!state.rules) return;
+    const now = current(state, chosen());
+    const instances = state.services.find((one) => one.name === target.value)?.instances ?? [];
     if (isBlank() && !form.contains(document.activeElement)) replaced = now;
     const [was, is] = [replaced, now].map((rule) => describe(JSON.parse(rule?.value ?? "null")));
     const words = (text) => text.split(/,? /).sort().join(); // the order of keys does not matter
-    patch(conflict, (failure.textContent.includes("has changed") || words(was) !== words(is)) &&
-      [`This rule has changed. It is now: ${is} `, h("button", { type: "button", onclick: () => { rebase(); save.focus(); } }, "Continue with my values")]);
+    patch(
+      conflict,
+      (failure.textContent.includes("has changed") || words(was) !== words(is)) && [
+        `This rule has changed. It is now: ${is} `,
+        h(
+          "button",
+          {
+            type: "button",
+            onclick: () => {
+              rebase();
+              save.focus();
+            },
+          },
+          "Continue with my values",
+        ),
+      ],
+    );
     save.disabled = Boolean(lockReason(state));
     patch(notice, lockReason(state) || `Saves to ${state.rules.source}${now ? ` and replaces: ${is}` : ""}`);
     patch(problem, state.rules.problem);
-    patch(targets, state.services.map((one) => h("option", { value: one.name })));
-    patch(addresses, instances.map((one) => h("option", { value: one.address })));
-    const isOwn = ({ target }) => target === service || (!state.services.some((one) => one.name === target) &&
-      (target.replace(/^\/|[./]\w+$/g, "") === service || target.startsWith(`${service.replaceAll(".", "_")}_`)));
-    setRows(rulesOf(state).filter((rule) => !service || isOwn(rule)), "There are no rules. Clients and servers use their own settings.");
+    patch(
+      targets,
+      state.services.map((one) => h("option", { value: one.name })),
+    );
+    const suggested = instances.filter((one) => one.address.includes(key.value.trim())).slice(0, MAX_SUGGESTIONS);
+    patch(
+      addresses,
+      suggested.map((one) => h("option", { value: one.address, label: one.isCanary && "canary" })),
+    );
+    setRows(
+      rulesOf(state).filter((rule) => !service || isRuleOf(state, service, rule)),
+      "There are no rules. Clients and servers use their own settings.",
+    );
     try {
-      if (!(preview.hidden = !form.checkValidity())) loadPreview({ ...typed(), value: entered() });
+      preview.hidden = !form.checkValidity();
+      if (!preview.hidden) loadPreview({ ...typed(), value: entered() });
     } catch (error) {
       patch(preview, error.message);
     }
   }
   function setCanary(version) {
-    const rule = { target: service, kind: "canary" }, old = JSON.parse(current(state, rule)?.value ?? "{}");
+    const rule = { target: service, kind: "canary" };
+    const old = JSON.parse(current(state, rule)?.value ?? "{}");
     fill(rule, old.version === version ? old : { percent: 10, version });
   }
   choose("canary");
   list.prepend(problem);
-  fields.oninput = () => { status.textContent = ""; update(state); };
-  const form = h("form.card.padded", { onsubmit }, h("h2", {}, "Set a rule"),
-    h("div.row", {}, field("Service or method", target), field("Rule", kind), keyField), help, fields,
-    preview, conflict, failure, h("div.row", {}, save, status, notice), targets, addresses);
+  fields.oninput = () => {
+    status.textContent = "";
+    update(state);
+  };
+  const form = h(
+    "form.card.padded",
+    { onsubmit },
+    h("h2", {}, "Set a rule"),
+    h("div.row", {}, field("Service or method", target), field("Rule", kind), keyField),
+    help,
+    fields,
+    preview,
+    conflict,
+    failure,
+    h("div.row", {}, save, status, notice),
+    targets,
+    addresses,
+  );
   return { list, form, update, canaryButton: (version) => action(state, "Set canary", () => setCanary(version)) };
 }
 
 export function rulesView({ rules }) {
   const { list, form, update } = rulesPanel();
-  const sources = rules ? h("p.muted", {}, "Sources, from lowest to highest precedence: ", rules.sources.map((name) => badge("muted", name))) : empty(NO_SOURCE);
+  const sources = rules
+    ? h(
+        "p.muted",
+        {},
+        "Sources, from lowest to highest precedence: ",
+        rules.sources.map((name) => badge("muted", name)),
+      )
+    : empty(NO_SOURCE);
   return [[h("h1", {}, "Traffic rules"), sources, list, form], update];
 }
 
 export function historyView() {
   let state;
   const problem = h("p.notice.bad");
-  const undo = ({ source, id, ...rule }) => (rule.kind !== "canary" || rule.previous || confirm(`Undo removes the canary rule of ${rule.target}.${FULL_SHARE}`)) &&
-    report(`Undid the change of ${nameOf(rule)}`, request("undo", { source, id, author: localStorage.author }));
-  const [list, setRows] = table("Changes", [
-    ["Time", (one) => new Date(one.time * 1000).toLocaleString("sv"), null, (one) => one.time], ["Author", (one) => one.author], ...NAME_COLUMNS,
-    ["Change", (one) => [describe(one.value), h("small.muted", {}, `was ${describe(one.previous)}`)]], ["Source", (one) => h("code.path", {}, one.source)],
-    ["Actions", (one) => action(state, "Undo", () => undo(one)), "number"],
-  ], (one) => `${one.source} ${one.id}`, (one) => `${one.author} ${nameOf(one)}`);
-  const load = refreshing("history", (changes) => setRows(changes, state.rules ? "No changes have been recorded." : NO_SOURCE));
-  return [[h("h1", {}, "History"), problem, list], (latest) => { state = latest; patch(problem, state.rules?.problem); load({}); }];
+  const [list, setRows] = table(
+    "Changes",
+    [
+      ["Time", (one) => new Date(one.time * 1000).toLocaleString("sv"), null, (one) => one.time],
+      ["Author", (one) => one.author],
+      ...NAME_COLUMNS,
+      ["Change", (one) => [describe(one.value), h("small.muted", {}, `was ${describe(one.previous)}`)]],
+      ["Source", (one) => h("code.path", {}, one.source)],
+      ["Actions", (one) => action(state, "Undo", () => undo(one)), "number"],
+    ],
+    (one) => `${one.source} ${one.id}`,
+    (one) => `${one.author} ${nameOf(one)}`,
+  );
+  const load = refreshing("history", (changes) =>
+    setRows(changes, state.rules ? "No changes have been recorded." : NO_SOURCE),
+  );
+  return [
+    [h("h1", {}, "History"), problem, list],
+    (latest) => {
+      state = latest;
+      patch(problem, state.rules?.problem);
+      load({});
+    },
+  ];
 }

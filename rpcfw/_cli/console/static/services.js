@@ -1,117 +1,228 @@
-// The list of services, and the instances of one service. A view returns its nodes and a function that updates them.
+// The list of services, and the page of one service. A view returns its nodes and a function that updates them.
 
 import { refreshing } from "./api.js";
-import { anchored, badge, h, number, patch, serviceUrl, table } from "./dom.js";
-import { drainButton, rulesOf, rulesPanel } from "./rules.js";
+import { chartsPanel } from "./charts.js";
+import { anchored, badge, duration, h, number, patch, percent, serviceUrl, table } from "./dom.js";
+import { current, drainButton, isRuleOf, rollBackButton } from "./edits.js";
+import { canaryBadge, errorShare, healthBadge, healthOf, statusBadge, statusText, versionBadge } from "./health.js";
+import { rulesPanel } from "./rules.js";
 
-const TONES = { SERVING: "good", DRAINING: "warn", UNKNOWN: "muted" };
-const duration = (ms) => (ms == null ? "–" : ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
-const errors = (rate) => (rate?.calls && rate.errors != null ? h(rate.errors ? "span.bad" : "span", {}, `${number((100 * rate.errors) / rate.calls)}%`) : "–");
+const MAX_VERSIONS = 5;
+const MAX_HINTS = 3;
+const NO_STATISTICS = "No statistics are available.";
+const NO_SERVICE = { instances: [], gone: [], methods: [], versions: {} };
+
 const sum = (services, key) => services.reduce((total, service) => total + (service.rate?.[key] ?? 0), 0);
 const labelsOf = (instance) => Object.entries(instance.labels).map(([name, value]) => `${name}=${value}`);
+const versionsOf = (instances) => [...new Set(instances.map((one) => one.version))].sort();
+const serviceLink = (name) => h("a", { href: serviceUrl(name) }, name);
+const versionLabel = (service, version) => [version || "unknown", " ", versionBadge(service, version)];
+
+function errors(rate) {
+  if (!rate?.calls || rate.errors == null) return "–";
+  return h(rate.errors ? "span.bad" : "span", {}, percent(errorShare(rate)));
+}
 
 export const RATE_COLUMNS = [
   ["Calls/s", ({ rate }) => (rate ? number(rate.calls) : "–"), "number", ({ rate }) => rate?.calls],
   ["p50", ({ rate }) => duration(rate?.p50_ms), "number", ({ rate }) => rate?.p50_ms],
   ["p99", ({ rate }) => duration(rate?.p99_ms), "number", ({ rate }) => rate?.p99_ms],
-  ["Errors", ({ rate }) => errors(rate), "number", ({ rate }) => rate?.errors / rate?.calls || 0],
+  ["Errors", ({ rate }) => errors(rate), "number", ({ rate }) => errorShare(rate)],
 ];
 
-/** Return the tone and the text that summarize the health of some instances. */
-export function healthOf(instances) {
-  if (!instances.length) return ["bad", "down: no instances"];
-  const up = instances.filter((instance) => instance.health === "SERVING").length;
-  const isUnknown = instances.every((instance) => instance.health === "UNKNOWN");
-  const tone = isUnknown ? "muted" : up === instances.length ? "good" : up ? "warn" : "bad";
-  return [tone, `${number(up)} of ${number(instances.length)} serving`];
+/** Return the first items of a list, followed by the number of the others. */
+function atMost(limit, items) {
+  return items.length > limit ? [...items.slice(0, limit), `and ${number(items.length - limit)} more`] : items;
 }
 
-const tile = (label, value, ...rest) => h("div.card.padded", {}, h("span.muted", {}, label), h("strong", {}, value), ...rest);
-
-/** Return a chart of up to 15 minutes. A point starts with its age in seconds, and missing data leaves a gap. */
-function chart(tone, points, valueOf, format) {
-  const known = points.filter((point) => valueOf(point) != null), peak = Math.max(0, ...known.map(valueOf));
-  const minutes = Math.max(1, Math.ceil((points[0]?.[0] ?? 0) / 60)), label = known.length ? `${minutes} min · peak ${format(peak)}` : "No data";
-  const d = known.map((point, index) => `${known[index - 1]?.[0] - point[0] < 9 ? "L" : "M"}${60 - point[0] / minutes} ${40 - (38 * valueOf(point)) / (peak || 1)}h0`).join("");
-  return [h(`svg.chart.${tone}`, { viewBox: "0 0 60 42", preserveAspectRatio: "none", "aria-hidden": "true" }, h("path", { d })), h("small.muted", {}, label)];
+function hintsOf(state, instances) {
+  const groups = Map.groupBy(instances, (one) => one.hint);
+  groups.delete("");
+  const line = ([hint, group]) => `${number(group.length)} of ${number(instances.length)} instances: ${hint}`;
+  const lines = atMost(MAX_HINTS, [...groups].map(line));
+  if (state.poll_s >= 3) {
+    lines.push(`In a fleet of this size, each instance is polled about every ${Math.round(state.poll_s)} s.`);
+  }
+  return lines.join("\n");
 }
 
-function servingTile(instances, down = 0) {
-  const [tone, text] = healthOf(instances);
-  return tile("Instances serving", instances.length ? h(`span.${down ? "bad" : tone}`, {}, text.replace(" serving", "")) : down ? h("span.bad", {}, "None") : "–");
+function tile(label, value, tone, detail) {
+  return h(
+    "div.card.padded",
+    {},
+    h("span.muted", {}, label),
+    h("strong", { class: tone }, value),
+    h("small.muted", {}, detail),
+  );
 }
 
-function hintsOf(instances) {
-  const counts = new Map();
-  for (const { hint } of instances) if (hint) counts.set(hint, (counts.get(hint) ?? 0) + 1);
-  return [...counts].slice(0, 3).map(([hint, count]) => `${number(count)} of ${number(instances.length)} instances: ${hint}`).join("\n");
+function overviewTiles(services) {
+  const healths = services.map(healthOf);
+  const tone = ["bad", "warn"].find((wanted) => healths.some((one) => one.tone === wanted));
+  const down = healths.filter((one) => one.isDown).length;
+  const degraded = healths.filter((one) => ["bad", "warn"].includes(one.tone)).length;
+  let summary = number(services.length);
+  if (down) summary = `${number(down)} of ${summary} down`;
+  else if (degraded) summary = `${number(degraded)} of ${summary} degraded`;
+
+  const instances = services.flatMap((service) => service.instances);
+  const fleet = healthOf({ instances, gone: services.flatMap((service) => service.gone) });
+  const serving = instances.length ? fleet.count.replace(" serving", "") : "None";
+  const hasRates = services.some((service) => service.rate);
+  const rate = { calls: sum(services, "calls"), errors: sum(services, "errors") };
+  return [
+    tile("Services", summary, tone),
+    tile("Instances serving", serving, services.length > 0 && (tone ?? fleet.tone), fleet.problems.join(" · ")),
+    tile("Calls per second", hasRates ? number(rate.calls) : "–"),
+    tile("Errors", errors(rate)),
+  ];
+}
+
+function versionsCell(service) {
+  const versions = versionsOf(service.instances).filter((version) => version || versionBadge(service, version));
+  const labels = versions.map((version) => versionLabel(service, version));
+  return atMost(MAX_VERSIONS, labels).map((label) => h("div", {}, label));
 }
 
 export function servicesView() {
-  const tiles = h("div.tiles"), hints = h("p.notice.muted"), warning = h("p.notice.warn");
-  const [list, setRows] = table("Services", [
-    ["Service", ({ name }) => h("a", { href: serviceUrl(name) }, name)],
-    ["Health", ({ instances }) => badge(...healthOf(instances))],
-    ["Versions", ({ instances }) => [...new Set(instances.map((one) => one.version))].sort().slice(0, 5).join(", ")],
+  const tiles = h("div.tiles");
+  const hints = h("p.notice.muted");
+  const rulesLink = h("a", { href: "#/rules" }, "Show the rules");
+  const warning = h("p.notice.warn", {}, "Some traffic rules do not apply as written. ", rulesLink);
+  const columns = [
+    ["Service", ({ name }) => serviceLink(name)],
+    ["Health", healthBadge],
+    ["Versions", versionsCell],
     ...RATE_COLUMNS,
-  ], (service) => service.name);
-  return [[h("h1", {}, "Overview"), warning, tiles, list, hints], ({ services, registry, problem, rules }) => {
-    const down = services.filter((service) => healthOf(service.instances)[0] === "bad").length;
-    patch(warning, Boolean(rules?.problem || rules?.details.some((one) => one.warning)) && ["Some traffic rules do not apply as written. ", h("a", { href: "#/rules" }, "Show the rules")]);
+  ];
+  const [list, setRows] = table("Services", columns, (service) => service.name);
+
+  function update(state) {
+    const { services, registry, problem, rules } = state;
     const instances = services.flatMap((service) => service.instances);
-    const rate = services.some((service) => service.rate) && { calls: sum(services, "calls"), errors: sum(services, "errors") };
-    patch(tiles, tile("Services", down ? h("span.bad", {}, `${down} of ${services.length} down`) : number(services.length)), servingTile(instances, down),
-      tile("Calls per second", rate ? number(rate.calls) : "–"), tile("Errors", errors(rate)));
-    setRows(services, problem ? "Waiting for the registry." : `No services are registered. Start one with: rpcfw run app.py --register ${registry}`);
-    patch(hints, hintsOf(instances));
-  }];
+    const advice = `No services are registered. Start one with: rpcfw run app.py --register ${registry}`;
+    warning.hidden = !(rules?.problem || rules?.details.some((one) => one.warning));
+    patch(tiles, overviewTiles(services));
+    setRows(services, problem ? "Waiting for the registry." : advice);
+    patch(hints, hintsOf(state, instances));
+  }
+  return [[h("h1", {}, "Overview"), warning, tiles, list, hints], update];
+}
+
+// The tables of a service's page. `page` has the service's name, the latest state, and the service in that state.
+
+function instancesTable(page) {
+  function weightCell({ address, weight }) {
+    const rule = current(page.state, { target: page.name, kind: "weight", key: address });
+    return [number(weight), rule && h("small.warn", {}, `rule: ${rule.value}`)];
+  }
+  const columns = [
+    ["Address", (one) => h("code", {}, one.address), null, (one) => one.address],
+    ["Health", (one) => [statusBadge(one), h("small.muted", {}, one.reason.slice(0, 200))], null, statusText],
+    ["Version", (one) => [one.version, one.isCanary && [" ", canaryBadge(page.service)]], null, (one) => one.version],
+    ["Labels", (one) => labelsOf(one).map((label) => badge("muted", label)), null, (one) => labelsOf(one).join()],
+    ["Weight", weightCell, "number", (one) => one.weight],
+    ...RATE_COLUMNS,
+    ["Actions", (one) => drainButton(page.state, page.name, one.address), "number"],
+  ];
+  const textOf = (one) =>
+    [one.address, statusText(one), one.version, one.isCanary ? "canary" : "", ...labelsOf(one)].join(" ");
+  return table("Instances", columns, (one) => one.address, textOf);
+}
+
+function versionsTable(page, canaryButton) {
+  const columns = [
+    ["Version", (one) => versionLabel(page.service, one.version)],
+    ["Health", healthBadge],
+    ...RATE_COLUMNS,
+    ["Actions", (one) => one.version && canaryButton(one.version), "number"],
+  ];
+  return table("Versions", columns, (one) => one.version);
+}
+
+function versionRows({ instances, gone, versions }) {
+  return versionsOf(instances).map((version) => ({
+    version,
+    instances: instances.filter((one) => one.version === version),
+    gone: gone.filter((one) => one.version === version),
+    rate: Object.hasOwn(versions, version) ? versions[version] : null,
+  }));
+}
+
+function ago(seconds) {
+  if (seconds < 3) return "now";
+  return seconds < 120 ? `${seconds} s ago` : `${Math.round(seconds / 60)} min ago`;
+}
+
+function errorsTable(page) {
+  function traceCell({ trace }) {
+    if (!trace) return "–";
+    const href = page.state.trace_url.replaceAll("{trace_id}", trace);
+    if (!href) return h("code", { title: "For a link, start the console with --trace-url URL." }, trace);
+    return h("a", { href, target: "_blank", rel: "noreferrer" }, "Open trace");
+  }
+  const columns = [
+    ["Version", (one) => versionLabel(page.service, one.version)],
+    ["Method", (one) => h("code", {}, one.method)],
+    ["Code", (one) => badge(one.age < page.state.poll_s + 4 ? "bad" : "muted", one.code || "not reported")],
+    ["Exception", (one) => h("code", {}, one.exception || "–")],
+    ["Trace", traceCell],
+    ["In 15 min", (one) => number(one.count), "number", (one) => one.count],
+    ["Last seen", (one) => ago(one.age), "number", (one) => -one.age],
+  ];
+  return table("Errors", columns, (one) => [one.version, one.method, one.code, one.exception].join(" "));
+}
+
+function errorRow([version, method, code, count, age, exception, trace]) {
+  return { version, method, code, count, age, exception, trace };
+}
+
+function callersTable(page) {
+  function link(name) {
+    const service = page.state.services.find((one) => one.name === name);
+    return h("div", {}, serviceLink(name), canaryBadge(service));
+  }
+  const callerCell = ({ caller }) => (caller ? caller.split(" + ").map(link) : "Unidentified callers");
+  return table("Callers", [["Caller", callerCell], ...RATE_COLUMNS], (one) => one.caller || "Unidentified callers");
 }
 
 export function instancesView(name) {
-  let state, service, points = [];
+  const page = { name };
+  const health = h("div.row.health");
+  const hints = h("p.notice.muted");
   const rules = rulesPanel(name);
-  const tiles = h("div.tiles"), hints = h("p.notice.muted");
-  const [instanceList, setInstances] = table("Instances", [
-    ["Address", (one) => h("code", {}, one.address)],
-    ["Health", (one) => [badge(TONES[one.health] ?? "bad", one.health.toLowerCase().replace("_", " ")), h("small.muted", {}, one.reason.slice(0, 200))]],
-    ["Version", (one) => one.version],
-    ["Labels", (one) => [labelsOf(one).map((label) => badge("muted", label)), one.rules.map((rule) => badge("warn", rule))]],
-    ["Weight", (one) => number(one.weight), "number", (one) => one.weight],
-    ...RATE_COLUMNS,
-    ["Actions", (one) => drainButton(state, name, one.address), "number"],
-  ], (one) => one.address, (one) => [one.address, one.health, one.version, ...labelsOf(one)].join(" "));
-  const [methodList, setMethods] = table("Methods", [["Method", (one) => h("code", {}, one.name)], ...RATE_COLUMNS], (one) => one.name);
-  const [versionList, setVersions] = table("Versions", [
-    ["Version", (one) => one.version || "unknown"], ["Health", (one) => badge(...healthOf(one.instances))], ...RATE_COLUMNS,
-    ["Actions", (one) => one.version && rules.canaryButton(one.version), "number"],
-  ], (one) => one.version);
-  const [errorList, setErrors] = table("Errors", [
-    ["Version", ([version]) => version || "unknown"], ["Method", ([, method]) => h("code", {}, method)],
-    ["Code", ([, , code, , age]) => badge(age < 5 ? "bad" : "muted", code || "not reported")],
-    ["In 15 min", (row) => number(row[3]), "number", (row) => row[3]],
-    ["Last seen", ([, , , , age]) => (age < 2 ? "now" : age < 120 ? `${age} s ago` : `${Math.round(age / 60)} min ago`), "number", (row) => -row[4]],
-  ], (row) => row.slice(0, 3).join(" "));
-  const charts = [["accent", (point) => point[1], number], ["accent", (point) => point[3], duration], ["accent", (point) => point[4], duration],
-    ["bad", (point) => (100 * point[2]) / (point[1] || 1), (percent) => `${number(percent)}%`]];
-  const drawTiles = () => patch(tiles, servingTile(service.instances, !service.instances.length),
-    charts.map(([tone, ...rest], index) => tile(RATE_COLUMNS[index][0], RATE_COLUMNS[index][1](service), chart(tone, points, ...rest))));
-  const loadTimeline = refreshing("timeline", anchored((timeline) => {
-    points = timeline.points;
-    drawTiles();
-    setErrors(timeline.errors.sort((a, b) => b[3] - a[3]), points.length ? "No errors were reported in the last 15 minutes." : "No statistics are available.");
-  }));
-  return [[tiles, hints, rules.list, errorList, versionList, instanceList, methodList, rules.form], anchored((latest) => {
-    state = latest;
-    service = state.services.find((one) => one.name === name) ?? { instances: [], methods: [] };
-    const own = rulesOf(state).filter((rule) => rule.target === name && rule.value !== "false");
-    const badgesOf = ({ address }) => own.filter((rule) => rule.key === address).map(({ kind, value }) => `rule: ${kind} ${value === "true" ? "" : value}`);
+  const [charts, setCharts] = chartsPanel();
+  const [errorList, setErrors] = errorsTable(page);
+  const [versionList, setVersions] = versionsTable(page, rules.canaryButton);
+  const [instanceList, setInstances] = instancesTable(page);
+  const [callerList, setCallers] = callersTable(page);
+  const methodColumns = [["Method", (one) => h("code", {}, one.name)], ...RATE_COLUMNS];
+  const [methodList, setMethods] = table("Methods", methodColumns, (one) => one.name);
+
+  function showTimeline({ points, errors, changes }) {
+    const ownChanges = changes.filter((change) => isRuleOf(page.state, name, change));
+    setCharts(page.service, points, ownChanges);
+    const rows = errors.map(errorRow).sort((a, b) => b.count - a.count);
+    setErrors(rows, points.length ? "No errors were reported in the last 15 minutes." : NO_STATISTICS);
+  }
+  const loadTimeline = refreshing("timeline", anchored(showTimeline));
+
+  function update(state) {
+    const service = state.services.find((one) => one.name === name) ?? NO_SERVICE;
+    const canaryRule = current(state, { target: name, kind: "canary" });
+    const calls = state.calls.filter((call) => call.callee === name);
+    const noCalls = service.rate ? "No calls in the last few seconds." : NO_STATISTICS;
+    Object.assign(page, { state, service });
+    patch(health, h("span", {}, healthBadge(service)), canaryBadge(service), rollBackButton(state, canaryRule));
+    patch(hints, hintsOf(state, service.instances));
     rules.update(state);
-    drawTiles();
     loadTimeline({ service: name });
     versionList.hidden = !service.instances.some((one) => one.version);
-    setVersions([...Map.groupBy(service.instances, (one) => one.version)].sort().map(([version, instances]) => ({ version, instances, rate: service.versions[version] })), "");
-    patch(hints, hintsOf(service.instances));
-    setInstances(service.instances.map((one) => ({ ...one, rules: badgesOf(one) })), "The registry lists no instance of this service.");
-    setMethods(service.methods, service.rate ? "No calls in the last few seconds." : "No statistics are available.");
-  })];
+    setVersions(versionRows(service), "");
+    setInstances([...service.instances, ...service.gone], "The registry lists no instance of this service.");
+    setCallers(calls, noCalls);
+    setMethods(service.methods, noCalls);
+  }
+  const lists = [errorList, rules.list, versionList, instanceList, callerList, methodList];
+  return [[health, charts, hints, ...lists, rules.form], anchored(update)];
 }

@@ -1,0 +1,120 @@
+// The buttons that change traffic rules. Every edit names the value that it replaces, and a dangerous one asks first.
+
+import { lockReason, request } from "./api.js";
+import { h, patch } from "./dom.js";
+
+export const NO_SOURCE = "To see and edit traffic rules, start the console with --rules SOURCE.";
+const FULL_SHARE = "Without a canary rule, its instances receive a full share of the calls.";
+
+export function rulesOf({ rules }) {
+  if (!rules) return [];
+  rules.all ??= rules.listed.map((rule, index) => ({ ...rule, ...rules.details[index] }));
+  return rules.all;
+}
+
+export const nameOf = ({ target, kind, key }) => `${target} ${kind} ${key ?? ""}`.trim();
+export const current = (state, rule) => rulesOf(state).find((one) => nameOf(one) === nameOf(rule));
+
+/** Return whether a rule applies to a service or to one of its methods, in any spelling. */
+export function isRuleOf(state, service, { target }) {
+  if (target === service) return true;
+  if (state.services.some((one) => one.name === target)) return false;
+  const withoutMethod = target.replace(/^\/|[./]\w+$/g, "");
+  return withoutMethod === service || target.startsWith(`${service.replaceAll(".", "_")}_`);
+}
+
+export function linesOf(value) {
+  if (Array.isArray(value)) return value;
+  return value instanceof Object ? Object.entries(value).map((pair) => pair.join("=")) : [value];
+}
+
+export function describe(value) {
+  if (!(value instanceof Object)) return `${value ?? "not set"}`;
+  const describePart = ([name, part]) => (name === "percent" ? `${part}%` : `${name} ${linesOf(part).join(", ")}`);
+  return Object.entries(value).map(describePart).join(" · ");
+}
+
+export function edit({ target, kind, key }, value, old) {
+  return request("edit", { target, kind, key, value, expected: old?.value ?? "null", author: localStorage.author });
+}
+
+const dangersOf = ({ target, kind, key }, value) => request("dangers", { target, kind, key, value });
+const show = (tone, text) => patch(document.querySelector("#outcome"), h(`strong.${tone}`, {}, text));
+
+/** Return a button that requires the admin token, and shows the error if `run` fails. */
+export function action(state, label, run, selector = "button") {
+  const title = state.rules ? lockReason(state) : NO_SOURCE;
+  async function onclick(event) {
+    if (event.detail > 1) return; // the second click of a double click could revert the first
+    try {
+      await run();
+    } catch (error) {
+      show("bad", error.message);
+    }
+  }
+  return h(selector, { disabled: Boolean(title), title, onclick }, label);
+}
+
+async function report(done, saving) {
+  show("muted", "Saving…");
+  const warning = await saving;
+  if (warning) show("warn", `${done}, but ${warning}`);
+  else show("good", done);
+}
+
+/** Ask whether to go ahead. Cancel has the focus, so that pressing Enter twice changes nothing. */
+function confirmed(verb, what, dangers) {
+  const dialog = document.querySelector("#confirm");
+  const title = h("h2", { id: "confirm-title" }, `${verb} ${what}?`);
+  const cancel = h("button", { autofocus: true, onclick: () => dialog.close() }, "Cancel");
+  const proceed = h("button.bad", { onclick: () => dialog.close("yes") }, dangers.length ? `${verb} anyway` : verb);
+  const notice = h("p.notice.bad", {}, dangers.join("\n"));
+  dialog.replaceChildren(h("div.stack", {}, title, notice, h("div.row", {}, cancel, proceed)));
+  dialog.returnValue = "";
+  dialog.showModal();
+  return new Promise((resolve) => {
+    dialog.onclose = () => {
+      // The event of the previous question can arrive after this one has opened.
+      if (!dialog.open) resolve(dialog.returnValue === "yes");
+    };
+  });
+}
+
+export function drainButton(state, target, key) {
+  const rule = { target, kind: "disabled", key };
+  const old = current(state, rule);
+  function button(verb, done, value) {
+    return action(state, verb, async () => {
+      const dangers = await dangersOf(rule, value);
+      if (dangers.length && !(await confirmed(verb, key, dangers))) return;
+      await report(`${done} ${key}`, edit(rule, value, old));
+    });
+  }
+  if (old?.value !== "true") return button("Drain", "Drained", "true");
+  const isOnlyInLastSource = old.sources[0] === state.rules.source;
+  return button("Restore", "Restored", isOnlyInLastSource ? null : "false");
+}
+
+/** Return the button that sets a canary to 0%, or null unless the rule is a canary that receives calls. */
+export function rollBackButton(state, rule) {
+  const value = rule && JSON.parse(rule.value);
+  if (!value?.percent) return null;
+  const stopped = JSON.stringify({ ...value, percent: 0 });
+  const rollBack = () => report(`Rolled back ${nameOf(rule)}`, edit(rule, stopped, rule));
+  return action(state, "Roll back", rollBack, "button.bad");
+}
+
+export async function remove(rule) {
+  const dangers = await dangersOf(rule, null);
+  if (rule.kind === "canary" && rule.sources.length === 1) dangers.push(FULL_SHARE);
+  if (!(await confirmed("Remove", `the ${rule.kind} rule of ${rule.target}`, dangers))) return;
+  await report(`Removed ${nameOf(rule)}`, edit(rule, null, rule));
+}
+
+export async function undo({ source, id, previous, ...rule }) {
+  const dangers = await dangersOf(rule, previous == null ? null : JSON.stringify(previous));
+  if (rule.kind === "canary" && !previous) dangers.push(FULL_SHARE);
+  const what = `the change of ${nameOf(rule)}`;
+  if (dangers.length && !(await confirmed("Undo", what, dangers))) return;
+  await report(`Undid ${what}`, request("undo", { source, id, author: localStorage.author }));
+}
