@@ -112,6 +112,9 @@ class StatusClients:
     def __init__(self, timeout_s: float, transports: Mapping[str, Transport] | None = None) -> None:
         self._timeout_s = timeout_s
         self._transports = transports
+        self._options = rpcfw.ConnectionOptions(
+            max_backoff_s=_MAX_BACKOFF_S, attempt_s=timeout_s, busy_poll_turns=0
+        )
         self._clients: dict[str, rpcfw.Client] = {}
         descriptors = descriptor_limit() or _ASSUMED_DESCRIPTORS
         self._slots = asyncio.Semaphore(descriptors // 4)
@@ -130,6 +133,11 @@ class StatusClients:
         clients = [*self._clients.values()]
         self._clients.clear()
         await asyncio.gather(*(client.close() for client in clients))
+
+    @property
+    def queued_s(self) -> float:
+        """How long the latest query of a new or responsive server waited for its turn."""
+        return self._queries.waited_s
 
     async def ask(self, endpoint: Endpoint, listed: Iterable[Registration] = ()) -> ServerState:
         """Query a server's status. Connection errors are reported in the result instead of being raised.
@@ -189,9 +197,8 @@ class StatusClients:
     def _channel(self, endpoint: Endpoint) -> Channel:
         client = self._clients.get(endpoint.address)
         if client is None:
-            options = rpcfw.ConnectionOptions(max_backoff_s=_MAX_BACKOFF_S, attempt_s=self._timeout_s)
             client = self._clients[endpoint.address] = rpcfw.connect(
-                endpoint, options=options, transports=self._transports
+                endpoint, options=self._options, transports=self._transports
             )
         (channel,) = client.nodes
         assert isinstance(channel, Channel)

@@ -19,13 +19,17 @@ class Pace:
         self._queue = asyncio.Lock()
         self._left = 0
         self._next_batch_at = 0.0
+        self.waited_s = 0.0
+        """How long the task that proceeded last had to wait."""
 
     async def wait(self) -> None:
         """Wait for this task's turn."""
         loop = asyncio.get_running_loop()
+        arrived_at = loop.time()
         async with self._queue:
             if not self._left:
                 await asyncio.sleep(self._next_batch_at - loop.time())
                 self._next_batch_at = loop.time() + self._interval_s
                 self._left = _BATCH
             self._left -= 1
+        self.waited_s = loop.time() - arrived_at

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 import rpcfw
-from rpcfw._cli.call.inventory import POLL_S, QUERIES_PER_S, Entry, LiveInventory, ServerState, StatusClients
+from rpcfw._cli.call.inventory import POLL_S, Entry, LiveInventory, ServerState, StatusClients
 from rpcfw._cli.console.departures import Departures
 from rpcfw._cli.console.effects import routing_warnings
 from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline, Window, total
@@ -175,7 +175,7 @@ class Fleet(LiveInventory):
         return {
             "registry": self._where,
             "problem": "; ".join(filter(None, [self.problem, self.omitted])),
-            "poll_s": max(POLL_S, len(self._servers) / QUERIES_PER_S),
+            "poll_s": round(POLL_S + self._polled.queued_s, 1),
             "services": services,
             "calls": _calls(self._processes(entries), totals),
         }
