@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 import json
+import signal
 import sys
 import time
 
@@ -90,7 +91,7 @@ async def test_5000_instances_are_shown_as_serving_with_1024_descriptors(tmp_pat
         await page.shows("4,999 of 5,000 serving · 1 drained", ".health")
         print(f"sorting, filtering and draining took {time.monotonic() - began:.1f} s")
 
-        hosts[0].kill()
+        hosts[0].send_signal(signal.SIGSTOP)  # it keeps its ports, so no other program can take them
         await page.shows("3,999 of 5,000 serving", ".health")
         await page.shows("1,000 unreachable", ".health")
         await page.press("Enter", "main nav a:last-child")
