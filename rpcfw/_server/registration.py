@@ -175,7 +175,8 @@ class ServiceRegistration:
     async def _replace(self, held: contextlib.AsyncExitStack) -> None:
         """Replace the registrations in `held` with the server's current ones.
 
-        The new ones are added first, so that clients never see the server unlisted.
+        The new ones are added first, so that clients never see the server unlisted. Leaving an old registration does
+        not remove a newer one with the same key.
         """
         registrations = self._make_registrations()
         try:

@@ -100,10 +100,10 @@ def test_a_worker_does_not_wait_unless_it_replaces_one_or_another_is_ready(folde
     assert "is not ready" in running.wait_for("(pid ")
 
 
-async def test_a_worker_waits_only_for_services_that_the_others_serve(virtual_clock, capsys):
+async def test_a_worker_waits_for_every_service_that_the_others_have_not_disabled(virtual_clock, capsys):
     health = Health(["Stock", "Disabled"])
     health.set("", Status.NOT_SERVING)
-    waiting = asyncio.create_task(until_ready(health, ["Stock", "Removed"], worker=1))
+    waiting = asyncio.create_task(until_ready(health, ["Disabled", "Removed"], worker=1))
     for _ in range(90):
         health.set("Stock", Status.NOT_SERVING)
         await asyncio.sleep(1)
@@ -125,3 +125,23 @@ def test_the_services_of_a_group_change_once_all_workers_agree():
     assert (group.health.services(), group.health.status()) == ([*new], Status.SERVING)
     group.remove("new")
     assert changes == [new]
+
+
+def test_a_failing_check_does_not_count_as_disabling_a_service():
+    group = WorkerGroup(["tcp://127.0.0.1:7000"])
+    services = {"Stock": "1.0", "Off": "1.0"}
+    group.update("old", WorkerStatus("", services, unhealthy=["Stock", "Off"], disabled=["Off"]))
+    assert group.disabled_services() == ["Off"]
+
+
+@pytest.mark.long
+@pytest.mark.slow
+def test_a_worker_that_hangs_before_it_is_ready_is_killed(folder, start):
+    deploy(folder, "1.0", is_ready=False)
+    running = start("run", "app.py", *FREE_PORT, "--worker-timeout", "5")
+    running.wait_for("1 worker serves")
+    running.signal(signal.SIGHUP)
+    pid = int(running.wait_for("is not ready").partition("(pid ")[2].partition(")")[0])
+    os.kill(pid, signal.SIGSTOP)
+    running.wait_for(f"(pid {pid}) has not responded")
+    running.wait_for("restart failed")

@@ -31,9 +31,7 @@ from rpcfw._cli.serve.protocols import add_protocols
 from rpcfw._cli.serve.registrations import Registrations
 from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw._cli.serve.shutdown import Shutdown
-from rpcfw._cli.serve.steering import until_ready
 from rpcfw._cli.serve.systemd import READY, notify
-from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.server_settings import ServerSettings
 from rpcfw._server.lifespan import failed_in
@@ -68,8 +66,8 @@ class RunOptions(ServerSettings):
         sockets: In a worker, the private folder that it shares with the other workers.
         worker: In a worker, its number, starting at 1.
         variables: In a worker, the environment variables that the supervisor adds.
-        required_services: In a worker that must be ready before it listens, the services that other workers are
-            ready for. None if the worker listens immediately.
+        waits_until_ready: Whether a worker must be ready before it listens.
+        disabled_services: The services that it does not wait for, because the others have set them to NOT_SERVING.
     """
 
     target: str
@@ -82,7 +80,8 @@ class RunOptions(ServerSettings):
     sockets: str = ""
     worker: int = 0
     variables: dict[str, str] = dataclasses.field(default_factory=dict)
-    required_services: list[str] | None = None
+    waits_until_ready: bool = False
+    disabled_services: list[str] = dataclasses.field(default_factory=list)
 
 
 OnServing = Callable[[rpcfw.Server, str], None]
@@ -90,7 +89,7 @@ OnServing = Callable[[rpcfw.Server, str], None]
 
 It receives the server and an example command, which is empty if the server has no services.
 """
-ClaimPorts = Callable[[Sequence[Endpoint]], Awaitable[Sequence[str]]]
+ClaimPorts = Callable[[rpcfw.Server], Awaitable[Sequence[str]]]
 """A callback that reserves listening ports for worker processes and returns the resulting endpoint URLs."""
 
 
@@ -288,7 +287,7 @@ async def _server(
         served.reconfigure(listen=options.listen, grace_s=options.grace_s, dev=options.dev)
         add_protocols(served, options, options.target)
         if claim is not None:
-            served.reconfigure(listen=await claim(served.listen), share_ports=CAN_SHARE_PORTS)
+            served.reconfigure(listen=await claim(served), share_ports=CAN_SHARE_PORTS)
     except ValueError as error:
         raise CommandError(str(error), Exit.USAGE) from error
     stores = (wrap._store for wrap in served.middleware if isinstance(wrap, IdempotencyCache))
@@ -301,8 +300,6 @@ async def _server(
 
 
 async def _start(server: rpcfw.Server, options: RunOptions) -> None:
-    if (required := options.required_services) is not None:
-        server._before_listening = functools.partial(until_ready, server.health, required, options.worker)
     try:
         await server.start()
     except ValueError as error:  # an endpoint that cannot be served, such as TLS without a certificate

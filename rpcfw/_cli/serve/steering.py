@@ -27,24 +27,25 @@ _SO_ATTACH_REUSEPORT_CBPF = 51
 _BPF_RETURN = 0x06
 
 
-async def until_ready(health: Health, required: Sequence[str], worker: int) -> None:
-    """Wait until all readiness checks pass and no `required` service is NOT_SERVING, or the server shuts down."""
-    while problem := _problem(health, required):
+async def until_ready(health: Health, disabled: Sequence[str], worker: int) -> None:
+    """Wait until all readiness checks pass and only `disabled` services are NOT_SERVING, or the server shuts down."""
+    while problem := _problem(health, disabled):
         say(
             f"warning: the new worker {worker} (pid {os.getpid()}) is not ready: {problem}; "
-            "the other workers take all calls until it is; to try another release, send SIGHUP"
+            "it takes no calls until it is; to try another release, send SIGHUP to the supervisor; "
+            "to deploy this one anyway, restart the command"
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(REMINDER_S):
-                while _problem(health, required) == problem:
+                while _problem(health, disabled) == problem:
                     await health.changed()
 
 
-def _problem(health: Health, required: Sequence[str]) -> str:
+def _problem(health: Health, disabled: Sequence[str]) -> str:
     if health.ended:
         return ""
     problems = [f"the readiness check {name} fails" for name in health._failing.values()]
-    problems += [f"{name} is NOT_SERVING" for name in health.unhealthy() if name in required]
+    problems += [f"{name} is NOT_SERVING" for name in health.unhealthy() if name not in disabled]
     return ", ".join(problems)
 
 

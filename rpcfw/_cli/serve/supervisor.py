@@ -286,7 +286,7 @@ class Supervisor:
                 return f"two workers cannot share {url}; use a tcp:// or tls:// endpoint"
         say(f"SIGHUP: restarting {self._counted()}, one at a time")
         os.chdir(self._directory)
-        # Fill the vacancies first, because `steer_to_replacement` requires that all workers listen.
+        # Start with workers that have crashed, because `steer_to_replacement` requires that all workers listen.
         listening = {worker.number for worker in self._workers if worker in self._group}
         for number in sorted(range(1, self._count + 1), key=lambda number: number in listening):
             if self._outdated.is_set() or self._ending.is_set():
@@ -357,9 +357,9 @@ class Supervisor:
         has_crashed = number in self._served and not suffix  # a rolling restart must report invalid settings
         variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" * has_crashed}
         options = dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
-        ready = self._group.ready_services()
-        if suffix == _REPLACEMENT or (has_crashed and ready):
-            options.required_services = ready
+        # A worker that listens gets its share of connections, so it must not take them from one that can serve them.
+        options.waits_until_ready = suffix == _REPLACEMENT or (has_crashed and self._group.has_ready_service)
+        options.disabled_services = self._group.disabled_services()
         async with self._starting:
             worker = await WorkerProcess.start(number, options)
         self._workers.add(worker)
@@ -369,7 +369,7 @@ class Supervisor:
 
     async def _wait_until_serving(self, worker: WorkerProcess) -> bool:
         """Wait until the worker is serving. Return False if it exits first."""
-        while (line := await worker.line()) is not None:
+        while (line := await self._startup_message(worker)) is not None:
             status = message_of(line)
             if isinstance(status, WorkerStatus):
                 break
@@ -393,6 +393,20 @@ class Supervisor:
                     say(*f"call {'it' if self._watch else 'them'}: {status.hint}".splitlines())
                 self._all_serve.set()
         return True
+
+    async def _startup_message(self, worker: WorkerProcess) -> bytes | None:
+        """Return the next message of a worker that does not listen yet, or None if it has exited or hung."""
+        timeout_s = self._options.worker_timeout_s
+        line = await worker.line()
+        while line == b"":  # a heartbeat, while the worker waits until it is ready
+            try:
+                async with asyncio.timeout(None if timeout_s is None else timeout_s + HEARTBEAT_S):
+                    line = await worker.line()
+            except TimeoutError:
+                say(f"{worker} has not responded for {timeout_s:g} s (--worker-timeout); killing it")
+                worker.kill()
+                return None
+        return line
 
     def _assign_ports(self, worker: WorkerProcess, request: PortRequest) -> None:
         """Reserve the ports that a worker asks to listen on. All workers share the ports from the first request."""

@@ -24,9 +24,8 @@ from rpcfw._cli.serve.hangup import survive_hangups
 from rpcfw._cli.serve.run import RunOptions, serve
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
-from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement
+from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement, until_ready
 from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
-from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport.forks import close_on_fork
 from rpcfw.transport.private_port import connect_to_parent
 
@@ -42,18 +41,25 @@ def main(descriptor: str, options_json: str) -> None:
     reserved: Future[Sequence[str]] = Future()
     reporters: list[asyncio.Task[None]] = []
 
-    async def claim(endpoints: Sequence[Endpoint]) -> Sequence[str]:
+    async def before_listening(server: rpcfw.Server) -> None:
+        _send_heartbeats(link)  # a readiness check may block the event loop
+        await until_ready(server.health, options.disabled_services, options.worker)
+
+    async def claim(server: rpcfw.Server) -> Sequence[str]:
+        if options.waits_until_ready:
+            server._before_listening = lambda: before_listening(server)
         if options.reload:
             link.sendall(Sources(own_files()).to_line())
         if options.listen:  # the ports are reserved already
             return options.listen
-        link.sendall(PortRequest([str(endpoint) for endpoint in endpoints]).to_line())
+        link.sendall(PortRequest([str(endpoint) for endpoint in server.listen]).to_line())
         return await asyncio.wrap_future(reserved)
 
     def on_serving(server: rpcfw.Server, hint: str) -> None:
         link.sendall(_status(server, hint).to_line())
-        reporters.append(asyncio.create_task(_report_changes(link, server, hint, server.health._not_ready())))
-        _send_heartbeats(link)
+        reporters.append(asyncio.create_task(_report_changes(link, server, _status(server, hint))))
+        if not options.waits_until_ready:
+            _send_heartbeats(link)
 
     with reporting(debug=options.debug), Shutdown(lambda _: None, supervised=True) as shutdown:
         threading.Thread(
@@ -69,7 +75,7 @@ def main(descriptor: str, options_json: str) -> None:
 
 def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
     services = {spec.name: spec.version for spec in server.specs}
-    return WorkerStatus(hint, services, server.health._not_ready(), server.grace_s)
+    return WorkerStatus(hint, services, server.health._not_ready(), server.grace_s, server.health.unhealthy())
 
 
 def _send_heartbeats(link: socket.socket) -> None:
@@ -79,16 +85,17 @@ def _send_heartbeats(link: socket.socket) -> None:
     asyncio.get_running_loop().call_later(HEARTBEAT_S, _send_heartbeats, link)
 
 
-async def _report_changes(link: socket.socket, server: rpcfw.Server, hint: str, reported: list[str]) -> None:
+async def _report_changes(link: socket.socket, server: rpcfw.Server, reported: WorkerStatus) -> None:
     """Report the health of the services to the supervisor whenever it changes."""
     with contextlib.suppress(OSError):  # the supervisor is gone
         while not server.health.ended:
-            if reported == server.health._not_ready():
+            status = _status(server, reported.hint)
+            if status == reported:
                 await server.health.changed()
                 continue
-            reported = server.health._not_ready()
+            reported = status
             # send from a thread, so that an unresponsive supervisor cannot block the event loop
-            await asyncio.to_thread(link.sendall, _status(server, hint).to_line())
+            await asyncio.to_thread(link.sendall, status.to_line())
 
 
 def _follow_orders(link: socket.socket, reserved: Future[Sequence[str]], shutdown: Shutdown) -> None:

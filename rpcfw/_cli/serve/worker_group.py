@@ -51,6 +51,7 @@ class WorkerGroup:
         self._before_drain: list[Callable[[], Awaitable[None]]] = []
 
     def __contains__(self, worker: Hashable) -> bool:
+        """Return whether a worker is listening."""
         return worker in self._statuses
 
     @property
@@ -58,9 +59,17 @@ class WorkerGroup:
         """Whether at least one worker process is serving, even if its event loop is currently blocked."""
         return bool(self._statuses)
 
-    def ready_services(self) -> list[str]:
-        """Return the services that at least one responsive worker is ready for."""
-        return [name for name in self.health.services() if self.health.status(name) is Status.SERVING]
+    @property
+    def has_ready_service(self) -> bool:
+        """Whether a responsive worker is ready for at least one service."""
+        return any(self.health.status(name) is Status.SERVING for name in self.health.services())
+
+    def disabled_services(self) -> list[str]:
+        """Return the services that every worker has set to NOT_SERVING."""
+        statuses = self._statuses.values()
+        return [
+            name for name in self.health.services() if all(name in status.disabled for status in statuses)
+        ]
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
         """Set the endpoints where the workers will listen."""

@@ -50,12 +50,14 @@ class WorkerStatus(_Message):
         services: The names and versions of the worker's services.
         unhealthy: The names of the services that are not healthy.
         grace_s: The grace period of the worker's server, in seconds.
+        disabled: The unhealthy services that the application has set to NOT_SERVING itself.
     """
 
     hint: str
     services: Mapping[str, str]
     unhealthy: Sequence[str] = ()
     grace_s: float = 0.0
+    disabled: Sequence[str] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
