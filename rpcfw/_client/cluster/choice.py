@@ -42,6 +42,7 @@ class RuledNodes:
             node for node in nodes if node.available and (is_oneway or not node.peer.one_way)
         )
         self.connecting = [node for node in nodes if node.peer.is_connecting]
+        # `expected` and `wider` start with the reachable nodes, followed by those that could be connected.
         self.expected = (*self.reachable, *self.connecting)
         self._lacking = lacking
         usual = set(ready)

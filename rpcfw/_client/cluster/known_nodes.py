@@ -22,6 +22,7 @@ from rpcfw._client.cluster.node_index import NodeIndex, NodeSet, without
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.pacing import (
     FIRST_ATTEMPTS_PER_S,
+    MAX_UNPACED,
     Pacer,
     RetryPacers,
     in_connection_order,
@@ -85,8 +86,9 @@ class KnownNodes:
         self._index = NodeIndex()
         self._changed_nodes: NodeSet = {}  # their entries in the index are out of date
         # Each service has its own pacers, so that a large one does not delay the others.
-        self._first_attempts = Pacer(FIRST_ATTEMPTS_PER_S)
-        self._retries = RetryPacers()
+        # A server with several services is retried by the one that connected to it first.
+        self._first_attempts = Pacer(lambda: FIRST_ATTEMPTS_PER_S)
+        self._retries = RetryPacers(is_urgent=lambda: bool(self._waiting) and not self._ready)
         self._refreshes = 0
         self._owner = owner
         # Returns one of the nodes passed in.
@@ -136,8 +138,11 @@ class KnownNodes:
                 self._relist(node, registration)
             elif registration is not None:
                 new.append(registration)
-        for registration in in_connection_order(new, self._owner.client_id):
-            self._add(registration)
+        is_paced = len(self.nodes) + len(new) > MAX_UNPACED
+        if is_paced:
+            new = in_connection_order(new, self._owner.client_id, self._options.routers)
+        for registration in new:
+            self._add(registration, is_paced=is_paced)
         self._refresh()
 
     def _relist(self, node: Node, registration: Registration | None) -> None:
@@ -183,7 +188,7 @@ class KnownNodes:
         if node is not None:
             self._forget_statistics_of(node)
 
-    def _add(self, registration: Registration) -> None:
+    def _add(self, registration: Registration, *, is_paced: bool) -> None:
         peer = self._owner.acquire(registration.endpoint)
         if peer is None:
             return
@@ -193,7 +198,10 @@ class KnownNodes:
         )
         self.nodes[peer.address] = node
         self._changed_nodes[node] = None
-        self._first_attempts.submit(functools.partial(peer.start, self._retries), registration.priority)
+        if is_paced:
+            self._first_attempts.submit(functools.partial(peer.start, self._retries))
+        else:
+            peer.start(self._retries)
         if self._context is None and not peer.one_way:
             self._context = peer.context
         self._emit_event(EventKind.ADDED, peer.address, "")
@@ -239,7 +247,7 @@ class KnownNodes:
         self._update_index()
         self._remove_unlisted(now)
         self._sweep_outliers(now)
-        self._update_index()
+        self._update_index()  # both steps can eject or restore nodes
         usable = self._without_stalled(self._without_ejected(self._index.available()), now)
         self._set_ready(self._index.preferred(usable, patient=not self._ready))
         self._schedule_refresh(now)

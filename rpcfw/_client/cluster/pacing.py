@@ -16,10 +16,15 @@ import random
 from collections.abc import Callable, Sequence
 
 from rpcfw.registry import Registration
+from rpcfw.router import ByTag, PreferZone, Router
 
+MAX_UNPACED = 500
+"""A service with up to this many nodes connects to all of them at once, so that routing is exact from the start."""
 BURST = 100
 FIRST_ATTEMPTS_PER_S = 500
 FAILED_RETRIES_PER_S = 100
+_URGENCY = 5
+"""How many times faster nodes are retried while calls are waiting for one."""
 _RECENT_S = 30.0
 _TICK_S = 0.05
 
@@ -30,7 +35,7 @@ Start = Callable[[], bool]
 class Pacer:
     """A token bucket that starts up to `BURST` attempts at once, and queues the others."""
 
-    def __init__(self, attempts_per_s: int) -> None:
+    def __init__(self, attempts_per_s: Callable[[], int]) -> None:
         self._loop = asyncio.get_running_loop()
         self._attempts_per_s = attempts_per_s
         self._tokens = float(BURST)
@@ -44,7 +49,7 @@ class Pacer:
         """Return whether an attempt is waiting, or had to wait in the last `within_s` seconds."""
         return bool(self._queue) or self._loop.time() < self._queued_at + within_s
 
-    def submit(self, start: Start, rank: int) -> None:
+    def submit(self, start: Start, rank: int = 0) -> None:
         """Start an attempt now, or when its turn comes. Lower ranks go first."""
         heapq.heappush(self._queue, (rank, next(self._arrivals), start))
         if self._timer is None:
@@ -69,7 +74,7 @@ class Pacer:
     def _run(self, elapsed_s: float) -> None:
         self._timer = None
         self._filled_at = self._loop.time()
-        self._tokens = min(BURST, self._tokens + elapsed_s * self._attempts_per_s)
+        self._tokens = min(BURST, self._tokens + elapsed_s * self._attempts_per_s())
         while self._queue and self._tokens >= 1:
             _, _, start = heapq.heappop(self._queue)
             if start():
@@ -87,9 +92,12 @@ class RetryPacers:
     failure would keep the others from being retried at all.
     """
 
-    def __init__(self) -> None:
-        self._recent = Pacer(FAILED_RETRIES_PER_S)
-        self._old = Pacer(FAILED_RETRIES_PER_S)
+    def __init__(self, is_urgent: Callable[[], bool]) -> None:
+        def attempts_per_s() -> int:
+            return FAILED_RETRIES_PER_S * (_URGENCY if is_urgent() else 1)
+
+        self._recent = Pacer(attempts_per_s)
+        self._old = Pacer(attempts_per_s)
 
     def after(self, down_for_s: float) -> Pacer:
         """Return the pacer for a node that has been down for this long."""
@@ -108,21 +116,22 @@ def _allow(allowed: asyncio.Future[None]) -> bool:
     return True
 
 
-def in_connection_order(registrations: Sequence[Registration], client_id: str) -> Sequence[Registration]:
+def in_connection_order(
+    registrations: Sequence[Registration], client_id: str, routers: Sequence[Router]
+) -> list[Registration]:
     """Return new registrations in the order in which a client connects to them.
 
     Each client has its own order, so that clients that start together do not all load the same nodes. One node of each
     priority, version, zone and tag comes first, so that routers have a choice from the start.
     """
-    if len(registrations) <= BURST:
-        return registrations
+    names = ["zone", "tag", *(each._label for each in routers if isinstance(each, ByTag | PreferZone))]
     first_of_kind: dict[tuple[object, ...], Registration] = {}
     others = []
     for registration in random.Random(client_id).sample(registrations, len(registrations)):
         labels = registration.endpoint.labels
-        kind = registration.priority, registration.version, labels.get("zone"), labels.get("tag")
+        kind = registration.priority, registration.version, *map(labels.get, names)
         if kind in first_of_kind:
             others.append(registration)
         else:
             first_of_kind[kind] = registration
-    return [*first_of_kind.values(), *others]
+    return [*first_of_kind.values(), *sorted(others, key=lambda each: each.priority)]

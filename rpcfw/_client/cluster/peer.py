@@ -207,7 +207,7 @@ class Peer:
         rank = 1
         if self._failing_since is None:
             self._failing_since = now
-            rank = 0  # the connection may only have reached its maximum age
+            rank = 0  # go first, because the server may be healthy and only have closed an old connection
         pacer = retries.after(now - self._failing_since)
         is_retry = self.attempted and not channel.connections
         if is_retry:

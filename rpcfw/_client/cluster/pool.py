@@ -10,7 +10,7 @@ import contextlib
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -29,9 +29,6 @@ from rpcfw.balancer import ClockAware
 from rpcfw.detector import EjectionDecision
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
-from rpcfw.registry import Registration
-
-Candidate = TypeVar("Candidate", Node, Registration)
 
 _MAX_LISTED_NODES = 5
 """The maximum number of nodes listed in an error message."""
@@ -272,8 +269,20 @@ class Pool(KnownNodes):
                 node.registration.priority < lowest for node in nodes.connecting
             ):
                 return True
-        if not penalty and not is_forced:
+        if penalty and self._connect_for_rules(routing, nodes, call, penalty):
+            return True
+        # A call keeps its rules, so it must not wait forever for a rule that the operator may remove.
+        if not is_forced or (call.deadline == math.inf and self._waits(call)):
             return False
+        _, _, matches_no_known_node = routing.permitted(nodes.known, nodes.known, call)
+        return not matches_no_known_node
+
+    def _connect_for_rules(
+        self, routing: CallRouting, nodes: RuledNodes, call: RuledCall, penalty: int
+    ) -> bool:
+        """Connect to nodes that may satisfy a call's unmet rules. Return whether there are any."""
+        if nodes.connecting and not self._first_attempts.had_queue(self._options.attempt_s):
+            return True  # all attempts have started, so they end soon
         if better := _better_among(nodes.expected, routing, nodes, call, penalty):
             for node in better[:_MAX_URGENT_NODES]:
                 node.peer.start(self._retries)
@@ -282,11 +291,7 @@ class Pool(KnownNodes):
             self._change_nodes(self._membership.extend(entries))
             self._refresh_soon()  # another service may already have connected to them
             return True
-        # A call keeps its rules, so it must not wait forever for a rule that the operator may remove.
-        if not is_forced or (call.deadline == math.inf and self._waits(call)):
-            return False
-        _, _, matches_no_known_node = routing.permitted(nodes.known, nodes.known, call)
-        return not matches_no_known_node
+        return False
 
     def _node_with_method(self, ready: Sequence[Node], call: Call, now: float) -> Node | None:
         """Select a node that is not known to lack the call's method. Ejected and standby nodes are a last resort."""
@@ -354,9 +359,9 @@ def _without_canary(call: Call) -> Call:
 
 
 def _better_among(
-    candidates: Sequence[Candidate], routing: CallRouting, nodes: RuledNodes, call: RuledCall, penalty: int
-) -> list[Candidate]:
-    """Return the unconnected candidates that may satisfy more rules than the reachable nodes.
+    candidates: Sequence[Any], routing: CallRouting, nodes: RuledNodes, call: RuledCall, penalty: int
+) -> list[Any]:
+    """Return the unconnected nodes or registrations that may satisfy more rules than the reachable nodes.
 
     The candidates start with the reachable nodes, whose penalty for unmet rules is `penalty`.
     """

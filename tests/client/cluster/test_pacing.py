@@ -22,6 +22,7 @@ URLS = [f"mem://n{number}" for number in range(100)]
 def low_rates(monkeypatch):
     """Make 100 nodes take as long as 2,500 would."""
     monkeypatch.setattr(pacing, "BURST", 4)
+    monkeypatch.setattr(known_nodes, "MAX_UNPACED", 20)
     monkeypatch.setattr(known_nodes, "FIRST_ATTEMPTS_PER_S", 20)
     monkeypatch.setattr(pacing, "FAILED_RETRIES_PER_S", 4)
 
@@ -125,11 +126,16 @@ async def test_a_broadcast_reaches_every_node():
         assert [node.statistics.successes for node in client.nodes] == [1] * 100
 
 
-@pytest.mark.parametrize(("label", "fallback", "others"), [("tag", True, 100), ("shard", False, 30)])
+class ByShard:
+    def route(self, nodes, call):
+        return [node for node in nodes if "shard" in node.labels]
+
+
+@pytest.mark.parametrize(("label", "others"), [("tag", 100), ("tenant", 100), ("shard", 30)])
 @virtual_time
-async def test_a_router_finds_the_only_node_with_a_label(label, fallback, others):
+async def test_a_router_finds_the_only_node_with_a_label(label, others):
     network = Network()
-    cluster = rpcfw.ClusterOptions(routers=[ByTag(label=label, fallback=fallback)])
+    cluster = rpcfw.ClusterOptions(routers=[ByShard() if label == "shard" else ByTag(label=label)])
     async with (
         network.serve(URLS),
         network.serve("mem://blue", "blue"),
@@ -181,3 +187,44 @@ async def test_a_rule_does_not_wait_for_the_queue(pool, tmp_path, monkeypatch, c
         await rpcfw.with_options(client.stub(Desk), route=route).who()
     assert route.tried == ["mem://blue"] or pool == "gone"
     assert len(network.attempts) <= 5
+
+
+@virtual_time
+async def test_a_small_service_connects_to_all_nodes_at_once():
+    network = Network()
+    async with network.serve(URLS), network.client(URLS[:20]) as client:
+        await client.stub(Desk).who()
+        assert len(network.attempts) == 20
+
+
+@virtual_time
+async def test_a_waiting_call_speeds_up_the_retries():
+    network = Network()
+    async with network.client(URLS[:20]) as client:
+        client.watch(Desk)
+        await asyncio.sleep(60)
+        async with network.serve(network.attempts[-2], "back"):
+            assert await client.stub(Desk).who() == "back"
+
+
+@virtual_time
+async def test_a_first_retry_overtakes_those_of_a_mass_failure():
+    network = Network()
+    async with network.serve(URLS[0]) as server, network.client() as client:
+        await client.ready(Desk)
+        await asyncio.sleep(10)
+        for connection in [*server._connections]:
+            connection.session.link.abort()
+        await asyncio.sleep(1)
+        assert network.attempts.count(URLS[0]) == 2
+
+
+@virtual_time
+async def test_a_node_that_is_removed_while_it_is_queued_never_connects():
+    network = Network()
+    async with network.client() as client:
+        pool = client._cluster.watch("tests.Desk")
+        await asyncio.sleep(0.01)
+        pool.update([])
+        await asyncio.sleep(10)
+        assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("rpcfw peer")]
