@@ -131,6 +131,7 @@ def test_a_failing_check_does_not_count_as_disabling_a_service():
     group = WorkerGroup(["tcp://127.0.0.1:7000"])
     services = {"Stock": "1.0", "Off": "1.0"}
     group.update("old", WorkerStatus("", services, unhealthy=["Stock", "Off"], disabled=["Off"]))
+    group.update("leader", WorkerStatus("", services))
     assert group.disabled_services() == ["Off"]
 
 

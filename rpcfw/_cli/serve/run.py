@@ -90,7 +90,7 @@ OnServing = Callable[[rpcfw.Server, str], None]
 It receives the server and an example command, which is empty if the server has no services.
 """
 ClaimPorts = Callable[[rpcfw.Server], Awaitable[Sequence[str]]]
-"""A callback that reserves listening ports for worker processes and returns the resulting endpoint URLs."""
+"""Prepares a worker's server for sharing its ports with the other workers, and returns the URLs to listen on."""
 
 
 def run(options: RunOptions) -> None:
@@ -227,7 +227,7 @@ async def serve_opened(
             _following(server, options),
         ):
             if not server.endpoints:
-                await _start(server, options)
+                await _start(server)
             raft_monitors = server._raft_monitors()  # the server only has them while it runs
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
             try:
@@ -299,7 +299,7 @@ async def _server(
     return served
 
 
-async def _start(server: rpcfw.Server, options: RunOptions) -> None:
+async def _start(server: rpcfw.Server) -> None:
     try:
         await server.start()
     except ValueError as error:  # an endpoint that cannot be served, such as TLS without a certificate

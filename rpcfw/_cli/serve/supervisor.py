@@ -160,6 +160,7 @@ class Supervisor:
         self._tasks: set[asyncio.Task[None]] = set()  # the supervisor exits when these have ended
         self._keepers: dict[int, asyncio.Task[None]] = {}  # by worker number
         self._outdated = asyncio.Event()  # a rolling restart was requested
+        self._has_unfinished_restart = False  # if so, the code on disk may never become ready
         self._directory = _working_directory()
         self._copies = copies
 
@@ -285,6 +286,7 @@ class Supervisor:
             if Endpoint.parse(url).scheme in _UNSHARED:
                 return f"two workers cannot share {url}; use a tcp:// or tls:// endpoint"
         say(f"SIGHUP: restarting {self._counted()}, one at a time")
+        self._has_unfinished_restart = True
         os.chdir(self._directory)
         # Start with workers that have crashed, because `steer_to_replacement` requires that all workers listen.
         listening = {worker.number for worker in self._workers if worker in self._group}
@@ -304,6 +306,7 @@ class Supervisor:
                 await self._retire(old, Order(replaced_among=self._count))
             if (code := worker.process.returncode) is not None:
                 return f"the new {worker} {exit_reason(code)}"
+        self._has_unfinished_restart = False
         return ""
 
     async def _replacement_serves(self, worker: WorkerProcess) -> bool:
@@ -358,7 +361,8 @@ class Supervisor:
         variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" * has_crashed}
         options = dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
         # A worker that listens gets its share of connections, so it must not take them from one that can serve them.
-        options.waits_until_ready = suffix == _REPLACEMENT or (has_crashed and self._group.has_ready_service)
+        is_suspect = self._has_unfinished_restart and self._group.has_ready_service
+        options.waits_until_ready = suffix == _REPLACEMENT or (has_crashed and is_suspect)
         options.disabled_services = self._group.disabled_services()
         async with self._starting:
             worker = await WorkerProcess.start(number, options)

@@ -75,7 +75,13 @@ def main(descriptor: str, options_json: str) -> None:
 
 def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
     services = {spec.name: spec.version for spec in server.specs}
-    return WorkerStatus(hint, services, server.health._not_ready(), server.grace_s, server.health.unhealthy())
+    return WorkerStatus(
+        hint,
+        services,
+        unhealthy=server.health._not_ready(),
+        grace_s=server.grace_s,
+        disabled=server.health.unhealthy(),
+    )
 
 
 def _send_heartbeats(link: socket.socket) -> None:

@@ -65,11 +65,8 @@ class WorkerGroup:
         return any(self.health.status(name) is Status.SERVING for name in self.health.services())
 
     def disabled_services(self) -> list[str]:
-        """Return the services that every worker has set to NOT_SERVING."""
-        statuses = self._statuses.values()
-        return [
-            name for name in self.health.services() if all(name in status.disabled for status in statuses)
-        ]
+        """Return the services that any worker has set to NOT_SERVING, such as one that only a leader provides."""
+        return sorted({name for status in self._statuses.values() for name in status.disabled})
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
         """Set the endpoints where the workers will listen."""
