@@ -169,10 +169,19 @@ class _ServedCounts(MethodCounts):
         super().failed(took_s, code, error, refused=refused)
         if code is Code.CANCELLED or declared_name(self.method, error):
             return
-        key = code.name, type(error).__name__[:_MAX_NAME_CHARS]
+        key = code.name, _exception_name(error)
         if key in self.causes or len(self.causes) < _MAX_CAUSES:
             before = self.causes.get(key) or ErrorCause(*key)
             self.causes[key] = ErrorCause(*key, before.count + 1, _sampled_trace_id() or before.trace_id)
+
+
+def _exception_name(error: BaseException) -> str:
+    """Return the name of the type that explains an error, or "" for the cancellation that ends a late handler."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    if isinstance(error, asyncio.CancelledError):
+        return ""
+    return type(error).__name__[:_MAX_NAME_CHARS]
 
 
 def _sampled_trace_id() -> str:

@@ -21,7 +21,7 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.metadata import grouped
 from rpcfw._protocols.native.client.channel import Channel
 from rpcfw._protocols.native.client.connection import ClientConnection
-from rpcfw.errors import RpcError
+from rpcfw.errors import Code, RpcError
 from rpcfw.generic import GenericStub, service_from_schema
 from rpcfw.registry import Registration, Registry
 from rpcfw.transport import Transport
@@ -207,13 +207,20 @@ class StatusClients:
 
 async def _unhealthy(client: rpcfw.Client, services: Iterable[str]) -> list[str]:
     """Return the services that a gRPC server reports as unhealthy."""
-    health, found = GenericStub(client, service_from_schema(grpc_schemas()[_GRPC_HEALTH])), []
-    for service in sorted(services):
-        for name in (service, ""):  # many servers only report their overall status
-            with contextlib.suppress(RpcError):  # health checking is optional, and may require credentials
-                found += [] if (await health.call("Check", service=name))["status"] == SERVING else [service]
-                break
-    return found
+    health = GenericStub(client, service_from_schema(grpc_schemas()[_GRPC_HEALTH]))
+    return [service for service in sorted(services) if not await _is_healthy(health, service)]
+
+
+async def _is_healthy(health: GenericStub, service: str) -> bool:
+    for name in (service, ""):  # many servers only report their overall status
+        try:
+            reply = await health.call("Check", service=name)
+        except RpcError as error:
+            if error.code is Code.UNAVAILABLE:  # such as a proxy that has no backend
+                return False
+        else:
+            return bool(reply["status"] == SERVING)
+    return True  # health checking is optional, and may require credentials
 
 
 async def take_inventory(

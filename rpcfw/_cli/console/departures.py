@@ -2,29 +2,62 @@
 
 from __future__ import annotations
 
+import bisect
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from rpcfw.registry import Registration
 
 GONE_S = 120.0
 
 
+class Departure(NamedTuple):
+    """An instance that has left the registry."""
+
+    registration: Registration
+    arrived_at: float
+    left_at: float
+
+
 class Departures:
-    """The instances that one service has lost. Each is listed for `GONE_S`, or until a new one takes its place."""
+    """The instances that one service has lost. Each is listed for `GONE_S`, unless it returns or is replaced.
+
+    A new instance replaces one older instance, which may leave up to `GONE_S` before or after it arrives. The instances
+    of the first update replace nothing, because none is older.
+    """
 
     def __init__(self) -> None:
         self._present: dict[str, Registration] = {}
-        self.gone: dict[str, tuple[Registration, float]] = {}
-        """The registration and the time of departure by address, oldest first."""
+        self._arrived_at: dict[str, float] = {}
+        self._spares: list[str] = []
+        """The addresses of the new instances that have not replaced one yet, oldest first."""
+        self.gone: dict[str, Departure] = {}
+        """The departures by address, oldest first."""
 
     def update(self, now: float, registrations: Iterable[Registration]) -> None:
         """Compare the service's instances with those of the previous update."""
-        present = {each.endpoint.address: each for each in registrations}
-        replacements = len(present.keys() - self._present.keys() - self.gone.keys())
-        for address in sorted(self._present.keys() - present.keys()):
-            self.gone[address] = self._present[address], now
-        missing = [
-            address for address, (_, at) in self.gone.items() if address not in present and now - at < GONE_S
-        ]
-        self.gone = {address: self.gone[address] for address in missing[replacements:]}
-        self._present = present
+        before = self._present
+        self._present = {each.endpoint.address: each for each in registrations}
+        for address in sorted(before.keys() - self._present.keys()):
+            self.gone[address] = Departure(before[address], self._arrived_at.pop(address), now)
+        for address in sorted(self._present.keys() - before.keys()):
+            self._arrived_at[address] = now
+            if address in self.gone:
+                del self.gone[address]
+            else:
+                self._spares.append(address)
+        self._expire(now - GONE_S)
+        self._replace()
+
+    def _expire(self, cutoff: float) -> None:
+        self.gone = {address: each for address, each in self.gone.items() if each.left_at > cutoff}
+        recent = {address for address, at in self._arrived_at.items() if at > cutoff}
+        self._spares = [address for address in self._spares if address in recent]
+
+    def _replace(self) -> None:
+        """Pair each lost instance with the first spare that is newer, and forget both."""
+        for address, lost in list(self.gone.items()):
+            first_newer = bisect.bisect_right(self._spares, lost.arrived_at, key=self._arrived_at.__getitem__)
+            if first_newer < len(self._spares):
+                del self._spares[first_newer]
+                del self.gone[address]

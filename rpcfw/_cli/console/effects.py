@@ -32,14 +32,13 @@ def _drained(table: TargetRules) -> set[str]:
 
 
 def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Entry]) -> list[str]:
-    """Return warnings if a change would start to send calls to a rolled-back canary or to nobody."""
+    """Return warnings if a change would start to send calls to a canary beyond its share, or to nobody."""
     old = before.services.get(service, TargetRules())
     new = after.services.get(service, TargetRules())
     own = [entry for entry in entries if entry.registration.service == service]
-    rolled_back = old.canary if old.canary and not old.canary.percent else None
     calls = list(_samples(service, old, [entry.registration for entry in own]))
-    today = _dangers(service, old, rolled_back, own, calls)
-    afterwards = _dangers(service, new, rolled_back, own, calls)
+    today = _dangers(service, old, old.canary, own, calls)
+    afterwards = _dangers(service, new, old.canary, own, calls)
     return sorted(
         {danger for known, danger in zip(today, afterwards, strict=True) if danger not in ("", known)}
     )
@@ -48,7 +47,7 @@ def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Ent
 def _dangers(
     service: str,
     table: TargetRules,
-    rolled_back: Canary | None,
+    canary: Canary | None,
     entries: Sequence[Entry],
     calls: Sequence[Any],
 ) -> Iterator[str]:
@@ -63,10 +62,16 @@ def _dangers(
             yield "No permitted instance would be left, so calls would fail."
         elif any(node.endpoint.address in drained for node in plan.nodes):
             yield "No instance would be left, so calls would fall back to drained instances."
-        elif rolled_back and any(selects(rolled_back, node) for node in plan.nodes):
-            yield "Calls would go to the canary that was rolled back."
+        elif canary and call.draw >= canary.percent and any(selects(canary, node) for node in plan.nodes):
+            yield _beyond_share(canary)
         else:
             yield ""
+
+
+def _beyond_share(canary: Canary) -> str:
+    if canary.percent:
+        return f"The canary could get more than its {canary.percent:g}% of the calls."
+    return "Calls would go to the canary that was rolled back."
 
 
 def routing_warnings(

@@ -190,8 +190,10 @@ class Fleet(LiveInventory):
         else:
             departures.update(now, (entry.registration for entry in entries))
         gone = [
-            _described(Entry(registration, "GONE", reason=f"left the registry {now - at:.0f} s ago"))
-            for registration, at in departures.gone.values()
+            _described(
+                Entry(each.registration, "GONE", reason=f"left the registry {now - each.left_at:.0f} s ago")
+            )
+            for each in departures.gone.values()
         ]
         return {
             "name": name,

@@ -4,23 +4,27 @@ import asyncio
 import contextlib
 import json
 import types
+from concurrent.futures import ThreadPoolExecutor
 
+import grpc
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import rpcfw
+from rpcfw._cli.call.inventory import take_inventory
 from rpcfw._cli.console.departures import GONE_S, Departures
 from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline, Window
 from rpcfw._cli.console.rules import RuleSources
 from rpcfw._cli.output import CommandError
 from rpcfw._core.observers.observer import Side
 from rpcfw.config import TrafficRules, open_source
-from rpcfw.registry import Registration
+from rpcfw.registry import Registration, StaticRegistry
 from rpcfw.telemetry import Statistics, Tracing
 from rpcfw.telemetry.calls import CallMetrics
 from rpcfw.telemetry.statistics import ErrorCause, Report, StatisticsService, Totals
+from rpcfw.transport import MemoryTransport
 from tests.cli.console.browser import opened_page
 from tests.cli.console.services import (
     ADMIN,
@@ -35,9 +39,13 @@ from tests.cli.console.services import (
 )
 from tests.cli.console.test_incident import Stable, post, served, source
 from tests.cli.console.test_statistics import stub_of
+from tests.config.rules.test_routing import virtual_time
 from tests.registry.servers import Redis, owned
 
+pytestmark = pytest.mark.usefixtures("patient_polls")
+
 TRACES = "http://127.0.0.1:16686/trace/"
+LIMITED = {"canary": {"percent": 5, "version": "1.1"}}
 ROLLED_BACK = {"canary": {"percent": 0, "version": "1.1"}}
 
 
@@ -121,7 +129,7 @@ async def test_an_incident_is_handled_on_a_phone(tmp_path, caplog):
         await page.shows("shop.Checkout", "[aria-label=Callers]")
         chart = "[data-chart=Errors]"
         await page.until(rf"/^0%50%100%(\d\d:\d\d:\d\d){{3}}$/.test($('{chart} svg').textContent)")
-        assert await page.value(f"$$('{chart} path').map((line) => line.dataset.version)") == ["1.0", "1.1"]
+        await page.until(f"$$('{chart} path').map((line) => line.dataset.version).join() === '1.0,1.1'")
         await page.hover(f"{chart} .plot", across=0.99)
         await page.shows("100%", f"{chart} .tooltip")
         assert await page.value("$$('.marker').length") == 0
@@ -154,6 +162,26 @@ async def test_an_incident_is_handled_on_a_phone(tmp_path, caplog):
         await page.tap(f"{row(third)} button")
         await page.tap("#confirm[open] button.bad")
         await page.shows("0 of 3 serving", ".health .bad")
+
+        # Undoing the rollback asks first.
+        await page.value("location.hash = '#/history'")
+        await page.tap("[aria-label=Changes] tr:nth-child(3) button")
+        await page.shows("the canary that was rolled back", "#confirm[open]")
+        await page.press("Enter")
+        await page.until("!$('#confirm').open")
+
+        # The rule of a drained canary can be removed without a warning.
+        source(tmp_path / "rules.json", {**ROLLED_BACK, "disabled": {fleet.canary: True}})
+        await page.value("location.hash = '#/service/shop.Orders/'")
+        await page.shows("2 of 3 serving", ".health")
+        await page.tap('[data-key="shop.Orders canary"] button:last-child')
+        await page.shows("Remove", "#confirm[open]")
+        assert await page.value("$('#confirm .notice').textContent") == ""
+        await page.press("Enter")
+
+        # Calls that reach no server count too.
+        source(tmp_path / "rules.json", {"route": {"typo": {"labels": {"zone": "esat"}, "force": True}}})
+        await page.shows("3 of 3 serving · 100% errors", ".health .bad")
     assert "KeyError" in caplog.text
 
 
@@ -163,26 +191,36 @@ async def test_an_incident_is_handled_on_a_phone(tmp_path, caplog):
     [
         ({}, ROLLED_BACK, "drain", "rolled back"),
         ({}, {}, "drain", None),
+        ({}, LIMITED, "drain", "more than its 5%"),
+        ({}, LIMITED, "remove", "more than its 5%"),
+        ({}, {**LIMITED, "disabled": {"CANARY": True}}, "remove", None),
+        ({}, {"canary": {"percent": 100, "version": "1.1"}}, "drain", None),
         ({}, {**ROLLED_BACK, "force": True}, "drain", "would fail"),
         ({}, {"disabled": {"CANARY": True}}, "drain", "fall back to drained"),
         ({}, {"weight": {"CANARY": 0}}, "drain", "fall back to drained"),
         ({}, ROLLED_BACK, "remove", "rolled back"),
         ({}, {**ROLLED_BACK, "disabled": {"CANARY": True}}, "remove", None),
         (ROLLED_BACK, ROLLED_BACK, "remove", None),
-        ({"canary": {"percent": 5, "version": "1.1"}}, {"canary": {"percent": 0}}, "remove", "rolled back"),
+        (LIMITED, {"canary": {"percent": 0}}, "remove", "rolled back"),
     ],
 )
 async def test_only_a_dangerous_edit_needs_confirmation(tmp_path, first, last, change, danger):
     async with served(Stable()) as old, served(Crashing()) as new:
         last = json.loads(json.dumps(last).replace("CANARY", new.endpoint.address))
-        rules = [source(tmp_path / "a.json", first), source(tmp_path / "b.json", {"retries": 1, **last})]
+        rules = [
+            source(tmp_path / "a.json", {"retries": 2, **first}),
+            source(tmp_path / "b.json", {"retries": 1, **last}),
+        ]
         edits = {
             "drain": {"kind": "disabled", "key": old.endpoint.address, "value": "true"},
             "remove": {"kind": "canary", "key": None, "value": None},
         }
         registry = listing(tmp_path, {"shop.Orders": [old.endpoint.address, new.endpoint.address]})
         async with console_at(registry, tmp_path, rules=rules) as web:
-            await state_where(web, lambda state: str(state).count("SERVING") == 2 and "retries" in str(state))
+            await state_where(web, lambda state: str(state).count("SERVING") == 2)
+            await state_where(
+                web, lambda state: rules in [each["sources"] for each in state["rules"]["details"]]
+            )
             found = await post(web, "dangers", target="shop.Orders", **edits[change])
             assert await post(web, "history") == []
     assert danger in found[0] if danger else found == []
@@ -212,6 +250,74 @@ async def test_a_server_reports_the_type_and_only_an_exported_trace(caplog, samp
     ]
     assert "secret" in caplog.text
     assert "secret" not in repr(report)
+
+
+async def test_an_unsampled_error_keeps_the_last_trace(caplog):
+    provider, _ = tracer()
+    sampled, unsampled = "a" * 32, "b" * 32
+    async with (
+        rpcfw.serve(Crashing(), observers=[Tracing(provider), Statistics(STATISTICS)]) as server,
+        rpcfw.connect(server.endpoint) as client,
+    ):
+        for parent in (f"00-{sampled}-{'1' * 16}-01", f"00-{unsampled}-{'1' * 16}-00"):
+            with pytest.raises(rpcfw.RpcError):
+                await rpcfw.with_options(client.stub(Crashing), metadata={"traceparent": parent}).place()
+        (report,) = await stub_of(client, StatisticsService, STATISTICS).read()
+    (cause,) = report.incoming["shop.Orders/place"].causes
+    assert (cause.count, cause.trace_id) == (2, sampled)
+    assert "KeyError" in caplog.text
+
+
+@virtual_time
+async def test_a_cause_names_no_wrapper_and_no_cancellation(caplog):
+    @rpcfw.service("a.B")
+    class Failing:
+        async def hang(self) -> None:
+            await asyncio.Event().wait()
+
+        async def one(self) -> None:
+            raise ExceptionGroup("outer", [ExceptionGroup("inner", [KeyError()])])
+
+        async def two(self) -> None:
+            raise ExceptionGroup("both", [KeyError(), OSError()])
+
+    transports = {"mem": MemoryTransport()}
+    async with (
+        served(Failing(), listen="mem://causes", transports=transports) as server,
+        rpcfw.connect(server.endpoint, transports=transports) as client,
+    ):
+        stub = rpcfw.with_options(client.stub(Failing), timeout_s=1)
+        for call in (stub.hang, stub.one, stub.two):
+            with pytest.raises(rpcfw.RpcError):
+                await call()
+        await asyncio.sleep(1)
+        (report,) = await stub_of(client, StatisticsService, STATISTICS).read()
+    found = {path: [cause.exception for cause in each.causes] for path, each in report.incoming.items()}
+    assert found == {"a.B/hang": [""], "a.B/one": ["KeyError"], "a.B/two": ["ExceptionGroup"]}
+    assert "KeyError" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("code", "health"),
+    [("UNAVAILABLE", "NOT_SERVING"), ("UNIMPLEMENTED", "SERVING"), ("UNAUTHENTICATED", "SERVING")],
+)
+async def test_a_failed_grpc_health_check_counts_only_if_it_is_unavailable(code, health):
+    def check(request, context):
+        context.abort(grpc.StatusCode[code], "no healthy upstream")
+
+    methods = {"Check": grpc.unary_unary_rpc_method_handler(check)}
+    with ThreadPoolExecutor(1) as threads:
+        server = grpc.server(
+            threads, [grpc.method_handlers_generic_handler("grpc.health.v1.Health", methods)]
+        )
+        registry = StaticRegistry({"a.B": [f"grpc://127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"]})
+        server.start()
+        try:
+            (entry,) = await take_inventory(registry, (), 60, "here")
+        finally:
+            await asyncio.to_thread(server.stop(0).wait)
+            await registry.close()
+    assert entry.health == health
 
 
 async def test_causes_are_bounded_and_leave_out_declared_errors(caplog):
@@ -260,6 +366,25 @@ def test_an_instance_is_gone_until_it_returns_is_replaced_or_expires():
             now, [Registration("a.B", rpcfw.Endpoint.parse(f"mem://{name}")) for name in present]
         )
         assert list(departures.gone) == [f"mem://{name}" for name in gone]
+
+
+@pytest.mark.parametrize(
+    ("snapshots", "gone"),
+    [
+        pytest.param("ab abc bc bce ce", "", id="start before stop"),
+        pytest.param("ab b bc c ce", "", id="stop before start"),
+        pytest.param("ab abc c", "b", id="one replaces one"),
+        pytest.param("ab abc abc abc abc bc", "a", id="an old arrival"),
+        pytest.param("ab abcd abc", "d", id="a new instance crashes"),
+        pytest.param("ab a ab b", "a", id="a return replaces nothing"),
+    ],
+)
+def test_a_new_instance_replaces_one_older_instance(snapshots, gone):
+    departures = Departures()
+    for step, present in enumerate(snapshots.split()):
+        registrations = [Registration("a.B", rpcfw.Endpoint.parse(f"mem://{name}")) for name in present]
+        departures.update(step * GONE_S / 4, registrations)
+    assert list(departures.gone) == [f"mem://{name}" for name in gone]
 
 
 def test_the_least_busy_versions_share_a_line():

@@ -20,6 +20,8 @@ from tests.cli.console.services import ADMIN, STATISTICS, console_at, listing, r
 from tests.config.rules.fleet import Store
 from tests.config.rules.test_routing import virtual_time
 
+pytestmark = pytest.mark.usefixtures("patient_polls")
+
 RETRIES = {"target": "shop.Orders", "kind": "retries", "key": None}
 
 
@@ -44,7 +46,9 @@ def served(service, **options):
 
 
 def source(path, rules, **others):
-    path.write_text(json.dumps({"rpcfw": {"rules": {"services": {"shop.Orders": rules, **others}}}}))
+    draft = path.with_suffix(".draft")  # a reader must not see a half-written file
+    draft.write_text(json.dumps({"rpcfw": {"rules": {"services": {"shop.Orders": rules, **others}}}}))
+    draft.replace(path)
     return str(path)
 
 

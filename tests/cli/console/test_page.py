@@ -36,6 +36,41 @@ def calls_at(server):
     return f"parseFloat($('tr[data-key={json.dumps(server.address)}]').cells[5].innerText)"
 
 
+async def load_module(page, name):
+    """Make one of the page's modules available as `module`."""
+    await page.value(f"""
+        window.module = null;
+        import(new URL("{name}", $("script[src]").src)).then((loaded) => (window.module = loaded));
+    """)
+    await page.until("Boolean(module)")
+
+
+async def check_error_thresholds(page):
+    await load_module(page, "health.js")
+    for errors, tone in ((9, "good"), (10, "warn"), (99, "warn"), (100, "bad")):
+        service = {
+            "instances": [{"status": "serving"}],
+            "gone": [],
+            "rate": {"calls": 1000, "errors": errors},
+        }
+        assert await page.value(f"module.healthOf({json.dumps(service)}).tone") == tone
+
+
+async def check_colors_during_many_releases(page):
+    await load_module(page, "charts.js")
+    await page.value("[window.panel, window.update] = module.chartsPanel()")
+    points = []
+    for canary in "bcdefghijklmn":
+        points.append([0, {"a": {"calls": 1}, canary: {"calls": 1}}])
+        await page.value(f"update({{}}, {json.dumps(points)}, [])")
+        stable_color, canary_color = [
+            await page.value(f"panel.querySelector('[data-version={version}]').classList[0]")
+            for version in ("a", canary)
+        ]
+        assert stable_color == "line0"
+        assert canary_color in {f"line{number}" for number in range(1, 6)}
+
+
 async def test_the_demo_is_shown_called_and_steered(page, tmp_path):
     async with (
         meeting_place(OWN) as found,
@@ -85,6 +120,9 @@ async def test_the_demo_is_shown_called_and_steered(page, tmp_path):
         await page.value("location.hash = '#/service/search.Search/'")
         await page.until(f"{calls_at(a)} === 0 && {calls_at(b)} > 0")
         calling.cancel()
+
+        await check_error_thresholds(page)
+        await check_colors_during_many_releases(page)
 
 
 async def test_markup_is_text_and_values_survive_the_form(page, tmp_path):

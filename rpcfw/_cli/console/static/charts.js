@@ -4,7 +4,7 @@ import { duration, h, number, patch, percent } from "./dom.js";
 import { describe } from "./edits.js";
 import { errorShare, errorTone, versionBadge } from "./health.js";
 
-const COLORS = 6;
+const COLORS = ["line0", "line1", "line2", "line3", "line4", "line5"];
 const MIN_SPAN_MS = 60_000;
 const GAP_MS = 12_000; // points are about 5 s apart, so a longer distance means that data is missing
 const MARKER_REACH = 0.05; // the share of the width within which the cursor selects a marker
@@ -51,6 +51,22 @@ function changeText({ time, kind, key, value }) {
   return `${clock(time)} ${rule}: ${value == null ? "removed" : describe(value)}`;
 }
 
+/** Return the color of each version. The latest versions keep theirs or get a free one, and the others are gray. */
+function colorsOf(points, previous) {
+  const latestFirst = [...new Set(points.toReversed().flatMap(({ rates }) => [...rates.keys()].sort()))];
+  const latest = latestFirst.slice(0, COLORS.length);
+  const colors = new Map(latestFirst.slice(COLORS.length).map((version) => [version, "line-old"]));
+  const free = new Set(COLORS);
+  for (const version of latest) {
+    if (free.delete(previous.get(version))) colors.set(version, previous.get(version));
+  }
+  const unused = [...free];
+  for (const version of latest) {
+    if (!colors.has(version)) colors.set(version, unused.shift());
+  }
+  return colors;
+}
+
 /** Return the charts, and a function that updates them from a service, its timeline's points and its rule changes. */
 export function chartsPanel() {
   let service;
@@ -60,7 +76,7 @@ export function chartsPanel() {
   let start;
   let span;
   let cursor = null; // the chart that the user points at, and the position from 0 to 1
-  const colors = new Map(); // a version keeps its color when others come and go
+  let colors = new Map();
   const xOf = (time) => (100 * (time - start)) / span;
   const legend = h("div.row.legend");
   const charts = FIGURES.map(newChart);
@@ -155,9 +171,7 @@ export function chartsPanel() {
     start = now - span;
     changes = newChanges.map((one) => ({ ...one, time: timeOf(one.age) })).filter((one) => one.time >= start);
     versions = [...new Set(points.flatMap(({ rates }) => [...rates.keys()]))].sort();
-    for (const version of versions) {
-      if (!colors.has(version)) colors.set(version, `line${colors.size % COLORS}`);
-    }
+    colors = colorsOf(points, colors);
     const markerLabel = changes.length > 0 && h("span", {}, h("span.swatch.muted"), "Rule change");
     patch(legend, versions.map(labelOf), markerLabel);
     charts.forEach(draw);

@@ -3,7 +3,7 @@
 import { session, setToken, unlock } from "./api.js";
 import { h, patch, serviceUrl } from "./dom.js";
 import { graphView } from "./graph.js";
-import { applyRoles } from "./health.js";
+import { applyCallers, applyRoles } from "./health.js";
 import { methodsView } from "./methods.js";
 import { historyView, rulesView } from "./rules.js";
 import { instancesView, servicesView } from "./services.js";
@@ -77,6 +77,7 @@ function connect() {
     after(SILENCE_MS, own.onerror);
     state = JSON.parse(data);
     applyRoles(state);
+    applyCallers(state);
     document.body.classList.remove("stale");
     (update ? refresh : show)();
   };

@@ -4,7 +4,6 @@ import { lockReason, request } from "./api.js";
 import { h, patch } from "./dom.js";
 
 export const NO_SOURCE = "To see and edit traffic rules, start the console with --rules SOURCE.";
-const FULL_SHARE = "Without a canary rule, its instances receive a full share of the calls.";
 
 export function rulesOf({ rules }) {
   if (!rules) return [];
@@ -106,14 +105,12 @@ export function rollBackButton(state, rule) {
 
 export async function remove(rule) {
   const dangers = await dangersOf(rule, null);
-  if (rule.kind === "canary" && rule.sources.length === 1) dangers.push(FULL_SHARE);
   if (!(await confirmed("Remove", `the ${rule.kind} rule of ${rule.target}`, dangers))) return;
   await report(`Removed ${nameOf(rule)}`, edit(rule, null, rule));
 }
 
 export async function undo({ source, id, previous, ...rule }) {
   const dangers = await dangersOf(rule, previous == null ? null : JSON.stringify(previous));
-  if (rule.kind === "canary" && !previous) dangers.push(FULL_SHARE);
   const what = `the change of ${nameOf(rule)}`;
   if (dangers.length && !(await confirmed("Undo", what, dangers))) return;
   await report(`Undid ${what}`, request("undo", { source, id, author: localStorage.author }));

@@ -37,6 +37,19 @@ export function applyRoles(state) {
   }
 }
 
+/** Add `callerRate` to each service of a new state. Unlike `rate`, it includes calls that never reach a server. */
+export function applyCallers(state) {
+  const identified = state.calls.filter((call) => call.caller);
+  const byCallee = Map.groupBy(identified, (call) => call.callee);
+  for (const service of state.services) service.callerRate = totalRate(byCallee.get(service.name) ?? []);
+}
+
+/** Add up the calls and the errors of items that may have a `rate`. */
+export function totalRate(items) {
+  const sum = (key) => items.reduce((total, item) => total + (item.rate?.[key] ?? 0), 0);
+  return { calls: sum("calls"), errors: sum("errors") };
+}
+
 export const errorShare = (rate) => rate?.errors / rate?.calls || 0;
 
 /** Return the tone for the share of errors in a rate, or null if the share is too small to affect health. */
@@ -46,7 +59,8 @@ export function errorTone(rate) {
 }
 
 /** Summarize a service or a version. It is only "good" if all instances serve, none is gone, and errors are rare. */
-export function healthOf({ instances, gone, rate }) {
+export function healthOf({ instances, gone, rate: serverRate, callerRate }) {
+  const rate = errorShare(callerRate) > errorShare(serverRate) ? callerRate : serverRate;
   const groups = Map.groupBy([...instances, ...gone], (one) => one.status);
   const serving = groups.get("serving")?.length ?? 0;
   const isUnknown = groups.size === 1 && groups.has("unknown");

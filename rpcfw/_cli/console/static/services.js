@@ -4,7 +4,16 @@ import { refreshing } from "./api.js";
 import { chartsPanel } from "./charts.js";
 import { anchored, badge, duration, h, number, patch, percent, serviceUrl, table } from "./dom.js";
 import { current, drainButton, isRuleOf, rollBackButton } from "./edits.js";
-import { canaryBadge, errorShare, healthBadge, healthOf, statusBadge, statusText, versionBadge } from "./health.js";
+import {
+  canaryBadge,
+  errorShare,
+  healthBadge,
+  healthOf,
+  statusBadge,
+  statusText,
+  totalRate,
+  versionBadge,
+} from "./health.js";
 import { rulesPanel } from "./rules.js";
 
 const MAX_VERSIONS = 5;
@@ -12,7 +21,6 @@ const MAX_HINTS = 3;
 const NO_STATISTICS = "No statistics are available.";
 const NO_SERVICE = { instances: [], gone: [], methods: [], versions: {} };
 
-const sum = (services, key) => services.reduce((total, service) => total + (service.rate?.[key] ?? 0), 0);
 const labelsOf = (instance) => Object.entries(instance.labels).map(([name, value]) => `${name}=${value}`);
 const versionsOf = (instances) => [...new Set(instances.map((one) => one.version))].sort();
 const serviceLink = (name) => h("a", { href: serviceUrl(name) }, name);
@@ -69,7 +77,7 @@ function overviewTiles(services) {
   const fleet = healthOf({ instances, gone: services.flatMap((service) => service.gone) });
   const serving = instances.length ? fleet.count.replace(" serving", "") : "None";
   const hasRates = services.some((service) => service.rate);
-  const rate = { calls: sum(services, "calls"), errors: sum(services, "errors") };
+  const rate = totalRate(services);
   return [
     tile("Services", summary, tone),
     tile("Instances serving", serving, services.length > 0 && (tone ?? fleet.tone), fleet.problems.join(" · ")),
