@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -27,6 +27,9 @@ class _Cacheable:
     """The slots of a registration that are not among its fields."""
 
     __slots__ = ("__weakref__", "_cached_facts")
+
+    if TYPE_CHECKING:
+        _cached_facts: tuple[Any, ...]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
