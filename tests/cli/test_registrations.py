@@ -292,7 +292,7 @@ def test_a_crew_does_well_while_one_of_it_does() -> None:
     group = WorkerGroup(["tcp://127.0.0.1:7000"])
     assert not group.endpoints
     well = WorkerStatus("", {"Greeter": "1.0", "Stock": "2.0"})
-    sick = WorkerStatus("", well.services, ["Greeter"])
+    sick = WorkerStatus("", well.services, ["Greeter"], disabled=["Greeter"])
     assert WorkerStatus.from_line(sick.to_line()) == sick
     group.update(1, well)
     group.update(2, sick)

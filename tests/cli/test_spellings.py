@@ -27,7 +27,7 @@ NAMES = [
     "shop.Orders.GetOrder",
     "shop_Orders_get_order",
 ]
-NO_ADDRESSES = ("--database", "--trusted-proxy")
+NO_ADDRESSES = ("--database", "--trace-url", "--trusted-proxy")
 SCHEMES = {"--registry": "rpcfw", "--register": "rpcfw", "--grpc-listen": "grpc"}
 SCHEMES |= dict.fromkeys(("--http-listen", "--probes", "--metrics"), "http")
 REQUIRED = {
@@ -77,7 +77,7 @@ def parse_run(options):
     replication.addresses_of(options.replication.peers)
 
 
-def parse_registry(listen, lease_s, options):
+def parse_registry(listen, lease_s, options, limits):
     for url in filter(None, (*listen, options.advertise)):
         Endpoint.parse(url)
     registry._peers(options)
