@@ -32,7 +32,7 @@ def _drained(table: TargetRules) -> set[str]:
 
 
 def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Entry]) -> list[str]:
-    """Return warnings if a change would start to send calls to a canary beyond its share, or to nobody."""
+    """Return warnings if a change would give a canary more than its share, or leave calls without an instance."""
     old = before.services.get(service, TargetRules())
     new = after.services.get(service, TargetRules())
     own = [entry for entry in entries if entry.registration.service == service]
