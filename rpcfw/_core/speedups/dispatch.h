@@ -50,7 +50,11 @@ static PyTypeObject Method_Type = {
 typedef struct {
     PyObject_HEAD
     PyObject *callbacks, *loop, *task_factory, *observers;
-    PyObject *counters, *timed, *skips_served, *clock; /* each may be None */
+    /* Each of the next four is None unless an observer needs it. */
+    PyObject *counters;     /* the observers' call counters, by method */
+    PyObject *timed;        /* a function that records the duration of a call */
+    PyObject *skips_served; /* a function that decides from a call's metadata whether observers skip it */
+    PyObject *clock;
     Counts *counts;
 } Dispatch;
 

@@ -165,7 +165,8 @@ async def test_a_declared_timeout_cancels_the_handler(parsed_in_python):
     assert bool(parsed_in_python) != IS_COMPILED
 
 
-async def test_an_invalid_request_is_validated_once():
+@pytest.mark.parametrize("length", [1, 3000])
+async def test_an_invalid_request_is_validated_once(length):
     seen = []
 
     class Code(pydantic.BaseModel):
@@ -182,8 +183,8 @@ async def test_an_invalid_request_is_validated_once():
         async def redeem(self, code: Code) -> None: ...
 
     async with serving(Codes()) as site:
-        assert (await site.ask("/Codes/redeem", {"code": {"text": "a"}})).status == 400
-    assert seen == ["a"]
+        assert (await site.ask("/Codes/redeem", {"code": {"text": "a" * length}})).status == 400
+    assert seen == ["a" * length]
 
 
 async def test_a_result_that_is_compressed_in_a_thread_is_sent(parsed_in_python):
@@ -241,4 +242,14 @@ async def test_an_overridden_handle_sees_every_request(is_patched, has_grpc, mon
         monkeypatch.setattr(Http, "handle", Teapot.handle)
     protocols = [Http() if is_patched else Teapot(), *[rpcfw.grpc.Grpc()] * has_grpc]
     async with serving(Kettle(), protocols=protocols) as site:
+        assert (await site.ask("/Kettle/boil")).status == 418
+
+
+async def test_a_patched_grpc_handle_sees_the_http_requests_on_its_port(monkeypatch):
+    @rpcfw.service
+    class Kettle:
+        async def boil(self) -> None: ...
+
+    monkeypatch.setattr(rpcfw.grpc.Grpc, "handle", lambda _, exchange: exchange.respond(418, (), b""))
+    async with serving(Kettle(), protocols=[Http(), rpcfw.grpc.Grpc()]) as site:
         assert (await site.ask("/Kettle/boil")).status == 418

@@ -23,13 +23,15 @@ from rpcfw._core.codec.receive.models import JSON, pydantic_reads_json
 from rpcfw._core.codec.receive.targets import decoder_of
 from rpcfw._core.hints.shape import sort_of
 from rpcfw._core.tree import Model, Node, Record, node_of
-from rpcfw._core.tree.traits import holds_secrets, is_pydantics
+from rpcfw._core.tree.traits import holds_secrets, is_pydantics, runs_validators
 
 _LONG_NUMBER = b"0" * 19
 """An integer with fewer digits than this always fits in 64 bits."""
 _MAX_EXPLAINED_BYTES = 1 << 20
 _LONG_BYTES = 200
 """From this size on, a document is long enough for `_in_one_step` to save time."""
+_LONG_BYTES_WITH_VALIDATORS = 4096
+"""`_in_one_step` validates an invalid document twice. If a program can notice that, it is kept for bulk data."""
 
 
 def _fields_of_model(value: object) -> object:
@@ -101,9 +103,10 @@ def _in_one_step(node: Node, parse: Convert, is_arguments: bool) -> Convert:
         return parse
     make_parser: Callable[..., Convert] = _arguments_parser if is_arguments else _text_parser
     attempt = on_first_use(lambda: make_parser(node))
+    long_bytes = _LONG_BYTES_WITH_VALIDATORS if node.holds(runs_validators) else _LONG_BYTES
 
     def parse_long(data: bytes) -> object:
-        if len(data) >= _LONG_BYTES:
+        if len(data) >= long_bytes:
             with contextlib.suppress(ValueError, msgspec.DecodeError):
                 return attempt(data)
         return parse(data)

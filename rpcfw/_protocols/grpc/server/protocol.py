@@ -192,8 +192,10 @@ class Grpc(HttpProtocol, GrpcProtocol):
     def _planner(self, settings: HttpSettings) -> Planner | None:
         """Let the compiled core run the requests that `handle` would pass to `Http` unchanged."""
         http = self._http()
-        if http is None or type(self) is not Grpc:  # a subclass may override `handle`
+        if http is None:
             return None
+        if type(self) is not Grpc or getattr(self.handle, "__func__", None) is not _HANDLE:
+            return None  # the core would bypass the methods that a program has overridden or patched
         planner = http._planner(settings)
         if planner is not None:
             planner.other_paths.update(self._routes)
@@ -271,6 +273,9 @@ class Grpc(HttpProtocol, GrpcProtocol):
             raise _unsupported_type("this method is a stream; use Content-Type: application/connect+json")
         if descriptor.client_streaming and dialect.is_base64:
             raise RpcError(Code.UNIMPLEMENTED, "gRPC-Web does not support client streams in its text format")
+
+
+_HANDLE = Grpc.handle
 
 
 def _is_grpc_or_connect(headers: Mapping[str, str]) -> bool:

@@ -76,7 +76,7 @@ class CompiledConnection(Http1Connection):
         super().parse(data)
 
     def route(self, verb: str, path: str, query: str, outline: bytes) -> Target | None:
-        """Return the target of a request, or None if it must take the Python path."""
+        """Return the target of a request and mark the connection as active, or None to select the Python path."""
         # In the middle of a request, data that looks like another request is a part of its body or headers.
         if self._reader is None or not self._reader.is_between_requests:
             return None
@@ -128,7 +128,10 @@ class CompiledConnection(Http1Connection):
         return UndecodedCall(codec.method.spec, PENDING, deadline, metadata, None, context, deferred=deferred)
 
     def register_suspended(self, call: Call, task: asyncio.Task[None] | Literal[False]) -> None:
-        """Track a call that has suspended or that Python ends, so that later requests and shutdown wait for it."""
+        """Track a call that has suspended or that Python ends, so that later requests and shutdown wait for it.
+
+        `task` is False if the handler has already ended.
+        """
         context: Any = call.server_context
         context.task = task
         self.planner.dispatcher._track(context)
@@ -170,6 +173,7 @@ class _CompiledExchange(Http1Exchange):
     def __init__(
         self, connection: CompiledConnection, plan: Plan, path: str, query: str, head: bytes
     ) -> None:
+        # The base constructor is skipped, because it needs the parsed headers.
         self._connection = connection
         self._raw_head = head
         self.path = path

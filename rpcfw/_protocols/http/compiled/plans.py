@@ -124,6 +124,7 @@ class Planner:
         try:
             exchange = _OutlineReader(self.settings).read(outline)
             # Cookies are not in the outline. If the policy allows a request with one, it also allows it without.
+            # `Authorization` is not in the outline either. Beside a cookie, it can only make the policy allow more.
             exchange.headers["cookie"] = ""
             self.policy.check(exchange)
             call = self.gateway.call_for(exchange, operation, (), b"")
@@ -135,7 +136,7 @@ class Planner:
         self.observers.counter_for(call.codec.method)  # the core does not create counters
         status = operation.result.status
         headers = exchange.with_extra(call.usual_headers)
-        is_http11 = exchange.is_chunked
+        is_http11 = exchange.is_chunked  # until a response starts, this means that it may use chunks
         needs_connection_header = not (is_http11 and exchange.keep_alive)
         sends_result = exchange.method != "HEAD" and status < HTTPStatus.NO_CONTENT
         return Plan(
