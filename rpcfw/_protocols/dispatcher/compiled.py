@@ -112,7 +112,7 @@ class CompiledDispatch:
                     HandlerTask(_reraise(problem), name=method.path)
             result = body = None  # a slow client must not keep them in memory
             if context.held:
-                if context.observation is not None:
+                if context.observation is not None and not context._duration_includes_sending:
                     context.observation.replied()
                 await _cancellable(context, context.until_sent())
         finally:

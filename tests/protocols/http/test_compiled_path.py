@@ -6,6 +6,7 @@ With the pure-Python core, these tests check the same behavior. tests/fuzz/http_
 import asyncio
 import gzip
 
+import prometheus_client
 import pydantic
 import pytest
 
@@ -13,6 +14,7 @@ import rpcfw
 from rpcfw._protocols.dispatcher import connection_set
 from rpcfw.auth import Login
 from rpcfw.http import Http
+from rpcfw.telemetry import PrometheusMetrics
 from tests.protocols.calls.place import limits
 from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.http.conftest import IS_COMPILED
@@ -253,3 +255,20 @@ async def test_a_patched_grpc_handle_sees_the_http_requests_on_its_port(monkeypa
     monkeypatch.setattr(rpcfw.grpc.Grpc, "handle", lambda _, exchange: exchange.respond(418, (), b""))
     async with serving(Kettle(), protocols=[Http(), rpcfw.grpc.Grpc()]) as site:
         assert (await site.ask("/Kettle/boil")).status == 418
+
+
+@virtual_time
+async def test_a_call_is_timed_until_its_large_response_is_sent():
+    registry = prometheus_client.CollectorRegistry()
+
+    def timed_calls():
+        samples = [sample for metric in registry.collect() for sample in metric.samples]
+        return sum(each.value for each in samples if each.name == "rpc_server_call_duration_seconds_count")
+
+    async with serving(Service(), observers=[PrometheusMetrics(registry)]) as site:
+        connection = await site.send(request("/T/large", {"size": 4_000_000}))
+        await asyncio.sleep(1)
+        assert timed_calls() == 0
+        assert (await connection.response()).status == 200
+        await asyncio.sleep(1)
+        assert timed_calls() == 1

@@ -31,7 +31,7 @@ _MAX_EXPLAINED_BYTES = 1 << 20
 _LONG_BYTES = 200
 """From this size on, a document is long enough for `_in_one_step` to save time."""
 _LONG_BYTES_WITH_VALIDATORS = 4096
-"""`_in_one_step` validates an invalid document twice. If a program can notice that, it is kept for bulk data."""
+"""The size for types with validators. It is higher, because `_in_one_step` runs them again if a document is invalid."""
 
 
 def _fields_of_model(value: object) -> object:

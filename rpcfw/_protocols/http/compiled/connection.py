@@ -214,6 +214,8 @@ class _CompiledCall(HttpCall, eq=False):
         needs_python: Whether the core must leave the end of the call to Python, because the plan does not cover it.
     """
 
+    _duration_includes_sending = True  # as on the Python path
+
     needs_python: bool = False
 
     def reply(

@@ -124,7 +124,7 @@ class Planner:
         try:
             exchange = _OutlineReader(self.settings).read(outline)
             # Cookies are not in the outline. If the policy allows a request with one, it also allows it without.
-            # `Authorization` is not in the outline either. Beside a cookie, it can only make the policy allow more.
+            # `Authorization` is not in the outline either. It never makes the policy stricter than a cookie does.
             exchange.headers["cookie"] = ""
             self.policy.check(exchange)
             call = self.gateway.call_for(exchange, operation, (), b"")
