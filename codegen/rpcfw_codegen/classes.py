@@ -25,8 +25,8 @@ from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.layout import (
     INDENT,
     Labelled,
-    Layout,
     Node,
+    SourceLayout,
     call,
     flat,
     subscript,
@@ -95,7 +95,7 @@ class ServiceClasses:
     interface: Interface
     names: Names
     constants: Constants
-    layout: Layout
+    layout: SourceLayout
 
     def lines(self) -> Iterator[str]:
         wire = self.interface.spec.name

@@ -14,7 +14,7 @@ from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_paths import has_original_name
-from rpcfw_codegen.layout import INDENT, Bracket, Layout, subscript, text_width
+from rpcfw_codegen.layout import INDENT, Bracket, SourceLayout, subscript, text_width
 from rpcfw_codegen.names import Names, Place, export_order
 from rpcfw_codegen.predicates import Predicate, predicate_lines
 
@@ -24,7 +24,7 @@ def module_text(
     predicates: Sequence[Predicate],
     command: str,
     place: Place,
-    layout: Layout,
+    layout: SourceLayout,
 ) -> str:
     """Return the generated source code for the interfaces that one module declares."""
     home = interfaces[0].module
@@ -40,7 +40,7 @@ def module_text(
     return "\n".join(lines) + "\n"
 
 
-def package_text(target: str, exports: dict[str, list[str]], command: str, layout: Layout) -> str:
+def package_text(target: str, exports: dict[str, list[str]], command: str, layout: SourceLayout) -> str:
     """Generate the output package's ``__init__``, which re-exports every class and type guard.
 
     Args:
@@ -78,7 +78,7 @@ def _body(
     predicates: Sequence[Predicate],
     names: Names,
     constants: Constants,
-    layout: Layout,
+    layout: SourceLayout,
 ) -> list[str]:
     # Classes come first, because they determine which default values need a constant.
     classes = [text for i in interfaces for text in ServiceClasses(i, names, constants, layout).lines()]
@@ -87,7 +87,7 @@ def _body(
 
 
 def _specs(
-    interfaces: Sequence[Interface], names: Names, constants: Constants, layout: Layout
+    interfaces: Sequence[Interface], names: Names, constants: Constants, layout: SourceLayout
 ) -> Iterator[str]:
     for interface in interfaces:
         service = constants.service(interface)
@@ -99,7 +99,7 @@ def _specs(
                 yield from _assignment(default, f"{name}.parameters", str(index), ".default", layout)
 
 
-def _assignment(name: str, holder: str, key: str, attribute: str, layout: Layout) -> list[str]:
+def _assignment(name: str, holder: str, key: str, attribute: str, layout: SourceLayout) -> list[str]:
     """Return the source lines of the assignment ``name = holder[key].attribute``.
 
     The value is wrapped in parentheses if the first line would otherwise be too long.

@@ -19,7 +19,7 @@ from rpcfw_codegen.discover import (
 from rpcfw_codegen.emit import class_names, module_text, package_text
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_stubs import stub_imports
-from rpcfw_codegen.layout import Layout
+from rpcfw_codegen.layout import SourceLayout
 from rpcfw_codegen.names import Place
 from rpcfw_codegen.predicates import predicates_of
 from rpcfw_codegen.proto import require_protobuf
@@ -68,7 +68,7 @@ def generate(
     project = _project_of(output)
     command = _command(read, output, project or read.root, width)
     place = Place(package, (project, project / "src") if project else (read.root,))
-    layout = Layout(width)
+    layout = SourceLayout(width)
     with importing_from(read.root), stub_imports(package):
         sources = _sources(read, package)
         stems, predicates = _stems(read.module, list(sources)), predicates_of(sources)

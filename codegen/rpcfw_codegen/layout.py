@@ -94,7 +94,7 @@ def flat(node: Node) -> str:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Layout:
+class SourceLayout:
     """Formats generated code with a maximum line length of `width` columns."""
 
     width: int

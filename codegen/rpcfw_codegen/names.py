@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from rpcfw_codegen.layout import Bracket, Layout
+from rpcfw_codegen.layout import Bracket, SourceLayout
 
 
 class Origin(NamedTuple):
@@ -102,7 +102,7 @@ class Names:
             return 0, origin
         return 1 if origin.module == "builtins" else 2 if self._is_known(origin) else 3, origin
 
-    def imports(self, layout: Layout) -> list[str]:
+    def imports(self, layout: SourceLayout) -> list[str]:
         """Return the lines of the import block, without the ``__future__`` import."""
         sections: dict[int, list[tuple[tuple[object, ...], list[str]]]] = {}
         members: dict[str, list[str]] = {}
@@ -125,7 +125,7 @@ class Names:
     def _add_import(
         self,
         sections: dict[int, list[tuple[tuple[object, ...], list[str]]]],
-        layout: Layout,
+        layout: SourceLayout,
         module: str,
         names: list[str],
         alias: str,

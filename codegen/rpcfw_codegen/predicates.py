@@ -11,7 +11,7 @@ from rpcfw_codegen.discover import Interface
 from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_paths import origin_of
-from rpcfw_codegen.layout import INDENT, Layout, call, subscript
+from rpcfw_codegen.layout import INDENT, SourceLayout, call, subscript
 from rpcfw_codegen.names import Names, Origin
 
 
@@ -40,7 +40,7 @@ def predicates_of(modules: Mapping[str, list[Interface]]) -> dict[str, list[Pred
     }
 
 
-def predicate_lines(predicate: Predicate, names: Names, layout: Layout) -> Iterator[str]:
+def predicate_lines(predicate: Predicate, names: Names, layout: SourceLayout) -> Iterator[str]:
     """Yield the source lines of a type guard."""
     error = names.refer(*predicate.origin)
     result = subscript(names.refer("typing", "TypeGuard"), [error])

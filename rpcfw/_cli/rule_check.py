@@ -17,7 +17,7 @@ from rpcfw.config.keys import select
 from rpcfw.config.options import ClientTable
 from rpcfw.config.rules.matching import unmatched
 from rpcfw.config.rules.model import Rules
-from rpcfw.config.snapshot import Snapshot
+from rpcfw.config.snapshot import ConfigSnapshot
 from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
 
@@ -34,7 +34,9 @@ def warn_of_unmatched(
             urls = urls or ClientTable(servers=configured).servers
     if urls:
         checked = {"rpcfw": {"rules": {"services": services}}} if services else document
-        for warning in asyncio.run(_check(Snapshot(Rules, "rpcfw.rules", [("", checked)], {}).value, urls)):
+        for warning in asyncio.run(
+            _check(ConfigSnapshot(Rules, "rpcfw.rules", [("", checked)], {}).value, urls)
+        ):
             say(f"warning: {warning}")
 
 

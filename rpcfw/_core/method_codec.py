@@ -142,7 +142,7 @@ class ErrorCodec:
         self.error = error
         self.plan: ArgumentsPlan | None = None
         node = node_of(error)
-        if isinstance(node, Record) and node.sort == "dataclass":
+        if isinstance(node, Record) and node.class_kind == "dataclass":
             specs = [
                 (each.name, each.type, each.factory() if each.factory else each.default)
                 for each in node.fields

@@ -193,7 +193,7 @@ class _Declared(Policy):
             return
         is_stored = self.checks_scalars and isinstance(node, Model) and not is_table
         fill_record(rules, node, lambda field: self._of_field(node, field, builder), is_stored=is_stored)
-        if node.sort == "typed dict" and self.checks_scalars:
+        if node.class_kind == "typed dict" and self.checks_scalars:
             rules[dict] = _with_required_keys(node, {dict: rules[dict]})
         elif self.accepts_stand_ins:
             nested = [field for field in node.fields if field.node.holds(Record)]

@@ -14,7 +14,7 @@ from concurrent.futures import BrokenExecutor, Executor, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.processes.object_copy import Snapshot
+from rpcfw._server.processes.object_copy import PoolState
 from rpcfw._server.servicers.threads import ServicerPool
 from rpcfw._server.thread_pool import ThreadPool
 from rpcfw.errors import Code, RpcError
@@ -69,7 +69,7 @@ class Executors:
         self._reservations = asyncio.Semaphore(threads or 32)  # None means the executor's default, at most 32
         self._unreserved: list[Executor] = []
         self._closed = self._has_warned = False
-        self.snapshots: dict[int, Snapshot] = {}
+        self.snapshots: dict[int, PoolState] = {}
         # Each submitted pool call has a slot in `_deadlines`, which is shared with the processes. Two slots per
         # process let it start its next call without waiting for the event loop.
         self._deadlines: Any = [0.0] * 2 * self._sizes[1]
@@ -80,7 +80,7 @@ class Executors:
     def add_object(self, served: object) -> int:
         """Register a service instance whose methods run in worker processes, and return the key that identifies it."""
         key = next((key for key, each in self.snapshots.items() if each.served is served), next(_keys))
-        self.snapshots[key] = Snapshot(served)
+        self.snapshots[key] = PoolState(served)
         return key
 
     def threads(self) -> Executor:

@@ -18,7 +18,7 @@ from rpcfw._server.processes.worker_state import IN_POOL_CALL
 from rpcfw.config.copies import OWN_FILES, Checkpoint, Copy, checkpoint_of, continue_from
 from rpcfw.config.files import DiskSource
 from rpcfw.config.opening import open_source
-from rpcfw.config.snapshot import Layer, Setting, Snapshot, T
+from rpcfw.config.snapshot import ConfigSnapshot, Layer, Setting, T
 from rpcfw.config.source import ConfigError, Folder, Source
 
 SOURCES_VARIABLE = "RPCFW_CONFIG"
@@ -66,7 +66,7 @@ class Config(Generic[T]):
         self._reading = [asyncio.Lock() for _ in self._sources]
         self._read: dict[int, dict[str, Any]] = {}
         self._applied: dict[int, dict[str, Any]] = {}
-        self._snapshot: Snapshot[T] | None = None
+        self._snapshot: ConfigSnapshot[T] | None = None
         self._pinned: dict[int, tuple[CallContext, T]] = {}
         self._prune_at = 0
         self._subscribers: dict[asyncio.Lock, Callable[[T], object]] = {}
@@ -158,7 +158,7 @@ class Config(Generic[T]):
                 await self._close_sources()
                 self._prune()
 
-    def _loaded(self) -> Snapshot[T]:
+    def _loaded(self) -> ConfigSnapshot[T]:
         if self._snapshot is None:
             copies = self._restore()
             for index, source in enumerate(self._sources):
@@ -203,7 +203,7 @@ class Config(Generic[T]):
             self._read[index] = copies.get(index, {})
             self._unsaved.pop(index, None)
 
-    def _apply_or_fall_back(self, copies: dict[int, dict[str, Any]]) -> Snapshot[T]:
+    def _apply_or_fall_back(self, copies: dict[int, dict[str, Any]]) -> ConfigSnapshot[T]:
         try:
             return self._apply(self._read)
         except ConfigError as error:
@@ -223,11 +223,11 @@ class Config(Generic[T]):
         order = sorted(documents, key=lambda index: (not isinstance(self._sources[index], DiskSource), index))
         return [(self._sources[index].name, documents[index]) for index in order]
 
-    def _validated(self, documents: dict[int, dict[str, Any]], *, may_keep_files: bool) -> Snapshot[T]:
+    def _validated(self, documents: dict[int, dict[str, Any]], *, may_keep_files: bool) -> ConfigSnapshot[T]:
         """Create a snapshot. With `may_keep_files`, an invalid `env_file` or `secrets_dir` keeps its last values."""
         own_files = self._snapshot.own_files if self._snapshot else self._own_files.restore(OWN_FILES)
         create = functools.partial(
-            Snapshot, self._settings, self._section, self._layers(documents), self._overrides
+            ConfigSnapshot, self._settings, self._section, self._layers(documents), self._overrides
         )
         try:
             return create(own_files)
@@ -239,7 +239,7 @@ class Config(Generic[T]):
                     return new
             raise
 
-    def _apply(self, documents: dict[int, dict[str, Any]], *, is_change: bool = False) -> Snapshot[T]:
+    def _apply(self, documents: dict[int, dict[str, Any]], *, is_change: bool = False) -> ConfigSnapshot[T]:
         is_replacement = self._snapshot is None and bool(os.environ.get("RPCFW_WORKER_CRASHED"))
         new = self._validated(documents, may_keep_files=is_change or is_replacement)
         if new.own_files:

@@ -55,7 +55,7 @@ class Setting(NamedTuple):
     source: str
 
 
-class Snapshot(Generic[T]):
+class ConfigSnapshot(Generic[T]):
     """One validated version of a configuration. Creating it raises ConfigError if the documents are invalid.
 
     Attributes:

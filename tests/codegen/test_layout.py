@@ -1,4 +1,4 @@
-"""Layout against the real `ruff format`: random trees, written flat, must come out of ruff as they come out of us."""
+"""SourceLayout against the real `ruff format`: random trees, written flat, must come out of ruff as they come out of us."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from rpcfw_codegen.docstrings import docstring
 from rpcfw_codegen.layout import (
     Either,
     Labelled,
-    Layout,
     Node,
+    SourceLayout,
     call,
     flat,
     subscript,
@@ -47,7 +47,7 @@ def random_type(rng: random.Random, depth: int) -> Node:
     return Either(operands) if len(operands) > 1 else name
 
 
-def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[Layout], str]]:
+def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[SourceLayout], str]]:
     """The head of a function and a call in its body: flat, and as the layout writes them."""
     names = [f"p{index}{'x' * rng.randint(0, 20)}" for index in range(rng.randint(0, 6))]
     first_default, first_keyword = rng.randint(0, 7), rng.randint(0, 9)
@@ -64,7 +64,7 @@ def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[Lay
     body = call("return await self._call", [constant, tuple_of(names)])
     text = f"    {opening}({', '.join(map(flat, parameters))}) -> {flat(result)}:\n        {flat(body)}"
 
-    def lay(layout: Layout) -> str:
+    def lay(layout: SourceLayout) -> str:
         return "\n".join([*layout.signature(opening, parameters, result, 4, ":"), *layout.lines(body, 8)])
 
     return text, lay
@@ -75,7 +75,7 @@ def random_function(rng: random.Random, number: int) -> tuple[str, Callable[[Lay
 def test_signatures_and_calls_break_where_ruff_breaks_them(tmp_path: Path, width: int) -> None:
     rng = seeded_rng()
     samples = [random_function(rng, number) for number in range(300)]
-    ours = "class A:\n" + "\n\n".join(lay(Layout(width)) for _, lay in samples) + "\n"
+    ours = "class A:\n" + "\n\n".join(lay(SourceLayout(width)) for _, lay in samples) + "\n"
     flat_text = "class A:\n" + "\n\n".join(text for text, _ in samples) + "\n"
     assert ours.splitlines() == ruff_format(flat_text, tmp_path, width).splitlines()
 
@@ -132,7 +132,7 @@ def test_imports_stand_in_the_order_of_isort(tmp_path: Path) -> None:
         folder = tmp_path / f"root{number}" / "shop" / "stubs"
         folder.mkdir(parents=True)
         file = folder / "contract.py"
-        file.write_text("\n".join(names.imports(Layout(88))) + "\n")
+        file.write_text("\n".join(names.imports(SourceLayout(88))) + "\n")
         files.append(file)
     command = [sys.executable, "-m", "ruff", "check", "--no-cache", "--diff", str(tmp_path)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -16,7 +16,7 @@ from pydantic import Field
 
 import rpcfw
 from rpcfw._core.codec import plan_of
-from rpcfw._core.interface.implementation.likeness import likeness
+from rpcfw._core.interface.implementation.equivalence import equivalence_key
 from rpcfw._core.method_codec import codec_of
 from rpcfw.testing.memory import in_memory
 
@@ -318,7 +318,7 @@ def test_values_that_a_constraint_cannot_reach_are_reported(declared, own, caplo
 
 def test_functions_from_one_factory_are_alike_only_if_their_values_will_stay_equal():
     def holding(value):
-        return likeness(lambda: value)
+        return equivalence_key(lambda: value)
 
     days, blocked = [datetime.timedelta(1) for _ in range(2)], [set(), set()]
     assert holding(days[0]) == holding(days[1])

@@ -22,7 +22,7 @@ import typing_extensions
 import rpcfw
 from rpcfw import raft
 from rpcfw.raft.services import corrections, values
-from rpcfw.raft.services.layout import Layout
+from rpcfw.raft.services.layout import Column
 from rpcfw.raft.services.state_machine import ServiceMachine
 
 
@@ -194,9 +194,9 @@ def test_a_generated_state_is_restored_and_compared(case, monkeypatch):
     loaded.load(saved.save())
     assert repr(vars(loaded.instance)) == repr(vars(saved.instance))
     assert [each is loaded.instance.index["last"] for each in loaded.instance.items] == [False, True]
-    layout, parts = Layout("value", declared), rng.choice((1, 3, 16))
+    layout, parts = Column("value", declared), rng.choice((1, 3, 16))
     assert checksums(layout, loaded.instance.items[0][0], parts) == checksums(layout, make(1), parts)
-    monkeypatch.setattr(Layout, "_recent", lambda *_: ())  # the parts alone must cover the value
+    monkeypatch.setattr(Column, "_recent", lambda *_: ())  # the parts alone must cover the value
     assert checksums(layout, make(2), parts) != checksums(layout, make(1), parts)
 
 
@@ -244,7 +244,7 @@ def test_a_removed_attribute_returns_with_its_shared_objects_until_it_expires():
 
 
 def test_versions_compare_the_fields_that_they_share():
-    old, new = Layout("shows", list[Show]), Layout("shows", list[Premiere])
+    old, new = Column("shows", list[Show]), Column("shows", list[Premiere])
     paths = {each.path for each in old}
     for parts in 1, 4:
         assert checksums(new, [Premiere(1, guest="Ada")], parts, paths) == checksums(old, [Show(1)], parts)
@@ -252,7 +252,7 @@ def test_versions_compare_the_fields_that_they_share():
 
 
 def test_every_part_covers_the_items_that_recent_arguments_name():
-    layout, before = Layout("shows", dict[int, float]), dict.fromkeys(range(100), 0)
+    layout, before = Column("shows", dict[int, float]), dict.fromkeys(range(100), 0)
     after, paths = copy.copy(before) | {0: 0.0, 50: 1.0}, {each.path for each in layout}
     assert layout.checksum(before, paths, 0, 10) == layout.checksum(after, paths, 0, 10)
     assert layout.checksum(before, paths, 0, 10, [50]) != layout.checksum(after, paths, 0, 10, [50])
@@ -262,7 +262,7 @@ def test_related_types_have_few_columns():
     declared = int
     for _ in range(12):
         declared = dataclasses.make_dataclass("Node", [(name, declared) for name in "ab"])
-    assert len([*Layout("root", declared)]) < 100
+    assert len([*Column("root", declared)]) < 100
 
 
 def test_an_object_that_loading_would_reset_prevents_a_snapshot():

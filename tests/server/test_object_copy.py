@@ -20,7 +20,7 @@ import pytest
 
 import rpcfw
 from rpcfw._server.processes import attribute_digests, process_calls
-from rpcfw._server.processes.object_copy import ObjectCopy, Snapshot
+from rpcfw._server.processes.object_copy import ObjectCopy, PoolState
 from rpcfw._server.processes.recreated_attributes import MissingAttributes
 
 
@@ -167,7 +167,7 @@ class CustomNetwork(Network):
         return vars(self)
 
 
-def restored(snapshot: Snapshot) -> Any:
+def restored(snapshot: PoolState) -> Any:
     try:
         return snapshot.copy().restore()
     except MissingAttributes as error:
@@ -180,13 +180,13 @@ def restored(snapshot: Snapshot) -> Any:
 @pytest.mark.parametrize("kind", [Network, ConfigurableNetwork])
 def test_a_copy_has_the_served_state_or_reports_the_difference(kind, layer, change, monkeypatch, caplog):
     monkeypatch.setattr(Network, "create", LAYERS[layer])
-    snapshot = Snapshot(served := kind())
+    snapshot = PoolState(served := kind())
     snapshot.before_lifespan()
     if change.startswith("assigned"):
         served.layer = LAYERS[layer]()
     if change != "none":
         served.layer.weights[-1] = 7.0
-    copy = restored(Snapshot(served) if change == "assigned before serving" else snapshot)
+    copy = restored(PoolState(served) if change == "assigned before serving" else snapshot)
     is_untouched = change in ("none", "assigned before serving")
     if "unpicklable" in layer:
         assert copy.layer.weights[-1] == 0.0
@@ -213,7 +213,7 @@ class Linked:
 
 @pytest.mark.parametrize("has_lifespan", [False, True])
 def test_a_recreated_attribute_refers_to_the_copy_or_is_reported(has_lifespan, caplog):
-    snapshot = Snapshot(served := Linked())
+    snapshot = PoolState(served := Linked())
     if has_lifespan:
         snapshot.before_lifespan()
     served.layer.weights[0] = 7.0
@@ -226,9 +226,9 @@ def test_a_recreated_attribute_refers_to_the_copy_or_is_reported(has_lifespan, c
 def test_an_opaque_attribute_is_reported_if_a_lifespan_could_have_filled_it(monkeypatch, caplog):
     (database := sqlite3.connect(":memory:")).close()
     monkeypatch.setattr(Network, "create", lambda: database)
-    restored(Snapshot(Network()))
+    restored(PoolState(Network()))
     assert not caplog.text
-    (snapshot := Snapshot(Network())).before_lifespan()
+    (snapshot := PoolState(Network())).before_lifespan()
     restored(snapshot)
     assert "Network.layer may differ" in caplog.text
 
@@ -236,13 +236,13 @@ def test_an_opaque_attribute_is_reported_if_a_lifespan_could_have_filled_it(monk
 def test_an_attribute_that_is_too_deep_to_compare_is_reported(monkeypatch, caplog):
     chain = functools.reduce(Layer, range(100_000), None)
     monkeypatch.setattr(Network, "create", lambda: chain)
-    restored(Snapshot(Network()))
+    restored(PoolState(Network()))
     assert "Network.layer may differ" in caplog.text
 
 
 def test_a_nested_generator_without_a_seed_differs_between_processes(monkeypatch):
     monkeypatch.setattr(Network, "create", LAYERS["with a generator"])
-    snapshot = Snapshot(Network())
+    snapshot = PoolState(Network())
     assert restored(snapshot).layer.extra.random() != restored(snapshot).layer.extra.random()
 
 
@@ -290,7 +290,7 @@ def test_a_mapped_file_that_is_not_copied_is_not_read(owner, monkeypatch, tmp_pa
     table = np.memmap(tmp_path / "table", mode="w+", shape=2 << 20)
     monkeypatch.setattr(np.memmap, "__reduce_ex__", lambda *_: reads.append(1))
     monkeypatch.setattr(Reloaded if owner == "class" else served, "table", [table], raising=False)
-    (snapshot := Snapshot(served)).before_lifespan()
+    (snapshot := PoolState(served)).before_lifespan()
     restored(snapshot)
     assert not reads
 
@@ -298,7 +298,7 @@ def test_a_mapped_file_that_is_not_copied_is_not_read(owner, monkeypatch, tmp_pa
 def test_an_array_in_shared_memory_stays_shared(monkeypatch):
     memory = mmap.mmap(-1, 2 << 20)
     monkeypatch.setattr(Network, "create", lambda: np.frombuffer(memory, np.uint8)[1:])
-    (snapshot := Snapshot(Network())).take()
+    (snapshot := PoolState(Network())).take()
     memory[1] = 1
     copy = restored(snapshot)
     memory[1] = 2
@@ -332,7 +332,7 @@ def test_a_mapping_proxy_or_default_argument_with_other_content_is_reported(wrap
 
 def test_an_array_that_replaces_a_mapped_one_is_copied(monkeypatch):
     monkeypatch.setattr(Network, "create", lambda: np.frombuffer(mmap.mmap(-1, 2 << 20)))
-    snapshot = Snapshot(served := Network())
+    snapshot = PoolState(served := Network())
     served.layer = np.ones(200_000)
     assert restored(snapshot).layer[0] == 1
 
@@ -384,7 +384,7 @@ def test_a_requested_attribute_needs_only_one_more_instance(monkeypatch):
     instances = []
     monkeypatch.setattr(Network, "create", lambda: instances.append(1) or np.zeros(200_000))
     (served := Network()).layer[0] = 7
-    assert Snapshot(served).copy(["layer"]).restore().layer[0] == 7
+    assert PoolState(served).copy(["layer"]).restore().layer[0] == 7
     assert len(instances) == 2
 
 
@@ -392,7 +392,7 @@ def test_a_requested_attribute_needs_only_one_more_instance(monkeypatch):
 def test_loading_continues_after_an_abandoned_call_with_the_same_instance(has_lifespan, monkeypatch):
     monkeypatch.setattr(process_calls, "_restored", {})
     monkeypatch.setattr(Network, "create", [np.zeros(200_000), np.zeros(200_000)].pop)  # a third call fails
-    snapshot, where = Snapshot(served := Network()), process_calls._Where(-1, "", "")
+    snapshot, where = PoolState(served := Network()), process_calls._Where(-1, "", "")
     if has_lifespan:
         snapshot.before_lifespan()
     served.layer[0] = 7
@@ -414,7 +414,7 @@ class Buffered:
 
 @pytest.mark.parametrize("size", [1, 2 << 20])
 def test_attributes_that_equal_those_of_the_constructor_stay_linked(size):
-    (snapshot := Snapshot(served := Buffered())).before_lifespan()
+    (snapshot := PoolState(served := Buffered())).before_lifespan()
     served.reset()
     served.weights = bytes(size)
     copy = restored(snapshot)

@@ -9,7 +9,7 @@ from typing import Any
 
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._protocols.protobuf.descriptors import pool_of
-from rpcfw._protocols.protobuf.layout import Layout
+from rpcfw._protocols.protobuf.layout import ProtoFileBuilder
 from rpcfw._protocols.protobuf.lock import Lock, lock_path
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw_codegen.errors import CodegenError
@@ -45,7 +45,7 @@ def _texts(
         name = (package or members[0].interface.__module__.rpartition(".")[2]).replace(".", "_")
         while output / f"{name}.proto" in texts:
             name += "_"
-        layout = Layout(f"{name}.proto", [service.name for service in members])
+        layout = ProtoFileBuilder(f"{name}.proto", [service.name for service in members])
         for service in members:
             layout.add(list(service.methods.values()), locks[lock_path(service.interface)], service.doc)
         for own, file in layout.redefined.items():
@@ -58,7 +58,7 @@ def _texts(
 
 
 class _FileWriter:
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: ProtoFileBuilder) -> None:
         self._file, self._comments = layout.file, layout.comments
 
     def lines(self, command: str) -> Iterator[str]:

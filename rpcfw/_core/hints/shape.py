@@ -19,7 +19,7 @@ from rpcfw._core.hints.annotations import NO_NAMES, QUALIFIERS, class_hints
 from rpcfw._core.hints.scope import Namespace, import_deferred
 from rpcfw._core.hints.variables import class_bindings, is_typed_dict, substitute
 
-Sort = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
+ClassKind = Literal["", "dataclass", "struct", "model", "typed dict", "named tuple"]
 
 
 class _Required(enum.Enum):
@@ -77,7 +77,7 @@ class Shape:
 
     fields: tuple[Field, ...]
     layout: Literal["map", "array"] = "map"
-    sort: Sort = ""
+    class_kind: ClassKind = ""
     tag: tuple[str, str | int] | None = None
     closed: bool = False
     allows_extra: bool = False
@@ -86,7 +86,7 @@ class Shape:
     problem: str = ""
 
 
-def sort_of(cls: Any) -> Sort:
+def class_kind_of(cls: Any) -> ClassKind:
     """Return the kind of a message class, or an empty string for anything else."""
     if not isinstance(cls, type):
         return ""
@@ -112,7 +112,7 @@ def read_shape(declared: Any, namespace: Namespace = NO_NAMES) -> Shape:
     Raises UnresolvedAnnotation if the type of a field cannot be resolved.
     """
     cls = get_origin(declared) or declared
-    if (sort := sort_of(cls)) == "model":
+    if (class_kind := class_kind_of(cls)) == "model":
         return _model(cls)
     if is_pydantic_dataclass(cls):
         return _pydantic_dataclass(cls, get_args(declared), namespace)
@@ -122,7 +122,7 @@ def read_shape(declared: Any, namespace: Namespace = NO_NAMES) -> Shape:
         "typed dict": _typed_dict,
         "named tuple": _named_tuple,
     }
-    return read[sort](cls, class_hints(cls, get_args(declared), namespace))
+    return read[class_kind](cls, class_hints(cls, get_args(declared), namespace))
 
 
 def if_loaded(module: str, name: str) -> Any:
@@ -149,7 +149,7 @@ def _dataclass(cls: Any, hints: dict[str, Any]) -> Shape:
         for field in dataclasses.fields(cls)
         if field.init or not issubclass(cls, BaseException)  # an error is recreated by calling its class
     )
-    return Shape(fields, sort="dataclass", problem=next(iter(problems), ""))
+    return Shape(fields, class_kind="dataclass", problem=next(iter(problems), ""))
 
 
 def _named_tuple(cls: Any, hints: dict[str, Any]) -> Shape:
@@ -184,7 +184,7 @@ def _model(cls: Any) -> Shape:
     config = cls.model_config
     return Shape(
         tuple(_pydantic_field(name, info, info.annotation) for name, info in cls.model_fields.items()),
-        sort="model",
+        class_kind="model",
         closed=config.get("extra") == "forbid",
         allows_extra=config.get("extra") == "allow",
         reads_attributes=bool(config.get("from_attributes")),
@@ -207,7 +207,7 @@ def _pydantic_dataclass(cls: Any, arguments: tuple[Any, ...], namespace: Namespa
         tuple(
             _pydantic_field(name, info, substitute(info.annotation, bindings)) for name, info in infos.items()
         ),
-        sort="dataclass",
+        class_kind="dataclass",
         closed=extra == "forbid",
         problem=problem or _excluded(infos),
     )
@@ -278,7 +278,7 @@ def _typed_dict(cls: Any, hints: dict[str, Any]) -> Shape:
             metadata += more
         hint = Annotated[(hint, *metadata)] if metadata else hint
         fields.append(Field(name, hint, REQUIRED if required else UNKNOWN, not required, name))
-    return Shape(tuple(fields), sort="typed dict")
+    return Shape(tuple(fields), class_kind="typed dict")
 
 
 PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)

@@ -286,7 +286,7 @@ class Describer:
 
     def _check_layouts(self, members: list[Schema], place: _Place) -> None:
         classes = [self.classes[member["name"]] for member in members if member["kind"] == "ref"]
-        structs = [record for record in classes if record.sort == "struct"]
+        structs = [record for record in classes if record.class_kind == "struct"]
         if len({struct.shape.layout for struct in structs}) > 1:
             names = " and ".join(label(struct.inner) for struct in structs)
             raise place.fault(

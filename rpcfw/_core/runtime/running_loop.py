@@ -61,7 +61,7 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_threads)
 
 
-class AskedLoop:
+class RunningLoopCheck:
     """An event loop wrapper for checking whether the calling code is running on that loop."""
 
     # This is needed for a simulated loop, which runs some code as if it were in another thread.
@@ -75,9 +75,9 @@ class AskedLoop:
         return running_loop() is self._loop
 
 
-def telling(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | AskedLoop:
+def running_loop_check(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | RunningLoopCheck:
     """Return an object that can be used to check whether `loop` is the running event loop."""
     # Call the object's `is_running` method.
     # asyncio and uvloop loops are returned unchanged, so the check is only valid in the loop's thread. Other loops are
-    # wrapped in an `AskedLoop`.
-    return loop if type(loop).__module__.partition(".")[0] in _PLAIN else AskedLoop(loop)
+    # wrapped in an `RunningLoopCheck`.
+    return loop if type(loop).__module__.partition(".")[0] in _PLAIN else RunningLoopCheck(loop)

@@ -186,7 +186,7 @@ def _is_instance(node: Node, value: object, exactly: bool) -> bool:
                 and _are_instances(node.key, value.keys(), exactly)
                 and _are_instances(node.value, value.values(), exactly)
             )
-        case Record(sort="typed dict"):
+        case Record(class_kind="typed dict"):
             return isinstance(value, dict) and _is_typed_dict(node, value, exactly)
     if exactly:
         return type(value) is node.cls
@@ -230,7 +230,7 @@ class DataclassChooser:
         self._classes = {
             place: member
             for place, member in enumerate(union.members)
-            if isinstance(member, Record) and member.sort == "dataclass"
+            if isinstance(member, Record) and member.class_kind == "dataclass"
         }
         places = list(self._classes)
         self._owners = {name: places[index] for name, index in own_fields([*self._classes.values()]).items()}

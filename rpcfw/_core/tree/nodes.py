@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Generic, ParamSpe
 from rpcfw._core.custom_types import Conversion, Described
 from rpcfw._core.hints import SETS, Namespace, parts_of
 from rpcfw._core.hints.annotations import NO_NAMES
-from rpcfw._core.hints.shape import Field, Shape, Sort, read_shape
+from rpcfw._core.hints.shape import ClassKind, Field, Shape, read_shape
 
 if TYPE_CHECKING:
     from pydantic import BaseModel
@@ -270,7 +270,7 @@ class TypedField(Field):
 class Record(Node):
     """A class with fields, such as a dataclass, a Struct, a TypedDict or a NamedTuple."""
 
-    sort: Sort
+    class_kind: ClassKind
 
     def resolve(self, namespace: Namespace) -> Shape:
         """Return `shape`, for a class whose annotations may use the local names of a function.

@@ -16,7 +16,7 @@ from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.custom_types.described import TEXT_LIKE
 from rpcfw._core.custom_types.registered import on_registration
 from rpcfw._core.hints import ARRAYS, MAPS, QUALIFIERS, SETS, UnresolvedAnnotation, aliased, is_alias, rebuilt
-from rpcfw._core.hints.shape import is_pydantic_dataclass, sort_of
+from rpcfw._core.hints.shape import class_kind_of, is_pydantic_dataclass
 from rpcfw._core.hints.variables import completed
 from rpcfw._core.references import is_reference
 from rpcfw._core.tree import nodes
@@ -138,8 +138,10 @@ def _read(declared: object) -> Node:
         return nodes.Unsupported(*parts, str(error))
     if cls in SCALAR_KINDS:
         return nodes.Scalar(*parts, SCALAR_KINDS[cls])
-    if (sort := sort_of(cls)) and not issubclass(cls, enum.Enum):  # an enum can inherit from a dataclass
-        return _record_kind(cls)(*parts, sort)
+    if (class_kind := class_kind_of(cls)) and not issubclass(
+        cls, enum.Enum
+    ):  # an enum can inherit from a dataclass
+        return _record_kind(cls)(*parts, class_kind)
     return _other_kind(inner, cls)(*parts)
 
 
@@ -162,7 +164,7 @@ def _unwrapped(declared: object) -> tuple[object, tuple[object, ...], str]:
 
 
 def _record_kind(cls: type) -> type[nodes.Record]:
-    if sort_of(cls) == "model":
+    if class_kind_of(cls) == "model":
         return nodes.Model
     return nodes.PydanticClass if is_pydantic_dataclass(cls) else nodes.Record
 

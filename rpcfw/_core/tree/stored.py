@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final, NewType
 
 from rpcfw._core.custom_types import custom_of, described_of
 from rpcfw._core.hints import aliased, class_hints, class_of, is_alias, parts_of
-from rpcfw._core.hints.shape import Field, sort_of
+from rpcfw._core.hints.shape import Field, class_kind_of
 from rpcfw._core.tree.nodes import Model, PydanticClass, Record
 from rpcfw._core.tree.reader import node_of
 
@@ -36,7 +36,7 @@ def annotations_in(declared: object) -> Iterator[Any]:
 def record_of(annotation: object) -> Record | None:
     """Return the node of a class with fields, or None for any other annotation, including a wrapper of such a class."""
     node = node_of(annotation)
-    return node if isinstance(node, Record) and sort_of(class_of(annotation)) else None
+    return node if isinstance(node, Record) and class_kind_of(class_of(annotation)) else None
 
 
 def stored_fields(record: Record) -> Sequence[Field]:

@@ -107,7 +107,7 @@ def is_described(node: Node) -> bool:
 
 def is_unknown_to_pydantic(node: Node) -> bool:
     """Return whether pydantic can neither create nor serialize a type: a custom type or a msgspec Struct."""
-    return isinstance(node, Custom) or (isinstance(node, Record) and node.sort == "struct")
+    return isinstance(node, Custom) or (isinstance(node, Record) and node.class_kind == "struct")
 
 
 def has_encoding(node: Node) -> bool:

@@ -231,17 +231,17 @@ def _discriminator(rivals: Sequence[Node]) -> str | None:
     records = [rival for rival in rivals if isinstance(rival, Record)]
     if len(records) < len(rivals):
         return None
-    sorts = {record.sort for record in records}
+    class_kinds = {record.class_kind for record in records}
     tags = [record.shape.tag for record in records if record.shape.tag]
     candidates = []
     if len(tags) == len(records) and len({name for name, _ in tags}) == 1:
         candidates = [tags[0][0]]
-    elif sorts in ({"model"}, {"dataclass"}):
+    elif class_kinds in ({"model"}, {"dataclass"}):
         candidates = [field.name for field in records[0].fields]
     for name in candidates:
         if _are_distinct([_values_of_field(record, name) for record in records]):
             return name
-    return "" if sorts == {"dataclass"} and _have_own_fields(records) else None
+    return "" if class_kinds == {"dataclass"} and _have_own_fields(records) else None
 
 
 def _values_of_field(record: Record, name: str) -> list[object]:
@@ -296,4 +296,4 @@ def tags_of(record: Record) -> dict[str, list[object]]:
 
 def joins_dataclasses(node: Node) -> bool:
     """Return whether a type is a union of more than one dataclass."""
-    return sum(isinstance(member, Record) and member.sort == "dataclass" for member in node.members) > 1
+    return sum(isinstance(member, Record) and member.class_kind == "dataclass" for member in node.members) > 1

@@ -26,7 +26,13 @@ from rpcfw._core.hints import signature_of
 from rpcfw._core.idempotency_keys import is_replicated_service
 from rpcfw._core.interface import REQUIRED, CallKind, MethodSpec, ServiceSpec, spec_of, specs_of
 from rpcfw._core.metadata import MetadataChanges, MetadataPairs, add_metadata
-from rpcfw._core.runtime.running_loop import ASKS_SYSTEM, NO_THREAD, AskedLoop, mark_of_thread, telling
+from rpcfw._core.runtime.running_loop import (
+    ASKS_SYSTEM,
+    NO_THREAD,
+    RunningLoopCheck,
+    mark_of_thread,
+    running_loop_check,
+)
 from rpcfw._core.speedups import choice, plain
 from rpcfw._core.speedups.plain import slots_of
 from rpcfw._protocols.calls.reply_stream import ReplyStream
@@ -82,7 +88,7 @@ class _Naming(Struct):
     """The number of named calls of a stub and its copies, and their loop once calls are no longer named."""
 
     calls: int = 0
-    loop: AbstractEventLoop | AskedLoop | None = None
+    loop: AbstractEventLoop | RunningLoopCheck | None = None
     thread: Any = NO_THREAD
 
 
@@ -113,7 +119,7 @@ class Stub(core.Stub):
         # A traffic rule replaces the default timeout, but not one that was set by `with_options`.
         rules = getattr(client, "rules", None)
         self._handler: Handler = client.handler if rules is None else rules.with_timeouts(client.handler)
-        self._loop: AbstractEventLoop | AskedLoop | None = None
+        self._loop: AbstractEventLoop | RunningLoopCheck | None = None
         self._thread = NO_THREAD
         self._naming = _Naming()
         self._default_timeout_s = client.timeout_s
@@ -209,7 +215,7 @@ class Stub(core.Stub):
         Setting the name costs about 50 ns per call, so it is only done for the first few calls and in debug mode.
         """
         loop = self._client.attach()
-        self._loop = telling(loop) if ASKS_SYSTEM else loop
+        self._loop = running_loop_check(loop) if ASKS_SYSTEM else loop
         self._thread = mark_of_thread()
         call: Any = self._call(method, arguments)
         # Middleware may return an awaitable that is not a coroutine.

@@ -199,7 +199,7 @@ def _can_encode(record: Record) -> bool:
         if isinstance(record, Model):
             _check_model(record)
         else:
-            _require(record.sort == "dataclass" and not isinstance(record, PydanticClass))
+            _require(record.class_kind == "dataclass" and not isinstance(record, PydanticClass))
             _check_dataclass(record.cls)
     except _UnsupportedError:
         return False

@@ -120,7 +120,7 @@ class Converter:
     def record(self, form: Form, fields: Sequence[Any]) -> tuple[Convert, Convert]:
         """Return the writer and reader of a record. An anonymous record is a tuple, unless values are plain."""
         fields, own = fields[: len(form.members)], fields[len(form.members) :]
-        if len(fields) != len(form.members) or (own and form.shape.sort != "model"):
+        if len(fields) != len(form.members) or (own and form.shape.class_kind != "model"):
             raise InterfaceError(
                 f"{form.name} does not match its .proto file; run `rpcfw gen --from-proto` again"
             )
@@ -138,7 +138,7 @@ class Converter:
         if form.shape.layout == "array":
             return plain_array(form, fields_writer(fields, checked), read)
         pair = data_writer(form, fields, checked, reveal=self._direction.is_request), data_reader(form, read)
-        if form.shape.sort != "model":
+        if form.shape.class_kind != "model":
             return pair
         if form.is_table:
             pair = tables.with_blanks(pair, form, fields, is_described=self._direction.is_described)
@@ -526,5 +526,5 @@ def _model_field(member: Member, field: Any, pair: Pair, direction: Direction) -
 def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:
     """Return the name and default of each of a record's Literal and enum fields, and whether the record is a model."""
     tags = (member for member in form.members if member.form.kind == "enum" and not member.is_nullable)
-    defaults = [(member.name, default_data(member), form.shape.sort == "model") for member in tags]
+    defaults = [(member.name, default_data(member), form.shape.class_kind == "model") for member in tags]
     return [each for each in defaults if each[1] is not ABSENT]

@@ -21,7 +21,7 @@ from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.text.method_names import pascal_case
 from rpcfw._core.text.module_files import LOCK_SUFFIX, lock_path
 from rpcfw._core.tree import Custom, Node, node_of
-from rpcfw._protocols.protobuf.layout import Layout
+from rpcfw._protocols.protobuf.layout import ProtoFileBuilder
 from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import InterfaceError
@@ -49,7 +49,7 @@ def describe(method: MethodSpec, *, extends_models: bool = False) -> tuple[Any, 
     return pool.FindMethodByName(f"{method.service}.{pascal_case(method.name)}"), errors
 
 
-def pool_of(layout: Layout) -> Any:
+def pool_of(layout: ProtoFileBuilder) -> Any:
     """Return a new descriptor pool with a layout's file. Raises InterfaceError if protobuf rejects the file."""
     try:
         return _pool([*layout.imported.values(), layout.file])
@@ -78,7 +78,7 @@ def _built(
     methods: Sequence[MethodSpec], lock: Lock, extends_models: bool
 ) -> tuple[Any, dict[type[Exception], str]]:
     name = methods[0].service
-    layout = Layout(f"{name.replace('.', '/')}.proto", [name], extends_models=extends_models)
+    layout = ProtoFileBuilder(f"{name.replace('.', '/')}.proto", [name], extends_models=extends_models)
     layout.add(methods, lock)
     return pool_of(layout), layout.errors
 

@@ -326,7 +326,7 @@ class Forms:
         form.needs_validation = is_validated or not _is_simple_dataclass(record.cls)
         self._classes[record.inner] = form
         # A factory of pydantic's may need the other fields, so only pydantic can call it.
-        has_factories = record.sort == "dataclass" and not is_validated
+        has_factories = record.class_kind == "dataclass" and not is_validated
         for field in record.fields:
             factory = field.factory if has_factories else None
             form.members.append(self._member(field, context.in_field(record, field), factory))

@@ -54,7 +54,7 @@ def imported_messages(methods: Iterable[MethodSpec]) -> list[Any]:
     return list(dict.fromkeys(each.descriptor for part in types for each in protobuf_types(node_of(part))))
 
 
-class Layout:
+class ProtoFileBuilder:
     """Collects the services of one package, and their messages, in a file descriptor.
 
     If `extends_models` is true, the messages of pydantic models end with the fields of `model_fields`.
@@ -212,7 +212,7 @@ class Layout:
             field.number = number
         for number in unused:
             message.reserved_range.add(start=number, end=number + 1)
-        if self._extends_models and form.shape.sort == "model":
+        if self._extends_models and form.shape.class_kind == "model":
             self._add_model_fields(message, form)
 
     def _add_model_fields(self, message: DescriptorProto, model: Form) -> None:

@@ -249,7 +249,7 @@ def _has_unset_fields(spec: MethodSpec) -> bool:
         return True
     forms = Forms()
     sent = [forms.of(result), *map(forms.error, spec.raises)]
-    return any(part.shape.sort == "model" or part.is_recursive for form in sent for part in form.walk())
+    return any(part.shape.class_kind == "model" or part.is_recursive for form in sent for part in form.walk())
 
 
 def _builds_at_startup(spec: MethodSpec) -> bool:
@@ -264,7 +264,7 @@ def _runs_code_for_defaults(node: Node) -> bool:
     """Return whether a user's code may run when the defaults in a type are converted to built-in data."""
     if isinstance(node, Custom) or runs_serializers(node):
         return True
-    fields = node.fields if isinstance(node, Record) and node.sort == "dataclass" else ()
+    fields = node.fields if isinstance(node, Record) and node.class_kind == "dataclass" else ()
     return any(field.factory and field.default is UNKNOWN for field in fields)
 
 

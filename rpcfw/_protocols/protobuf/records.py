@@ -188,7 +188,7 @@ def has_empty_default(member: Member) -> bool:
 
 def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, reveal: bool) -> Convert:
     """Return the writer of a record whose data is a dict."""
-    oneofs, is_dataclass = oneofs_of(fields), form.shape.sort == "dataclass"
+    oneofs, is_dataclass = oneofs_of(fields), form.shape.class_kind == "dataclass"
     steps = [
         (
             member.name,
@@ -201,7 +201,7 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
             default_data(member, reveal=reveal) if is_dataclass else ABSENT,
             # A model's serializer may drop the fields that are None, and `tables` checks the columns of a table.
             member.is_required
-            and not (member.is_nullable and form.shape.sort == "model")
+            and not (member.is_nullable and form.shape.class_kind == "model")
             and not form.is_table,
         )
         for member, field, write in zip(form.members, fields, writers, strict=True)

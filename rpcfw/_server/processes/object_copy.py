@@ -29,7 +29,7 @@ _HOOKS = ("__getstate__", "__reduce__", "__reduce_ex__")
 _FIX = "create it in an @rpcfw.on_process_start method, define __getstate__ and __setstate__, or use @rpcfw.in_thread"
 
 
-class Snapshot:
+class PoolState:
     """The server's record of the state that it gives to pool processes. Create it before the lifespan starts."""
 
     def __init__(self, served: object) -> None:

@@ -10,7 +10,7 @@ import msgspec
 from rpcfw.config.keys import folded, leaves, select
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import Rules, TargetRules
-from rpcfw.config.snapshot import Snapshot
+from rpcfw.config.snapshot import ConfigSnapshot
 from rpcfw.config.source import ConfigError, Source
 
 KEYED = ("weight", "disabled", "route")
@@ -97,4 +97,4 @@ def by_key(services: dict[str, Any]) -> dict[RuleKey, Any]:
 
 def validated(document: dict[str, Any], source: Source) -> Rules:
     """Return the rules of a document. Raises ConfigError if any is invalid."""
-    return Snapshot(Rules, "rpcfw.rules", [(source.name, document)], {}).value
+    return ConfigSnapshot(Rules, "rpcfw.rules", [(source.name, document)], {}).value

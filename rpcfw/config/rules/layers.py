@@ -16,7 +16,7 @@ from rpcfw.config.options import Options
 from rpcfw.config.rules.document import KEYED, MISPLACED, UNPREFIXED, by_key, is_misplaced, is_unprefixed
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
-from rpcfw.config.snapshot import Layer, Setting, Snapshot
+from rpcfw.config.snapshot import ConfigSnapshot, Layer, Setting
 from rpcfw.config.source import ConfigError, Folder, Variable, merged
 from rpcfw.config.values import CommentedOut
 
@@ -122,7 +122,7 @@ def explain(layers: Sequence[Layer]) -> list[Setting]:
         raise ConfigError("", "", "; ".join(combined.problems))
     values = by_key(combined.rules.model_dump(exclude_unset=True).get("services", {}))
     single = [(name, _document({rule: values[rule]})) for rule, name in combined.origins.items()]
-    return Snapshot(Rules, "rpcfw.rules", single, {}).explain()
+    return ConfigSnapshot(Rules, "rpcfw.rules", single, {}).explain()
 
 
 def split(name: str, document: dict[str, Any], problems: list[str] | None = None) -> dict[RuleKey, Any]:
@@ -134,10 +134,10 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
     select(document, ["rpcfw", "rules"], name)  # reports a misspelled table
     if problems is not None and is_misplaced(document, name):
         problems.append(f"{name}: {MISPLACED}")
-    section = Snapshot(_Unchecked, "rpcfw", [(name, _without_comments(document))], {}).value.rules
-    Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
+    section = ConfigSnapshot(_Unchecked, "rpcfw", [(name, _without_comments(document))], {}).value.rules
+    ConfigSnapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
     try:
-        Snapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": section.model_extra}})], {})
+        ConfigSnapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": section.model_extra}})], {})
     except ConfigError as error:
         if not section.services:
             raise
@@ -210,12 +210,12 @@ def _address(key: str) -> str:
 
 
 def _checked(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
-    with contextlib.suppress(ValueError, KeyError):  # a Snapshot of each rule would be ten times slower
+    with contextlib.suppress(ValueError, KeyError):  # a ConfigSnapshot of each rule would be ten times slower
         return by_key(
             Rules(**_document({rule: value})["rpcfw"]["rules"]).model_dump(exclude_unset=True)["services"]
         )[rule]
     try:
-        rules = Snapshot(Rules, "rpcfw.rules", [(name, _document({rule: value}))], {}).value
+        rules = ConfigSnapshot(Rules, "rpcfw.rules", [(name, _document({rule: value}))], {}).value
     except ConfigError:
         if not (isinstance(earlier, dict) and isinstance(value, dict)):
             raise

@@ -24,7 +24,7 @@ import msgspec
 from rpcfw._core.codec import plan_of
 from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints import arguments_of
-from rpcfw._core.hints.shape import REQUIRED, if_loaded, is_pydantic_dataclass, read_shape, sort_of
+from rpcfw._core.hints.shape import REQUIRED, class_kind_of, if_loaded, is_pydantic_dataclass, read_shape
 from rpcfw._core.interface import MethodSpec
 from rpcfw._core.text.logs import get_logger
 from rpcfw._core.tree import Reference, node_of
@@ -138,7 +138,7 @@ def _table(rows: Any, generated: bool) -> tuple[str, Iterable[Any]] | None:
         defaults = read.args[0]
         fields = ((name, _Column([getattr(row, name, None) for row in rows])) for name in defaults)
         columns = (each for each in fields if any(_simple(value) != defaults[each[0]] for value in each[1]))
-    elif len(classes) == 1 and sort_of(cls) == "model":
+    elif len(classes) == 1 and class_kind_of(cls) == "model":
         columns = enumerate(zip(*map(read, rows), strict=True))
     else:
         return None
@@ -183,12 +183,12 @@ def _encode(parts: Any) -> bytes:
 @functools.lru_cache(maxsize=4096)
 def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[Any]]]:
     """Return a label for a class, and a function that returns the contents of an instance without its serializers."""
-    name, sort = cls.__name__, sort_of(cls)
-    if sort in ("dataclass", "struct", "model"):
+    name, class_kind = cls.__name__, class_kind_of(cls)
+    if class_kind in ("dataclass", "struct", "model"):
         name = _tag(cls)
     custom: Any = next(filter(None, map(custom_of, cls.__mro__)), None)
-    defaults = _defaults(cls, generated) if sort in ("dataclass", "struct") else {}
-    filled = _filled_by_hooks(cls) if sort == "model" and not generated else frozenset[str]()
+    defaults = _defaults(cls, generated) if class_kind in ("dataclass", "struct") else {}
+    filled = _filled_by_hooks(cls) if class_kind == "model" and not generated else frozenset[str]()
     readers: list[tuple[object, str, Callable[[Any], Iterable[Any]]]] = [
         # A retry passes the same callback as a new reference, so proxies cannot be compared.
         (hasattr(cls, "__rpcfw_handle__"), "Ref", lambda _: ()),
@@ -198,13 +198,13 @@ def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[An
             name,
             lambda value: [custom.encode(value)],
         ),
-        (sort == "model", name, lambda value: _set_fields(value, filled)),
+        (class_kind == "model", name, lambda value: _set_fields(value, filled)),
         (
             defaults and _lookups(cls),
             name,
             lambda value: [_with_ids(cls, dict(_pairs(_given_fields(defaults, value))))],
         ),
-        (sort in ("dataclass", "struct"), name, functools.partial(_given_fields, defaults)),
+        (class_kind in ("dataclass", "struct"), name, functools.partial(_given_fields, defaults)),
         (issubclass(cls, enum.Enum), "enum", lambda value: [value.value]),
         (issubclass(cls, Mapping), _MAP, lambda value: itertools.chain.from_iterable(value.items())),
         (issubclass(cls, Set), _SET, iter),
@@ -256,7 +256,7 @@ def _filled_by_hooks(cls: Any) -> Set[str]:
     )
     if not (validators or hook or hasattr(cls, "__post_init__")):
         return set()
-    if sort_of(cls) == "model":
+    if class_kind_of(cls) == "model":
         defaults = {
             name: field.default for name, field in cls.model_fields.items() if not field.is_required()
         }
@@ -332,7 +332,7 @@ def _lookups(owner: Any) -> dict[str, Any]:
             return any(is_lookup(part, is_plain, *aliases) for part in parts)
         if not isinstance(declared, type) or declared in (Any, object, *_SCALARS):
             return False
-        if sort_of(declared) in ("dataclass", "struct", "model"):
+        if class_kind_of(declared) in ("dataclass", "struct", "model"):
             return is_plain and not holds_secrets(node_of(declared))
         has_equality = any("__eq__" in vars(base) for base in declared.__mro__[:-1])
         return not has_equality and _reader(declared, True)[1] is _state
@@ -346,7 +346,7 @@ def _lookups(owner: Any) -> dict[str, Any]:
     types: dict[str, Any] = {}
     if isinstance(owner, MethodSpec):
         types = {each.name: each.type for each in owner.parameters}
-    elif sort_of(owner) != "model":
+    elif class_kind_of(owner) != "model":
         with contextlib.suppress(Exception):  # as in `_tag`
             types = {each.attribute: each.type for each in read_shape(owner).fields}
     else:

@@ -16,7 +16,7 @@ from rpcfw.raft.services import clock, values
 from rpcfw.raft.services.corrections import Correction, Corrector, corrections_for
 from rpcfw.raft.services.declaration import state_of
 from rpcfw.raft.services.initial_state import changed_constants, check_restored
-from rpcfw.raft.services.layout import Layout
+from rpcfw.raft.services.layout import Column
 
 logger = get_logger("rpcfw_raft")
 
@@ -70,8 +70,8 @@ class Attributes:
                 f"{cls.__name__}.{different[0]} requires both a type annotation in the class and an initial value"
             )
         self.clock: Callable[[], float] = time.time
-        self.layouts = {name: Layout(name, declared) for name, declared in self.types.items()}
-        self.origins = {column.path: Origin(column.sort) for each in self.layouts.values() for column in each}
+        self.layouts = {name: Column(name, declared) for name, declared in self.types.items()}
+        self.origins = {column.path: Origin(column.kind) for each in self.layouts.values() for column in each}
         self.kept: dict[str, tuple[int, float, msgspec.Raw]] = {}
         self.stale: dict[str, int] = {}
         self.is_outdated = self.is_lenient = False
@@ -183,8 +183,8 @@ class Attributes:
                 self.stale[name] = notes.kept.get(name, (0,))[0]
             for column in layout:
                 stored = notes.origins.get(column.path, Origin(""))  # snapshots of rpcfw 0.3 are not exact
-                is_same = stored.layout == column.sort and name not in self.stale
-                self.origins[column.path] = stored if is_same else Origin(column.sort, now)
+                is_same = stored.layout == column.kind and name not in self.stale
+                self.origins[column.path] = stored if is_same else Origin(column.kind, now)
         paths = [{path.replace("?", "") for path in each} for each in (notes.origins, self.origins)]
         for owner, _, field in sorted(path.rpartition(".") for path in paths[0] - paths[1]):
             if owner in paths[1] and field.isidentifier():

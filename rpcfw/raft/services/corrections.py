@@ -25,7 +25,7 @@ import msgspec
 
 from rpcfw._core.codec.common.functions import same
 from rpcfw._core.custom_types import custom_of
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree.classes import is_secret_class
 from rpcfw._core.tree.reader import SCALAR_KINDS
 from rpcfw.raft.services.initial_state import field_names, is_mutable
@@ -64,7 +64,7 @@ def _keys(owner: Any, step: str) -> Iterable[Any]:
 
 def _is_mutable(cls: Any) -> bool:
     params = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
-    is_model = sort_of(cls) == "model" and not cls.model_config.get("frozen")
+    is_model = class_kind_of(cls) == "model" and not cls.model_config.get("frozen")
     return is_mutable(cls) or is_model or bool(custom_of(cls) or (params and not params.frozen))
 
 
@@ -234,7 +234,9 @@ class _Column:
         if cls in (list, tuple, dict) and not field_names(other):
             with contextlib.suppress(TypeError, OverflowError):
                 return "data", (msgspec.msgpack.encode(live), cls.__name__)
-        if (isinstance(live, str | int | float | tuple) or sort_of(cls) == "model") and live == restored:
+        if (
+            isinstance(live, str | int | float | tuple) or class_kind_of(cls) == "model"
+        ) and live == restored:
             return None
         result = "changes it" if cls is other else f"restores it as a {other.__name__}"
         raise ValueError(f"{self.path} holds a {cls.__name__}, but a snapshot {result}")
@@ -250,7 +252,7 @@ def _measure(cls: Any) -> Callable[[Any], Any]:
         (cls is collections.deque, lambda value: (len(value), value.maxlen)),
         (issubclass(cls, (dict, *_SEQUENCES)), len),
         (issubclass(cls, enum.Enum), id),
-        (sort_of(cls) or field_names(cls) or hasattr(cls, "__array__"), type),
+        (class_kind_of(cls) or field_names(cls) or hasattr(cls, "__array__"), type),
         (cls.__eq__ is object.__eq__, type if custom_of(cls) else _state),
     ]
     return next((measure for applies, measure in measures if applies), same)

@@ -19,7 +19,7 @@ from rpcfw._core.codec.common.core_schemas import nested_schemas
 from rpcfw._core.custom_types.messages import MessageType
 from rpcfw._core.hints import ARRAYS, SETS, class_hints, class_of
 from rpcfw._core.hints.annotations import NO_NAMES
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.idempotency_keys import REPLICATED
 from rpcfw._core.interface import CallKind, Marker, MethodSpec, specs_of
 from rpcfw._core.interface.dependencies import warn_once
@@ -179,7 +179,7 @@ def _risks(kind: Any) -> Iterator[str]:
     """Yield the ways in which a snapshot may change an instance. They are harmless for caches and derived values."""
     for name in getattr(kind, "__private_attributes__", ()):
         yield f"snapshots do not store {kind.__name__}.{name}; make it a field if it is state"
-    if hasattr(kind, "__post_init__") and sort_of(kind) == "dataclass":
+    if hasattr(kind, "__post_init__") and class_kind_of(kind) == "dataclass":
         for name in (field.name for field in dataclasses.fields(kind) if not field.init):
             yield (
                 f"__post_init__ runs when a snapshot is loaded, and may reset {kind.__name__}.{name}; "

@@ -13,14 +13,14 @@ from typing import Any, TypeVar
 import msgspec
 
 from rpcfw._core.hints import class_of
-from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Field, sort_of
+from rpcfw._core.hints.shape import REQUIRED, UNKNOWN, Field, class_kind_of
 from rpcfw._core.tree import Choice, Custom, Node, Record, Union, node_of, per_node
 from rpcfw._core.tree.stored import annotations_in, record_of, stored_fields
 from rpcfw._core.tree.traits import is_described
 from rpcfw._core.tree.unions import is_untagged, member_names
 from rpcfw.raft.services.values import LISTS, MAPS, comparable
 
-_Pieces = Iterator[tuple["Layout", Any]]
+_Pieces = Iterator[tuple["Column", Any]]
 _MAX_REPEATS, _VALUE_BYTES = 3, 256
 _PIECE_VALUES = 4000
 _RECENT_ITEMS, _RECENT_PIECES, _RECENT_BYTES = 8, 256, 4096
@@ -67,7 +67,7 @@ def _labels_outside_classes(declared: object, seen: list[object]) -> Iterator[st
 
 def _label(declared: object) -> str:
     kind = class_of(declared)
-    return sort_of(kind) or getattr(kind, "__name__", "").removesuffix("Type")
+    return class_kind_of(kind) or getattr(kind, "__name__", "").removesuffix("Type")
 
 
 def _bare(declared: object) -> Node:
@@ -87,11 +87,11 @@ def is_default(value: object, default: object) -> bool:
     return default is not REQUIRED and (value == default) is True
 
 
-class Layout:
+class Column:
     """A column, which has all values at a path such as `orders[].price`, and the columns inside it.
 
     Attributes:
-        sort: "dict", "list", "record", "optional", or the description of a type that is not split further.
+        kind: "dict", "list", "record", "optional", or the description of a type that is not split further.
     """
 
     def __init__(
@@ -101,49 +101,49 @@ class Layout:
         node = _bare(declared)
         self._declared = declared
         self._type = node.declared
-        self._by_class: dict[Any, Layout] = {}
-        self._parts: list[Layout] = []
-        self.sort = ""
+        self._by_class: dict[Any, Column] = {}
+        self._parts: list[Column] = []
+        self.kind = ""
         seen = [] if seen is None else seen
         is_repeated = seen.count(self._type) >= _MAX_REPEATS  # related types have countless paths
         if not (is_repeated or isinstance(node, Custom)):
             is_wrapped = class_of(declared) is not class_of(self._type)
             if isinstance(node, Record) or (is_wrapped and node.arguments):  # an alias can recur too
                 seen.append(self._type)
-            self.sort, self._parts = self._split(node, seen)
-        self.sort = self.sort or _description_of_column(node)
+            self.kind, self._parts = self._split(node, seen)
+        self.kind = self.kind or _description_of_column(node)
 
-    def _split(self, node: Node, seen: list[Any]) -> tuple[str, list[Layout]]:
-        """Return the sort of this column and the columns inside it. Both are empty if its type is not split."""
+    def _split(self, node: Node, seen: list[Any]) -> tuple[str, list[Column]]:
+        """Return the kind of this column and the columns inside it. Both are empty if its type is not split."""
         types = node.arguments or (Any, Any)
         if node.cls in (*MAPS, OrderedDict, defaultdict):
             return "dict", [
-                Layout(f"{self.path}{{}}", types[0], seen),
-                Layout(f"{self.path}[]", types[-1], seen),
+                Column(f"{self.path}{{}}", types[0], seen),
+                Column(f"{self.path}[]", types[-1], seen),
             ]
         if node.cls in LISTS:
-            return "list", [Layout(f"{self.path}[]", types[0], seen)]
+            return "list", [Column(f"{self.path}[]", types[0], seen)]
         match node:
             case Union(arguments=[_, _]) if type(None) in types:
                 member = types[1] if types[0] is type(None) else types[0]
-                return "optional", [Layout(f"{self.path}?", member, seen)]
-            case Record(sort="dataclass" | "struct" | "model") if not node.shape.allows_extra:
+                return "optional", [Column(f"{self.path}?", member, seen)]
+            case Record(class_kind="dataclass" | "struct" | "model") if not node.shape.allows_extra:
                 fields = sorted(stored_fields(node), key=operator.attrgetter("name"))
                 return "record", [
-                    Layout(f"{self.path}.{each.name}", each.type, seen, each) for each in fields
+                    Column(f"{self.path}.{each.name}", each.type, seen, each) for each in fields
                 ]
         return "", []
 
-    def __iter__(self) -> Iterator[Layout]:
+    def __iter__(self) -> Iterator[Column]:
         return chain([self], *self._parts)
 
-    def _inside(self, value: Any) -> Layout | None:
+    def _inside(self, value: Any) -> Column | None:
         """Return a layout that splits a value by its class, if the declared type does not, as for `Any` or a union."""
         cls = (
             dict if isinstance(value, dict) else list if isinstance(value, list | tuple) else value.__class__
         )
         if cls not in self._by_class:
-            self._by_class[cls] = Layout(self.path, cls if cls in (dict, list) or sort_of(cls) else Any)
+            self._by_class[cls] = Column(self.path, cls if cls in (dict, list) or class_kind_of(cls) else Any)
             for column in self._by_class[cls]:
                 column.path, column._by_class = self.path, self._by_class
         return self._by_class[cls] if self._by_class[cls]._parts else None
@@ -152,21 +152,21 @@ class Layout:
         assert self._field is not None
         return [*map(operator.attrgetter(self._field.attribute or self._field.name), records)]
 
-    def _columns(self, values: list[Any]) -> Iterator[tuple[Layout, list[Any]]]:
+    def _columns(self, values: list[Any]) -> Iterator[tuple[Column, list[Any]]]:
         """Yield this column and those inside it, each with its values."""
         yield self, values
         try:
-            if self.sort == "dict":
+            if self.kind == "dict":
                 items = map(operator.methodcaller("values"), values)
                 inside = [[*chain.from_iterable(values)], [*chain.from_iterable(items)]]
-            elif self.sort == "list":
+            elif self.kind == "list":
                 inside = [[*chain.from_iterable(values)]]
-            elif self.sort == "optional":
+            elif self.kind == "optional":
                 inside = [[each for each in values if each is not None]]
             else:
                 inside = [part._of(values) for part in self._parts]
         except (AttributeError, TypeError):  # a value does not match its annotation
-            yield Layout(self.path, Any), values
+            yield Column(self.path, Any), values
             return
         for part, column in zip(self._parts, inside, strict=True):
             yield from part._columns(column)
@@ -174,8 +174,8 @@ class Layout:
     def size(self, value: Any, samples: int = 32) -> float:
         """Estimate the number of scalars in a value. Long text counts as several."""
         with contextlib.suppress(Exception):  # the value is empty, or does not match its annotation
-            if self.sort in ("dict", "list"):
-                last = [*islice(reversed(value.values() if self.sort == "dict" else value), samples)]
+            if self.kind in ("dict", "list"):
+                last = [*islice(reversed(value.values() if self.kind == "dict" else value), samples)]
                 sizes = [1 + self._parts[-1].size(each, samples // len(last)) for each in last]
                 return len(value) * sum(sizes) / len(last)
             if self._parts:
@@ -191,7 +191,7 @@ class Layout:
         size = self.size(value)
         if size <= _PIECE_VALUES:
             yield self.path, self._declared, value
-        elif self.sort in ("dict", "list"):
+        elif self.kind in ("dict", "list"):
             yield from self._slices(value, int(len(value) * _PIECE_VALUES / size))
         elif self._parts:
             for each in self._parts:
@@ -203,7 +203,7 @@ class Layout:
 
     def _slices(self, collection: Any, length: int) -> Iterator[tuple[str, object, object]]:
         """Yield the pieces of a dict or list. A length of 0 means that even one item is too large."""
-        is_dict = self.sort == "dict"
+        is_dict = self.kind == "dict"
         keys = [*collection] if is_dict else []
         items = [*collection.values()] if is_dict else [*collection]
         if not length:
@@ -229,7 +229,7 @@ class Layout:
         field = self._field
         if field is None:
             return False
-        if self.sort == "record" and field.factory is self._type:  # its own fields may be generated
+        if self.kind == "record" and field.factory is self._type:  # its own fields may be generated
             return any(part._is_used(part._of(values)) for part in self._parts)
         default = field.factory() if isinstance(field.factory, type) else field.default
         if default is UNKNOWN:
@@ -243,18 +243,18 @@ class Layout:
 
         Each part also covers the items that are likely to have just changed: the last ones, and those with `keys`.
         """
-        pieces: dict[Layout, list[Any]] = {}
+        pieces: dict[Column, list[Any]] = {}
         with contextlib.suppress(Exception):  # a value does not match its annotation
             recent = self._recent(value, paths, keys) if parts > 1 else ()
             for layout, piece in chain(self._part(value, part, parts), islice(recent, _RECENT_PIECES)):
                 pieces.setdefault(layout, []).append(piece)
         crc = 0
         for column, values in chain.from_iterable(each._columns(held) for each, held in pieces.items()):
-            if column.path in paths and column.sort != "record":
+            if column.path in paths and column.kind != "record":
                 if column._parts:
                     summary = (
                         (each is None for each in values)
-                        if column.sort == "optional"
+                        if column.kind == "optional"
                         else map(operator.length_hint, values)
                     )
                     crc = zlib.crc32(msgspec.msgpack.encode([*summary]), crc)
@@ -263,17 +263,17 @@ class Layout:
         return crc
 
     def _part(self, value: Any, part: int, parts: int) -> _Pieces:
-        is_collection = self.sort in ("dict", "list")
+        is_collection = self.kind in ("dict", "list")
         if parts == 1 or value is None:
             yield self, value
         elif is_collection and 0 < (size := len(value)) < parts:  # several parts share each item
             key = at = part % size
-            if self.sort == "dict":
+            if self.kind == "dict":
                 yield self._parts[0], (key := next(islice(value, at, None)))
             yield from self._parts[-1]._part(value[key], part // size, len(range(at, parts, size)))
         elif is_collection or self._type in (bytes, str):
             start, end = len(value) * part // parts, len(value) * (part + 1) // parts
-            yield self, dict(islice(value.items(), start, end)) if self.sort == "dict" else value[start:end]
+            yield self, dict(islice(value.items(), start, end)) if self.kind == "dict" else value[start:end]
         elif self._parts:
             for each in self._parts:
                 yield from each._part(each._of([value])[0] if each._field else value, part, parts)
@@ -285,13 +285,13 @@ class Layout:
     def _recent(self, value: Any, paths: Container[str], keys: Sequence[Any]) -> _Pieces:
         if self.path not in paths or value is None:
             return
-        if self.sort == "dict":
+        if self.kind == "dict":
             for key in dict.fromkeys(
                 [*self._parts[0]._among(keys, value), *islice(reversed(value), _RECENT_ITEMS)]
             ):
                 yield self._parts[0], key
                 yield from self._parts[1]._recent(value[key], paths, keys)
-        elif self.sort == "list":
+        elif self.kind == "list":
             indexes = range(len(value))
             for at in [
                 *(key for key in keys if type(key) is int and key in indexes),

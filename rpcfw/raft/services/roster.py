@@ -20,7 +20,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.arguments import Command
 from rpcfw.raft.services.attributes import Origin
-from rpcfw.raft.services.layout import Layout
+from rpcfw.raft.services.layout import Column
 from rpcfw.raft.services.state_machine import ServiceMachine
 
 logger = get_logger("rpcfw_raft")
@@ -100,7 +100,7 @@ class Roster:
                 repr((method["parameters"], method["result"], definitions)).encode()
             )
         self._layouts = {
-            name: [Layout(each.name, each.type) for each in codec.spec.parameters]
+            name: [Column(each.name, each.type) for each in codec.spec.parameters]
             for name, codec in machine.commands.items()
         }
         self._fields = {

@@ -23,7 +23,7 @@ import msgspec
 
 import rpcfw
 from rpcfw._core.call import outside_call
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.method_codec import MethodCodec, codec_of
 from rpcfw._core.principal import replicating
@@ -155,7 +155,9 @@ class ServiceMachine:
                 is_untyped and sorted(self.attributes.origins.items()),
             )
             self._tags[name] = self.ledger.tag(f"the outcome of {codec.path}", version)
-            if float in types and "model" not in map(sort_of, types):  # `==` would compare private attributes
+            if float in types and "model" not in map(
+                class_kind_of, types
+            ):  # `==` would compare private attributes
                 self._normalized.add(name)
         self._exact = {name for name, codec in self.commands.items() if codec.spec.result in EXACT}
         self._failures: list[int] = []

@@ -32,7 +32,7 @@ from rpcfw.registry.remote import (
 )
 from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.store_connection import TLS_OPTIONS, address_with_port, tls_context
-from rpcfw.registry.zookeeper.layouts import DubboLayout, Layout, NativeLayout
+from rpcfw.registry.zookeeper.layouts import DubboLayout, NativeLayout, ZnodeLayout
 
 if TYPE_CHECKING:
     from rpcfw.registry.zookeeper.watch import ZooKeeperFollower
@@ -66,7 +66,7 @@ class ZooKeeperRegistry:
         self,
         hosts: Sequence[str],
         *,
-        layout: Layout | None = None,
+        layout: ZnodeLayout | None = None,
         lease_s: float = LEASE_S,
         timeout_s: float = TIMEOUT_S,
         tls: ssl.SSLContext | None = None,
@@ -212,7 +212,7 @@ def hosts_and_login(netloc: str) -> tuple[list[str], tuple[str, str] | None]:
     return addresses, (name, password) if user else None
 
 
-def _layout(chroot: str, options: dict[str, str]) -> Layout:
+def _layout(chroot: str, options: dict[str, str]) -> ZnodeLayout:
     """Return the layout that a URL's path and options select, or raise `ValueError`."""
     kind = options.get("layout", "rpcfw")
     names = [name for name in f"{chroot}/{options.get('root') or kind}".split("/") if name]

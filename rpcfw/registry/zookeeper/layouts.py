@@ -21,7 +21,7 @@ _ESCAPES = {ord(each): quote(each) for each in "%&+#;=?\t\r\n"}
 _HEADER_LABELS = {"tri-service-version": "version", "tri-service-group": "group"}
 
 
-class Layout(Protocol):
+class ZnodeLayout(Protocol):
     """The paths and names of the nodes that hold registrations."""
 
     @property

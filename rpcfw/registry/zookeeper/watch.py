@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import StoreUnavailable, store_backoff, wait_until
-from rpcfw.registry.zookeeper.layouts import Layout, without_query
+from rpcfw.registry.zookeeper.layouts import ZnodeLayout, without_query
 from rpcfw.registry.zookeeper.session import AccessDenied, Session
 
 log = get_logger("rpcfw.registry")
@@ -31,7 +31,7 @@ class ZooKeeperFollower:
         changed: Set this event to read the registrations again.
     """
 
-    def __init__(self, session: Session, layout: Layout, service: str, *, grace_s: float) -> None:
+    def __init__(self, session: Session, layout: ZnodeLayout, service: str, *, grace_s: float) -> None:
         self.changed = asyncio.Event()
         self._session = session
         self._layout = layout

@@ -6,7 +6,7 @@ from rpcfw._core.tree import node_of
 from rpcfw._protocols.protobuf.converter import Converter, Direction
 from rpcfw._protocols.protobuf.descriptors import pool_of
 from rpcfw._protocols.protobuf.forms import Forms
-from rpcfw._protocols.protobuf.layout import Layout
+from rpcfw._protocols.protobuf.layout import ProtoFileBuilder
 from rpcfw._protocols.protobuf.lock import Lock
 
 REQUESTS = Direction(is_request=True, is_described=True)
@@ -16,7 +16,7 @@ class Peer:
     """Converts between the built-in data of a class and its serialized message."""
 
     def __init__(self, cls, lock=None, direction=REQUESTS):
-        layout = Layout("test.proto", ["test.Service"], extends_models=True)
+        layout = ProtoFileBuilder("test.proto", ["test.Service"], extends_models=True)
         layout._lock = lock or Lock(None)
         form = Forms().of(node_of(cls))
         name = layout._type(form, "", "").removeprefix(".")

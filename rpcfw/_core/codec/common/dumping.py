@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from rpcfw._core.codec.common.marks import with_marks
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree.classes import is_secret_class, mask_of
 
 _Column = tuple[list[str], list[str]]
@@ -43,13 +43,13 @@ def restore(original: Any, dumped: object, marks: bool = True) -> object:
         return original
     if getattr(cls, "__pydantic_root_model__", False):
         return restore(original.root, dumped)
-    if isinstance(dumped, list | tuple) and not sort_of(type(dumped)):
+    if isinstance(dumped, list | tuple) and not class_kind_of(type(dumped)):
         return _restore_items([*original] if isinstance(original, Collection) else [], dumped)
     if not isinstance(dumped, dict):
         return dumped
     if isinstance(original, Mapping):
         return _restore_entries(original, dumped)
-    is_model = sort_of(cls) == "model"
+    is_model = class_kind_of(cls) == "model"
     if not is_model and not dataclasses.is_dataclass(cls):
         return dumped
     fields = {name: restore(getattr(original, str(name), None), part) for name, part in dumped.items()}
@@ -87,7 +87,7 @@ def _restore_key(original: object, text: object) -> object:
 
 def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object]:
     """Return a list of objects in the order of their serialized forms, which are matched by their scalar fields."""
-    if len(originals) < 2 or not sort_of(type(originals[0])) or {*map(type, dumped)} != {dict}:
+    if len(originals) < 2 or not class_kind_of(type(originals[0])) or {*map(type, dumped)} != {dict}:
         return originals
     columns = list(_unchanged_columns(originals, dumped, is_deep=False))
     if not _identifies(columns, originals) or not _is_in_order(columns):

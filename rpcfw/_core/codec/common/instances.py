@@ -25,7 +25,7 @@ def construct(node: Record, values: Mapping[str, object]) -> object:
     Raises PlacedError if `__post_init__` rejects the values.
     """
     try:
-        if node.sort != "dataclass":
+        if node.class_kind != "dataclass":
             return node.cls(**values)
         instance = blank(node.cls)
         for field in node.fields:

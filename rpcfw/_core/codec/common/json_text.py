@@ -7,7 +7,7 @@ import json
 from typing import Any
 
 from rpcfw._core.codec.common.dumping import sources_of
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import Model, Node, Reach, Record, TypedField, node_of
 from rpcfw._core.tree.classes import applies_to, decorators_of
 from rpcfw._core.tree.traits import has_encoding, is_encoded, is_open
@@ -29,14 +29,14 @@ class UnsetRemover:
 
     def __init__(self, node: Node) -> None:
         records = [part for part in node.walk() if isinstance(part, Record)]
-        self._classes = tuple(record.cls for record in records if record.sort in ("model", "dataclass"))
+        self._classes = tuple(record.cls for record in records if record.class_kind in ("model", "dataclass"))
         members = [member for part in node.walk() if len(part.members) > 1 for member in part.members]
         self._tags = {member.cls: tags_of(member) for member in members if isinstance(member, Record)}
 
     def remove(self, value: Any, data: object, in_text: bool = False) -> object:
         """Return `data`, which is the serialized form of `value`, without unset fields in its texts."""
         if isinstance(data, str):
-            has_parts = sort_of(type(value)) or isinstance(value, (*_COLLECTIONS, dict))
+            has_parts = class_kind_of(type(value)) or isinstance(value, (*_COLLECTIONS, dict))
             if in_text or not has_parts or not data.startswith(("[", "{")):
                 return data
             return json.dumps(self.remove(value, json.loads(data), True), separators=(",", ":"))

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from rpcfw._core.codec.limits.fail_fast import fails_fast
-from rpcfw._core.hints.shape import REQUIRED, Field, Shape, sort_of
+from rpcfw._core.hints.shape import REQUIRED, Field, Shape, class_kind_of
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -338,7 +338,7 @@ def _fill_fields(
     cost: Cost, shape: Shape, costs: list[Cost], *, keeps_errors: bool, copies: bool = False
 ) -> None:
     """Add the fields of a record to its cost. `copies` is whether each instance gets a copy of a mutable default."""
-    per_field = FIELD_BYTES if shape.sort in ("dataclass", "model") else _STRUCT_FIELD_BYTES
+    per_field = FIELD_BYTES if shape.class_kind in ("dataclass", "model") else _STRUCT_FIELD_BYTES
     slow_fields = max(0, len(costs) - _FAST_FIELDS)
     cost.shape = shape
     cost.size = _CONTAINER_BYTES + (len(costs) + slow_fields) * per_field
@@ -370,7 +370,7 @@ def _is_mutable(value: object) -> bool:
 
 
 def _copy_bytes(value: object, depth: int = 0) -> int:
-    if sort_of(type(value)):
+    if class_kind_of(type(value)):
         parts = list(getattr(value, "__dict__", {}).values())
     elif isinstance(value, dict):
         parts = list(value.values())

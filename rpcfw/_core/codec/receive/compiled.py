@@ -138,9 +138,9 @@ def _shape_of(node: Node, within: tuple[Node, ...], places: Iterator[int]) -> Sh
             return _union_of([_shape_of(child, within, places) for child in node.children])
         case Model():
             return _ModelReader(places).shape_of(node)
-        case Record(sort="dataclass", arguments=()) if not isinstance(node, PydanticClass) and is_simple(
-            node.cls
-        ):
+        case Record(class_kind="dataclass", arguments=()) if not isinstance(
+            node, PydanticClass
+        ) and is_simple(node.cls):
             fields = [(field.name, _shape_of(field.node, (*within, node), places)) for field in node.fields]
             return Shape(cls=node.cls, fields=tuple(fields))
     raise _UnsupportedError

@@ -202,7 +202,7 @@ def _readable(node: Node, is_complete: NodeTest, aliases: tuple[Node, ...] = ())
     if is_complete(node) or node in aliases:
         return Any
     if isinstance(node, Record) and not node.wrapped:
-        return dict if node.sort == "typed dict" else Annotated[Any, _Instance(node.cls)]
+        return dict if node.class_kind == "typed dict" else Annotated[Any, _Instance(node.cls)]
     around = (*aliases, node) if node.is_alias else aliases
     return rewritten(node, lambda part: _readable(part, is_complete, around))
 

@@ -29,7 +29,7 @@ from rpcfw._core.codec.common.marks import PREFIX, expose_marks, is_marked, unma
 from rpcfw._core.codec.common.packing import encode_revealing, encode_value, packer_of
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.receive.schema_walker import RECORDS, SchemaWalker, item_schemas, literal_values
-from rpcfw._core.hints.shape import PLAIN_FACTORIES, sort_of
+from rpcfw._core.hints.shape import PLAIN_FACTORIES, class_kind_of
 from rpcfw._core.tree import Model, Node, Record, Union, node_of
 from rpcfw._core.tree.classes import decorators_of
 from rpcfw._core.tree.model_fields import written_fields
@@ -226,7 +226,7 @@ def forget_unset(result: Any, data: object, names: set[str]) -> None:
         pairs = [(result[key], part) for key, part in data.items()]
     elif isinstance(result, dict) and len(result) == len(data):  # the keys were converted
         pairs = zip(result.values(), data.values(), strict=True)
-    elif sort_of(type(result)):
+    elif class_kind_of(type(result)):
         pairs = _forget_fields(result, data, names)
     for inner, part in pairs:
         forget_unset(inner, part, names)

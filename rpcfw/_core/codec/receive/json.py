@@ -21,7 +21,7 @@ from rpcfw._core.codec.receive.explanations import abridged, explain_decoding
 from rpcfw._core.codec.receive.json_literals import COARSE, Literals
 from rpcfw._core.codec.receive.models import JSON, pydantic_reads_json
 from rpcfw._core.codec.receive.targets import decoder_of
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import Model, Node, Record, node_of
 from rpcfw._core.tree.traits import holds_secrets, is_pydantics, runs_validators
 
@@ -35,7 +35,7 @@ _LONG_BYTES_WITH_VALIDATORS = 4096
 
 
 def _fields_of_model(value: object) -> object:
-    if sort_of(type(value)) != "model":
+    if class_kind_of(type(value)) != "model":
         return None
     return [*vars(value).values(), getattr(value, "__pydantic_extra__", None)]
 

@@ -271,7 +271,7 @@ class _MemberValue(Walker):
         if node.wrapped:
             convert = self.of(node.bare)
             return _if_possible(convert) if sees_input(node) else convert
-        is_instance = isinstance(node, Record) and node.sort not in ("typed dict", "named tuple")
+        is_instance = isinstance(node, Record) and node.class_kind not in ("typed dict", "named tuple")
         is_repeatable = not node.holds(runs_validators) and not node.holds(is_encoded)
         if is_instance or is_repeatable or not isinstance(node, Union | Record | Items | Positions | Entries):
             return _converter(node, self.dialect)
@@ -316,15 +316,22 @@ class _ModelInput(Walker):
 
     def _for_strict_mode(self, node: Node) -> Convert:
         match node:
-            case Record(sort="named tuple"):
+            case Record(class_kind="named tuple"):
                 return then(self.inside(node), lambda items: tuple(items) if type(items) is list else items)
-            case PydanticClass(sort="dataclass") if self.needs_instances and _declares_strict(node):
+            case PydanticClass(class_kind="dataclass") if self.needs_instances and _declares_strict(node):
                 return then(
                     self.inside(node), explained(node.bare, functools.partial(self._create, node.cls))
                 )
             case Items() if node.cls in (set, frozenset) and not has_constraints(node.item):
                 return self._if_valid(node.bare)  # the items must be hashable, so they cannot remain data
-            case Union() | PydanticClass() | Record(sort="typed dict") | Items() | Positions() | Entries():
+            case (
+                Union()
+                | PydanticClass()
+                | Record(class_kind="typed dict")
+                | Items()
+                | Positions()
+                | Entries()
+            ):
                 return self.inside(node)
             case Anything():
                 return same
@@ -473,7 +480,7 @@ def _is_skipped(node: Node) -> bool:
         return True
     if not isinstance(node, Record) or isinstance(node, PydanticClass):
         return False
-    return node.sort == "dataclass" and not all(field.init for field in dataclasses.fields(node.cls))
+    return node.class_kind == "dataclass" and not all(field.init for field in dataclasses.fields(node.cls))
 
 
 def _as_bytes(value: object) -> object:

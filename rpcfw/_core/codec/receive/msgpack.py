@@ -109,7 +109,7 @@ def _defaults_map(node: Node, known: dict[Node, DefaultsMap]) -> DefaultsMap | N
             return DefaultsMap(_defaults_map(item, known), None, [])
         case Entries(value=value):
             return DefaultsMap(None, _defaults_map(value, known), [])
-        case Record(sort="struct" | "dataclass") as record:
+        case Record(class_kind="struct" | "dataclass") as record:
             if record not in known:
                 known[record] = DefaultsMap(None, None, [])
                 for field in record.fields:

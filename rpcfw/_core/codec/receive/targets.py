@@ -263,14 +263,14 @@ class _Builder(Walker):
     def union(self, node: Union) -> Convert:
         by_class = {}
         for member in node.members:
-            is_typed_dict = isinstance(member, Record) and member.sort == "typed dict"
+            is_typed_dict = isinstance(member, Record) and member.class_kind == "typed dict"
             decoded = dict if is_typed_dict else self._copies.get(member.bare, member.cls)
             by_class[decoded] = self.of(member)
         select = super().union(node)
         return lambda value: by_class.get(type(value), select)(value)
 
     def record(self, node: Record) -> Convert:
-        template = {"typed dict": "[{name!r}]", "named tuple": "[{place}]"}.get(node.sort, ".{name}")
+        template = {"typed dict": "[{name!r}]", "named tuple": "[{place}]"}.get(node.class_kind, ".{name}")
 
         @functools.cache
         def steps() -> list[tuple[str, str, Convert]]:  # on first use, as the class may be recursive
@@ -315,13 +315,13 @@ class _Builder(Walker):
 def _empty_copy(name: str, shape: Shape) -> type:
     names = [field.attribute for field in shape.fields]
     optional = {field.attribute for field in shape.fields if field.default is not REQUIRED}
-    if shape.sort == "named tuple":
+    if shape.class_kind == "named tuple":
         return collections.namedtuple(name, names, defaults=[_ABSENT] * len(optional))
-    if shape.sort == "typed dict":
+    if shape.class_kind == "typed dict":
         make: Callable[..., type] = TypedDict  # type: ignore[assignment]  # checkers require literal fields
         return make(name, {each: NotRequired[object] if each in optional else object for each in names})
     fields: list[Any] = [(each, object, _ABSENT) if each in optional else (each, object) for each in names]
-    if shape.sort == "dataclass":
+    if shape.class_kind == "dataclass":
         return dataclasses.make_dataclass(name, fields, init=False, repr=False, eq=False, kw_only=True)
     tag_field, tag = shape.tag or (None, None)
     return msgspec.defstruct(

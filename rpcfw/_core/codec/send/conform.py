@@ -36,7 +36,7 @@ from rpcfw._core.codec.send.stand_ins import (
     given_fields,
     reject_unrelated,
 )
-from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw._core.hints.shape import REQUIRED, class_kind_of
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -213,7 +213,9 @@ class _Conformer(Walker):
         convert = self.inside(node)
         if isinstance(node, Entries) and not holds_messages(node):
             # An instance can be passed for such a dict.
-            convert = then(lambda value: as_plain_data(value) if sort_of(type(value)) else value, convert)
+            convert = then(
+                lambda value: as_plain_data(value) if class_kind_of(type(value)) else value, convert
+            )
         return self._with_validators(node, convert)
 
     def _with_validators(self, node: Node, convert: Convert) -> Convert:
@@ -247,13 +249,13 @@ class _Conformer(Walker):
         nested = {name: convert for name, convert in converters.items() if convert is not same}
         if isinstance(node, Model):
             return _ModelMaker(node, nested, dataclasses.replace(self, validates=True)).create
-        if node.sort == "typed dict" and not self.validates:
+        if node.class_kind == "typed dict" and not self.validates:
             return lambda value: _converted(nested, given_fields(node, value))
         if isinstance(node, PydanticClass):
             from_stand_in = then(_ModelData().of(node), explained(node, validator_of(node)))
         else:
             from_stand_in = dataclasses.replace(self, validates=True, in_field=True)._field_by_field(node)
-        if node.sort == "typed dict":
+        if node.class_kind == "typed dict":
             return from_stand_in
 
         def create(value: object) -> object:
@@ -270,7 +272,7 @@ class _Conformer(Walker):
         is_flat = is_flat_dataclass(node)
         steps = [(field, self.of(field.node)) for field in node.fields]
         derived = set()  # the fields that `__post_init__` sets
-        if node.sort == "dataclass" and hasattr(node.cls, "__post_init__"):
+        if node.class_kind == "dataclass" and hasattr(node.cls, "__post_init__"):
             derived = {field.name for field in dataclasses.fields(node.cls) if not field.init}
 
         def create(value: object) -> object:
@@ -318,12 +320,12 @@ def _converted(converters: _Converters, values: dict[str, object]) -> dict[str, 
 def _copy(node: Record, value: Any, converters: _Converters) -> object:
     """Return a copy with the declared class and converted fields. A dataclass's `__post_init__` does not run."""
     values = _converted(converters, given_fields(node, value))
-    if node.sort == "struct" and type(value) is node.cls:
+    if node.class_kind == "struct" and type(value) is node.cls:
         struct = value.__copy__()
         for name, part in values.items():
             msgspec.structs.force_setattr(struct, name, part)
         return struct
-    if node.sort != "dataclass":
+    if node.class_kind != "dataclass":
         return node.cls(**values)
     copy = blank(node.cls)
     if hasattr(copy, "__dict__"):  # serializers may use the attributes that are not fields
@@ -428,7 +430,7 @@ def _is_row(model: Record, value: object) -> bool:
     """Return whether pydantic must read the attributes of an object to create a model."""
     if not model.shape.reads_attributes or isinstance(value, Mapping):
         return False
-    if not sort_of(type(value)) or _reads_more_than_fields(model):
+    if not class_kind_of(type(value)) or _reads_more_than_fields(model):
         return True
     return not all(hasattr(value, field.name) for field in model.fields)
 
@@ -449,7 +451,7 @@ def _from_row(model: Record, row: object) -> object:
         created = _row_validator(model)(row)
     except (PlacedError, AttributeError, TypeError):  # a validator may expect a dict
         required = [field.name for field in model.fields if field.default is REQUIRED]
-        if not sort_of(type(row)) or not all(hasattr(row, name) for name in required):
+        if not class_kind_of(type(row)) or not all(hasattr(row, name) for name in required):
             raise
         # Its values may need conversion, as a UUID does.
         return instance_maker(model)(given_fields(model, row))
@@ -478,7 +480,7 @@ class _ModelData(Walker):
         return self.of(node)
 
     def unfit(self, expected: str, value: object) -> object:
-        return as_plain_data(value) if sort_of(type(value)) and expected == "a dict" else value
+        return as_plain_data(value) if class_kind_of(type(value)) and expected == "a dict" else value
 
     def record(self, node: Record) -> Convert:
         return _RecordData(node, super().record(node)).convert
@@ -492,7 +494,7 @@ class _RecordData:
         self._convert_fields = convert_fields
         self._known = {key for field in node.fields for key in (field.name, *field.aliases)}
         generic = getattr(node.cls, "__pydantic_generic_metadata__", {}).get("origin")
-        self._own_class = () if node.sort in ("typed dict", "named tuple") else generic or node.cls
+        self._own_class = () if node.class_kind in ("typed dict", "named tuple") else generic or node.cls
         self._keeps_unknown = isinstance(node, PydanticClass) and not node.shape.closed
         self._paths = [
             (name, alias.search_dict_for_path)
@@ -509,7 +511,7 @@ class _RecordData:
             return instance_maker(node)(value)
         if node.shape.is_wrapper:
             return self._convert_fields(value)
-        is_instance = bool(sort_of(type(value)))
+        is_instance = bool(class_kind_of(type(value)))
         if _is_row(node, value):
             is_related = any(hasattr(value, name) for name in self._known)
             return value if self._passes_rows and is_related and not is_instance else _from_row(node, value)

@@ -198,7 +198,7 @@ def fill_record(
 ) -> None:
     """Add the rule of a class. If `is_stored` is true, an instance must have all fields in its `__dict__`."""
     # The rule is added before its details, because a union among the fields may copy it.
-    if node.sort == "typed dict":
+    if node.class_kind == "typed dict":
         keys: dict[str, Expected] = {}
         rules[dict] = (KEYS, keys)
         keys |= {field.name: of(field) for field in node.fields}
@@ -215,6 +215,6 @@ def fill_record(
 
 def has_class_defaults(node: Record) -> bool:
     """Return whether a dataclass has defaults in class attributes, which msgspec omits unless an instance has them."""
-    if node.sort != "dataclass" or not node.cls.__dictoffset__:
+    if node.class_kind != "dataclass" or not node.cls.__dictoffset__:
         return False
     return any(field.default is not REQUIRED and field.factory is None for field in node.fields)

@@ -49,7 +49,7 @@ from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
 from rpcfw._core.custom_types import ArrayType, MessageType, custom_of
 from rpcfw._core.custom_types.arrays import to_lists
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -256,7 +256,9 @@ class _Writer(Walker, Policy):
             return _checked_scalar
         if isinstance(node, Entries) and not holds_messages(node):
             # An instance can be passed for such a dict.
-            return then(lambda value: _parsed(value) if sort_of(type(value)) else value, self.inside(node))
+            return then(
+                lambda value: _parsed(value) if class_kind_of(type(value)) else value, self.inside(node)
+            )
         return same if self.is_open(node) and not node.holds(Record) else self.inside(node)
 
     def key(self, node: Node) -> Convert:
@@ -268,7 +270,7 @@ class _Writer(Walker, Policy):
         return then(rows_converter(node), if_exact(expectation(node, self), same, super().items(node)))
 
     def record(self, node: Record) -> Convert:
-        is_dict = node.sort == "typed dict"
+        is_dict = node.class_kind == "typed dict"
         read = _typed_dict_reader(node) if is_dict else fields_reader(node, omits_defaults=True)
         return record_writer(node, read, {field.name: self.of(field.node) for field in node.fields})
 
@@ -326,7 +328,7 @@ def _custom_json(node: Custom, value: object) -> bytes:
 
 def _in_model(value: object) -> object:
     """Convert a value that pydantic cannot serialize, such as an array, to built-in types."""
-    if sort_of(type(value)) == "struct":
+    if class_kind_of(type(value)) == "struct":
         return msgspec.json.decode(json_writer(node_of(type(value)))(value))
     for cls in type(value).__mro__:
         if custom_of(cls) and isinstance(node := node_of(cls), Custom):

@@ -45,7 +45,7 @@ from rpcfw._core.codec.send.rows import rows_converter
 from rpcfw._core.codec.send.serializers import serializer_of
 from rpcfw._core.codec.send.stand_ins import given_fields
 from rpcfw._core.custom_types import ArrayType
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import (
     Anything,
     Choice,
@@ -152,7 +152,7 @@ class Reducer(Walker, Policy):
         def check(value: object) -> object:
             if type(value) in expected or isinstance(value, classes):
                 return value
-            if sort_of(type(value)) and not isinstance(value, tuple) and not holds_messages(node):
+            if class_kind_of(type(value)) and not isinstance(value, tuple) and not holds_messages(node):
                 raise mismatch("a dict" if dict in expected else "a built-in value", value)
             return instance_maker(node)(value)
 
@@ -262,7 +262,7 @@ class Reducer(Walker, Policy):
                 rules |= builder.of(member, reducer) or {}
 
     def _fill_record(self, rules: Rules, node: Record, builder: Builder, *, is_stored: bool = False) -> None:
-        omits_defaults = node.sort == "struct" and node.cls.__struct_config__.omit_defaults
+        omits_defaults = node.class_kind == "struct" and node.cls.__struct_config__.omit_defaults
         needs_defaults = omits_defaults and self.purpose is not Purpose.SEND
         if (
             needs_defaults
@@ -353,7 +353,7 @@ class Reducer(Walker, Policy):
         always = [on_first_use(functools.partial(reducer.always, member)) for member, reducer in members]
 
         def reduce(value: object) -> object:
-            is_instance = sort_of(type(value))
+            is_instance = class_kind_of(type(value))
             if (place := select(value)) is not None:
                 return always[place](value) if is_instance else if_necessary[place](value)
             if is_instance or isinstance(value, dict | list | tuple):
@@ -394,7 +394,11 @@ class Reducer(Walker, Policy):
     def record(self, node: Record) -> Convert:
         """Return the function that returns the declared fields of an object as a dict or a list."""
         if not isinstance(node, Model):
-            read = functools.partial(given_fields, node) if node.sort == "typed dict" else fields_reader(node)
+            read = (
+                functools.partial(given_fields, node)
+                if node.class_kind == "typed dict"
+                else fields_reader(node)
+            )
             deep = [field for field in node.fields if self.may_change(field.node)]
             if self._runs_methods(node):
                 others = {

@@ -21,7 +21,9 @@ def fields_reader(node: Record, *, omits_defaults: bool = False) -> Convert:
     If `omits_defaults` is true, a Struct with `omit_defaults` loses the same fields as when msgspec writes it.
     """
     is_map = node.shape.layout == "map"  # an array has a value at every position
-    omits_defaults = omits_defaults and node.sort == "struct" and node.cls.__struct_config__.omit_defaults
+    omits_defaults = (
+        omits_defaults and node.class_kind == "struct" and node.cls.__struct_config__.omit_defaults
+    )
 
     def read(value: object) -> dict[str, object]:
         instance = value if isinstance(value, node.cls) else instance_maker(node)(value)
@@ -62,7 +64,7 @@ def record_writer(node: Record, read: Convert, converters: Mapping[str, Convert]
 
 def has_serializer_methods(node: Record) -> bool:
     """Return whether a class is a pydantic dataclass with a `field_serializer` or a `model_serializer`."""
-    if not isinstance(node, PydanticClass) or node.sort != "dataclass":
+    if not isinstance(node, PydanticClass) or node.class_kind != "dataclass":
         return False
     return bool(model_serializer_mode(node) or serializer_methods(node))
 

@@ -25,7 +25,7 @@ from rpcfw._core.codec.send.exact import (
     is_exact,
 )
 from rpcfw._core.codec.send.stand_ins import copy_unset, has_required_fields
-from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw._core.hints.shape import REQUIRED, class_kind_of
 from rpcfw._core.tree import Items, Model, Node, Positions, PydanticClass, Record, node_of, per_node
 from rpcfw._core.tree.classes import has_own_model_validate, reads_input
 from rpcfw._core.tree.traits import (
@@ -62,7 +62,12 @@ def rows_converter(node: Items) -> Convert:
 
 def is_flat_dataclass(node: Node) -> bool:
     """Return whether msgspec can create a dataclass from a dict on its own, without running the program's code."""
-    if not isinstance(node, Record) or node.sort != "dataclass" or node.arguments or runs_validators(node):
+    if (
+        not isinstance(node, Record)
+        or node.class_kind != "dataclass"
+        or node.arguments
+        or runs_validators(node)
+    ):
         return False
     if any(map(holds_messages, node.children)) or not has_required_fields(node):
         return False
@@ -114,10 +119,10 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
         return False
     if cls is dict:
         return True
-    if issubclass(cls, Mapping) or sort_of(cls) == "named tuple" or has_own_model_validate(item.cls):
+    if issubclass(cls, Mapping) or class_kind_of(cls) == "named tuple" or has_own_model_validate(item.cls):
         return False
     # An ORM row, or another object without declared fields.
-    if not sort_of(cls):
+    if not class_kind_of(cls):
         return item.shape.reads_attributes
     # The fields of another class are not input: they are decoded, and their defaults have not been validated.
     return not any(map(item.holds, (runs_validators, has_encoding, has_aliases)))
@@ -125,7 +130,7 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
 
 def _may_iterate(node: Node) -> bool:
     if isinstance(node, Record):
-        return node.sort == "named tuple" or node.shape.allows_extra
+        return node.class_kind == "named tuple" or node.shape.allows_extra
     return isinstance(node, Items | Positions)
 
 

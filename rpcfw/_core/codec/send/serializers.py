@@ -26,7 +26,7 @@ from rpcfw._core.codec.common.marks import as_marked_key, as_text_key
 from rpcfw._core.codec.common.walker import Walker
 from rpcfw._core.codec.send.conform import instance_maker, narrower
 from rpcfw._core.codec.send.stand_ins import as_plain_data
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import Custom, Model, Node, Reach, Record, node_of
 from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.traits import (
@@ -159,7 +159,7 @@ class _FieldNames(Walker):
         names = _names_by_alias(node) | {field.name: field.name for field in node.fields}
 
         def rename(value: object) -> object:
-            if sort_of(type(value)):
+            if class_kind_of(type(value)):
                 return value
             if isinstance(value, dict):
                 value = {key if names.get(key, key) in value else names[key]: value[key] for key in value}
@@ -193,8 +193,8 @@ class _Output(Walker):
             return self.inside(node) if holds_messages(node) else self.by_class
         if hasattr(node.cls, "__is_pydantic_dataclass__"):
             return (self._filters and self._class_writer(node.cls)) or self.by_class
-        sort = node.sort if isinstance(node, Record) else ""
-        is_walked = sort in ("typed dict", "dataclass", "struct") and not (is_special or self._filters)
+        class_kind = node.class_kind if isinstance(node, Record) else ""
+        is_walked = class_kind in ("typed dict", "dataclass", "struct") and not (is_special or self._filters)
         write = on_first_use(lambda: self._writers(node))
 
         def convert(value: object) -> object:
@@ -211,15 +211,15 @@ class _Output(Walker):
         if not isinstance(node, Record):
             return isinstance(value, node.cls)
         if self._filters:
-            return bool(sort_of(type(value))) or isinstance(value, Mapping)
-        return isinstance(value, dict) if node.sort == "typed dict" else type(value) is node.cls
+            return bool(class_kind_of(type(value))) or isinstance(value, Mapping)
+        return isinstance(value, dict) if node.class_kind == "typed dict" else type(value) is node.cls
 
     def record(self, node: Record) -> Convert:
         # As in pydantic, a dict in place of an instance skips the serializers of the class's fields.
         fields = {
             field.name: self.of(field.node)
             for field in node.fields
-            if node.sort == "typed dict" or not field.node.holds(serializers_of, Reach.OUTSIDE_CLASSES)
+            if node.class_kind == "typed dict" or not field.node.holds(serializers_of, Reach.OUTSIDE_CLASSES)
         }
         return lambda value: {
             self._key(name): fields.get(name, self.by_class)(part) for name, part in value.items()
@@ -273,7 +273,7 @@ class _WrappedOutput(_Output):
         def convert(value: object) -> object:
             if isinstance(value, dict):
                 return self.inside(inner)(value)
-            is_instance = inner.sort != "typed dict" and isinstance(value, inner.cls)
+            is_instance = inner.class_kind != "typed dict" and isinstance(value, inner.cls)
             return write(value) if is_instance else self.by_class(value)
 
         return convert

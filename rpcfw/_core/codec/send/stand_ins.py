@@ -15,7 +15,7 @@ from rpcfw._core.codec.common.errors import PlacedError, mismatch
 from rpcfw._core.codec.common.marks import without_marks
 from rpcfw._core.codec.common.packing import data_converter
 from rpcfw._core.hints import UnresolvedAnnotation
-from rpcfw._core.hints.shape import REQUIRED, sort_of
+from rpcfw._core.hints.shape import REQUIRED, class_kind_of
 from rpcfw._core.tree import Custom, Model, PydanticClass, Reach, Record, node_of, per_node
 from rpcfw._core.tree.built_ins import SCALARS
 from rpcfw._core.tree.classes import has_validators, is_secret_class, reads_input
@@ -71,7 +71,7 @@ def given_fields(node: Record, value: object) -> dict[str, object]:
     if isinstance(value, Mapping):
         given = _entries(node, value)
         may_be_empty = not value or shape.allows_extra or (shape.tag and [*value] == [shape.tag[0]])
-    elif sort_of(type(value)):
+    elif class_kind_of(type(value)):
         attributes = {field.attribute: getattr(value, field.attribute, ABSENT) for field in node.fields}
         given = {name: part for name, part in attributes.items() if part is not ABSENT}
         may_be_empty = False
@@ -104,7 +104,7 @@ def _entries(node: Record, value: Mapping[object, object]) -> dict[str, object]:
 
 def has_required_fields(node: Record) -> bool:
     """Return whether validation rejects an object that has none of the fields of a class."""
-    return node.sort != "typed dict" and any(field.default is REQUIRED for field in node.fields)
+    return node.class_kind != "typed dict" and any(field.default is REQUIRED for field in node.fields)
 
 
 def reject_unrelated(node: Record, value: object) -> None:

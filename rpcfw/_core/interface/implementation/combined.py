@@ -21,7 +21,7 @@ from rpcfw._core.interface.dependencies import Dependency, check_not_from_reques
 from rpcfw._core.interface.describer import Describer
 from rpcfw._core.interface.guards import report_skipped
 from rpcfw._core.interface.implementation.definitions import Definition, definitions_of, is_abstract
-from rpcfw._core.interface.implementation.likeness import likeness
+from rpcfw._core.interface.implementation.equivalence import equivalence_key
 from rpcfw._core.interface.implementation.merged_types import copied_type, merged_type
 from rpcfw._core.interface.markers import (
     SERVICE_ATTRIBUTE,
@@ -307,7 +307,7 @@ def _dependencies(
             if (
                 key == name
                 and not {id(one), id(other.provider)} <= named
-                and likeness(one) == likeness(other.provider)
+                and equivalence_key(one) == equivalence_key(other.provider)
             ):
                 return other
         return None
@@ -338,7 +338,7 @@ def _dependencies(
 def _report_alike(where: str, name: str, dependency: Dependency, others: Sequence[Dependency]) -> None:
     """Warn if a dependency looks like a copy of another one that also runs."""
     for other in others:
-        if likeness(other) == likeness(dependency):
+        if equivalence_key(other) == equivalence_key(dependency):
             logger.warning(
                 "%s: both %r and %r run for %r; share one provider if they are the same",
                 *(where, dependency, other, name),

@@ -23,9 +23,9 @@ from rpcfw._core.hints import (
     rebuilt,
     without_annotations,
 )
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.interface.constraints import constraints_in
-from rpcfw._core.interface.implementation.likeness import likeness
+from rpcfw._core.interface.implementation.equivalence import equivalence_key
 from rpcfw._core.interface.refusals import label
 from rpcfw._core.references import is_reference
 from rpcfw._core.tree import Choice, node_of
@@ -183,7 +183,7 @@ def _has_rules(hint: Any, depth: int = 0) -> bool:
     inner, notes = _unwrapped(hint)
     is_checked = (
         notes
-        or sort_of(inner)
+        or class_kind_of(inner)
         or isinstance(inner, enum.EnumType)
         or hasattr(inner, "__get_pydantic_core_schema__")
     )
@@ -289,9 +289,9 @@ def _without_items(hint: Any) -> Any:
 def _identity(note: Any) -> Any:
     """Return a value that is equal for two copies of an annotation, so that a repeated validator runs once."""
     if (function := getattr(note, "func", None)) is not None:
-        return type(note), likeness(function)
+        return type(note), equivalence_key(function)
     if repr(note) == object.__repr__(note):
-        return type(note), likeness(object.__getstate__(note))
+        return type(note), equivalence_key(object.__getstate__(note))
     return repr(getattr(note, "metadata", None) or note)  # the description of a `Field` does not matter
 
 

@@ -12,7 +12,7 @@ from rpcfw._core.custom_types.message_pools import TypeFinder
 from rpcfw._core.interface import ServiceSpec
 from rpcfw._protocols.grpc.server.standard_files import POOL
 from rpcfw._protocols.protobuf.descriptors import pool_of
-from rpcfw._protocols.protobuf.layout import Layout, imported_messages
+from rpcfw._protocols.protobuf.layout import ProtoFileBuilder, imported_messages
 from rpcfw._protocols.protobuf.lock import Lock, lock_path
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw._protocols.protobuf.method import proto_method
@@ -58,7 +58,9 @@ class FileIndex:
         return self._built
 
     def _pool_of(self, package: str, specs: Sequence[ServiceSpec]) -> Any:
-        layout = Layout("/".join(filter(None, ["rpcfw", package, "services.proto"])), [s.name for s in specs])
+        layout = ProtoFileBuilder(
+            "/".join(filter(None, ["rpcfw", package, "services.proto"])), [s.name for s in specs]
+        )
         for spec in specs:
             layout.add(list(spec.methods.values()), self._locks[spec.name], spec.doc)
         pool = pool_of(layout)

@@ -38,7 +38,7 @@ def _by_name(descriptor: Any, cls: Any) -> dict[str, tuple[Any, str, Any]]:
     """Return each field with its attribute and its class, by its JSON, Python and original names."""
     entries = [(field, field.name, None) for field in descriptor.fields]
     node = node_of(cls)
-    if isinstance(node, Record) and node.sort == "dataclass":
+    if isinstance(node, Record) and node.class_kind == "dataclass":
         pairs = zip(descriptor.fields, node.fields, strict=False)
         entries = [(field, own.name, next(iter(members_of(own.type)), None)) for field, own in pairs]
     aliases = {name: each for each in entries for name in (each[0].json_name, each[1])}

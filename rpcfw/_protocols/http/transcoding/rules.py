@@ -186,7 +186,7 @@ def _dataclass(declared: object) -> Record | None:
     node = node_of(declared)
     if isinstance(node, PydanticClass) or node.declared is not node.cls:
         return None
-    return node if isinstance(node, Record) and node.sort == "dataclass" else None
+    return node if isinstance(node, Record) and node.class_kind == "dataclass" else None
 
 
 def _fields(declared: Any) -> list[Parameter]:

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from rpcfw._core.codec import Encoded, MessageError
-from rpcfw._core.hints.shape import sort_of
+from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.interface import spec_of
 from rpcfw._core.method_codec import MethodCodec
 from rpcfw._core.references import current_scope
@@ -20,7 +20,7 @@ from rpcfw._protocols.dispatcher.result_error import result_error
 _Message = dict[Any, msgspec.Raw] | list[msgspec.Raw]
 
 
-class Rehearsal:
+class DryRunScope:
     """A `ReferenceScope` that checks the objects in a result without giving the peer access to them."""
 
     def __init__(self) -> None:
@@ -44,16 +44,16 @@ def remote_objects(codec: MethodCodec, found: Found, result: Any) -> Found:
     certain = [each for each in found if not _may_be_value(each[0], node)]
     if len(certain) == len(found) or is_serialized(node) or not needs_decoding(node):
         return certain
-    scope = current_scope.set(rehearsal := Rehearsal())
+    scope = current_scope.set(dry_run := DryRunScope())
     with contextlib.suppress(Exception):  # the reply reports it
         (codec.items_out or codec.result).encode(result)
     current_scope.reset(scope)
-    return [*certain, *rehearsal.found.values()]
+    return [*certain, *dry_run.found.values()]
 
 
 def _may_be_value(target: object, node: Node) -> bool:
     """Return whether an object also fits a part of a type that is sent by value. Only the encoder can tell."""
-    if node.holds(Anything) and sort_of(type(target)):
+    if node.holds(Anything) and class_kind_of(type(target)):
         return True
     return any(names.issubset(dir(target)) for names in _required_attributes(node))
 
@@ -75,7 +75,7 @@ def _outline(node: Node) -> Any:
     if node.wrapped or node.cls not in (list, dict):
         return Any
     match node.children[-1]:
-        case Record(sort="model" | "dataclass") as item if item.declared is item.cls:
+        case Record(class_kind="model" | "dataclass") as item if item.declared is item.cls:
             if not (is_serialized(item) or item.shape.is_wrapper):
                 return list[_Message] if node.cls is list else dict[Any, _Message]
     return Any
@@ -89,7 +89,7 @@ def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
         return
     plan, data = codec.items_out or codec.result, body if isinstance(body, bytes) else b"".join(body)
     data = data if codec.items_out is None else b"\x91" + data  # items are decoded in batches
-    scope = current_scope.set(Rehearsal())
+    scope = current_scope.set(DryRunScope())
     try:
         if is_whole:
             plan.decode_stored(data)

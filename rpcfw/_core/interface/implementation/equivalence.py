@@ -23,7 +23,7 @@ _KEYWORDS = ("kwargs", "kwds", "kw", "keywords", "options", "opts")
 """The usual names of a `**` parameter, whose dict stays empty."""
 
 
-def likeness(value: Any, depth: int = 6) -> Any:
+def equivalence_key(value: Any, depth: int = 6) -> Any:
     """Return data that is equal for two functions or objects that were created in the same way."""
     if type(value) is FunctionType and depth:
         code = value.__code__.replace(co_firstlineno=1, co_linetable=b"", co_flags=0)
@@ -34,16 +34,16 @@ def likeness(value: Any, depth: int = 6) -> Any:
         ]
         held += [value.__defaults__, value.__kwdefaults__]
         held += [getattr(each, "__metadata__", None) for each in annotations_of(value).values()]
-        return code, names, likeness(held, depth - 1)
+        return code, names, equivalence_key(held, depth - 1)
     if isinstance(value, list | set | dict) and not value:  # it may be filled later
         return id(value)
     if type(value) in (list, tuple, dict) and depth:
         parts = [*value, *value.values()] if type(value) is dict else cast(Any, value)
-        return [likeness(each, depth - 1) for each in parts]
+        return [equivalence_key(each, depth - 1) for each in parts]
     if type(value) is functools.partial:
-        return likeness([value.func, value.args, value.keywords or None], depth)
+        return equivalence_key([value.func, value.args, value.keywords or None], depth)
     if type(value) is MethodType:
-        return likeness([value.__func__, value.__self__], depth)
+        return equivalence_key([value.__func__, value.__self__], depth)
     if type(value) is BuiltinMethodType:
         return (value,)
     if (
@@ -51,9 +51,9 @@ def likeness(value: Any, depth: int = 6) -> Any:
         and inspect.isfunction(inspect.getattr_static(type(value), "__call__", None))
         and not isinstance(value, type)
     ):
-        return type(value), likeness(object.__getstate__(value), depth)
+        return type(value), equivalence_key(object.__getstate__(value), depth)
     if type(value) is Dependency:
-        return likeness(value.provider, depth)
+        return equivalence_key(value.provider, depth)
     return (
         (value,)
         if isinstance(
