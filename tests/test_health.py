@@ -14,9 +14,9 @@ from rpcfw.generic import services_of
 from rpcfw.grpc import Grpc
 from rpcfw.health import MAX_WATCHES, Health, Status
 from rpcfw.middleware import Bulkhead, ConcurrencyLimit
-from tests.protocols.calls.place import Place, limits, until
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.grpc.raw import Peer
+from tests.support.harness import Harness, limits, until
+from tests.support.virtual_time import now, virtual_time
 
 
 @rpcfw.service("shop.Orders")
@@ -32,8 +32,8 @@ class Stock:
 
 
 @pytest.fixture
-async def place() -> AsyncIterator[Place]:
-    place = Place("mem")
+async def place() -> AsyncIterator[Harness]:
+    place = Harness("mem")
     yield place
     await place.close()
 
@@ -44,7 +44,7 @@ async def watching(health: Health, service: str) -> tuple[AsyncIterator[Status],
     return items, [await anext(items)]
 
 
-async def test_every_server_says_how_its_services_and_all_of_them_together_do(place: Place) -> None:
+async def test_every_server_says_how_its_services_and_all_of_them_together_do(place: Harness) -> None:
     server = await place.serve(Orders(), Stock())
     health = place.connect(server).stub(Health)
     assert await health.check() is Status.SERVING
@@ -56,12 +56,12 @@ async def test_every_server_says_how_its_services_and_all_of_them_together_do(pl
     assert await health.check() is Status.SERVING
 
 
-async def test_a_server_without_services_is_well(place: Place) -> None:
+async def test_a_server_without_services_is_well(place: Harness) -> None:
     server = await place.serve()
     assert await place.connect(server).stub(Health).check() is Status.SERVING
 
 
-async def test_asking_about_a_service_that_is_not_there_names_those_that_are(place: Place) -> None:
+async def test_asking_about_a_service_that_is_not_there_names_those_that_are(place: Harness) -> None:
     server = await place.serve(Orders(), Stock())
     with pytest.raises(
         rpcfw.RpcError, match=r"unknown service 'shop\.Tea'; available services: shop\.Orders, shop\.Stock"
@@ -83,7 +83,7 @@ async def test_what_is_set_must_be_a_service_and_a_status_of_its_own() -> None:
     assert health.unhealthy() == []
 
 
-async def test_a_watch_says_how_it_is_and_each_change_once(place: Place) -> None:
+async def test_a_watch_says_how_it_is_and_each_change_once(place: Harness) -> None:
     server = await place.serve(Orders(), Stock())
     watch, seen = await watching(place.connect(server).stub(Health), "shop.Orders")
     server.health.set("shop.Stock", Status.NOT_SERVING)  # not about this one
@@ -95,7 +95,7 @@ async def test_a_watch_says_how_it_is_and_each_change_once(place: Place) -> None
     await contextlib.aclosing(watch).__aexit__(None, None, None)  # type: ignore[type-var]  # a generator
 
 
-async def test_a_watch_of_an_unknown_service_says_so_and_goes_on(place: Place) -> None:
+async def test_a_watch_of_an_unknown_service_says_so_and_goes_on(place: Harness) -> None:
     server = await place.serve(Orders())
     watch, seen = await watching(place.connect(server).stub(Health), "shop.Tea")
     assert seen == [Status.SERVICE_UNKNOWN]
@@ -105,7 +105,7 @@ async def test_a_watch_of_an_unknown_service_says_so_and_goes_on(place: Place) -
 
 @virtual_time
 async def test_a_drain_ends_watches_and_does_not_wait_for_them() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     server = await place.serve(Orders(), grace_s=30.0)
     client = place.connect(server)
     watches = [await watching(client.stub(Health), service) for service in ("", "shop.Orders", "shop.Tea")]
@@ -130,7 +130,7 @@ async def test_more_watches_than_the_limit_are_refused_and_ended_ones_make_room(
         assert [status async for status in watch] == [Status.NOT_SERVING]
 
 
-async def test_a_watch_whose_reader_goes_away_is_over_at_the_server_too(place: Place) -> None:
+async def test_a_watch_whose_reader_goes_away_is_over_at_the_server_too(place: Harness) -> None:
     server = await place.serve(Orders())
     client = place.connect(server)
 
@@ -147,7 +147,7 @@ async def test_a_watch_whose_reader_goes_away_is_over_at_the_server_too(place: P
     assert not server.health._changed
 
 
-async def test_heartbeats_name_the_unhealthy_services(place: Place) -> None:
+async def test_heartbeats_name_the_unhealthy_services(place: Harness) -> None:
     server = await place.serve(Orders(), Stock())
     client = place.connect(server)
     (channel,) = client.nodes
@@ -160,13 +160,13 @@ async def test_heartbeats_name_the_unhealthy_services(place: Place) -> None:
     assert session.peer_load["unhealthy"] == ["shop.Stock"]
 
 
-async def test_a_server_lists_its_own_services_and_not_those_every_server_has(place: Place) -> None:
+async def test_a_server_lists_its_own_services_and_not_those_every_server_has(place: Harness) -> None:
     server = await place.serve(Orders())
     assert [service.name for service in await services_of(place.connect(server))] == ["shop.Orders"]
 
 
 @pytest.mark.parametrize("is_grpc", [False, True])
-async def test_watches_use_no_call_capacity(place: Place, is_grpc: bool) -> None:
+async def test_watches_use_no_call_capacity(place: Harness, is_grpc: bool) -> None:
     middleware = [ConcurrencyLimit(1), Bulkhead(1)]
     server = await place.serve(
         Orders(), middleware=middleware, limits=limits(max_running=1), protocols=[Grpc()]

@@ -15,7 +15,7 @@ from rpcfw._server.registration import register
 from rpcfw.health import Status
 from rpcfw.probes import Probes
 from rpcfw.registry import MemoryRegistry, MemoryStore
-from tests.protocols.calls.place import QUIET, Place
+from tests.support.harness import QUIET, Harness
 
 ANYWHERE = "127.0.0.1:0"
 
@@ -27,8 +27,8 @@ class Orders:
 
 
 @pytest.fixture
-async def place() -> AsyncIterator[Place]:
-    place = Place("mem")
+async def place() -> AsyncIterator[Harness]:
+    place = Harness("mem")
     yield place
     await place.close()
 
@@ -40,7 +40,7 @@ async def ask(probes: Probes, path: str, method: str = "GET", **headers: str) ->
 
 
 @pytest.mark.both_loops
-async def test_a_server_that_serves_lives_and_is_ready(place: Place) -> None:
+async def test_a_server_that_serves_lives_and_is_ready(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert await ask(probes, "/livez") == (200, "ok\n")
@@ -52,7 +52,7 @@ async def test_a_server_that_serves_lives_and_is_ready(place: Place) -> None:
         )
 
 
-async def test_an_unhealthy_service_makes_it_unready_but_not_dead(place: Place) -> None:
+async def test_an_unhealthy_service_makes_it_unready_but_not_dead(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         server.health.set("shop.Orders", Status.NOT_SERVING)
@@ -88,7 +88,7 @@ async def test_before_it_listens_and_while_it_drains_it_lives_and_is_not_ready()
         assert (await ask(probes, "/readyz"))[0] == 503
 
 
-async def test_a_server_that_is_closed_at_once_is_not_ready_either(place: Place) -> None:
+async def test_a_server_that_is_closed_at_once_is_not_ready_either(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         await server.close()
@@ -110,7 +110,7 @@ async def test_one_that_is_to_be_registered_is_not_ready_before_it_is() -> None:
     await registry.close()
 
 
-async def test_a_loop_that_lags_does_not_live_and_the_reason_is_told(place: Place) -> None:
+async def test_a_loop_that_lags_does_not_live_and_the_reason_is_told(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes, Probes(server, ANYWHERE, max_lag_s=None) as patient:
         for asked in (probes, patient):
@@ -124,14 +124,14 @@ async def test_a_loop_that_lags_does_not_live_and_the_reason_is_told(place: Plac
         assert (await ask(probes, "/livez"))[0] == 200
 
 
-async def test_a_blocked_loop_is_measured_while_the_probes_stand(place: Place) -> None:
+async def test_a_blocked_loop_is_measured_while_the_probes_stand(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert probes._lag.measuring
     assert not probes._lag.measuring
 
 
-async def test_what_else_is_asked_is_refused_in_words(place: Place) -> None:
+async def test_what_else_is_asked_is_refused_in_words(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert await ask(probes, "/") == (404, "page not found; available pages: /livez, /healthz, /readyz\n")
@@ -139,7 +139,7 @@ async def test_what_else_is_asked_is_refused_in_words(place: Place) -> None:
         assert await ask(probes, "/livez", "HEAD") == (200, "")
 
 
-async def test_a_request_that_is_too_large_is_refused(place: Place) -> None:
+async def test_a_request_that_is_too_large_is_refused(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert (await ask(probes, f"/livez?{'x' * 9000}"))[0] == 414
@@ -147,7 +147,7 @@ async def test_a_request_that_is_too_large_is_refused(place: Place) -> None:
 
 
 @pytest.mark.both_loops
-async def test_each_connection_answers_once_and_is_closed(place: Place) -> None:
+async def test_each_connection_answers_once_and_is_closed(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         reader, writer = await connected(probes)
@@ -159,7 +159,7 @@ async def test_each_connection_answers_once_and_is_closed(place: Place) -> None:
         await writer.wait_closed()
 
 
-async def test_connections_over_the_limit_are_rejected_until_one_closes(place: Place) -> None:
+async def test_connections_over_the_limit_are_rejected_until_one_closes(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         silent = [await connected(probes) for _ in range(MAX_CONNECTIONS)]
@@ -188,7 +188,7 @@ async def test_a_silent_connection_is_closed_after_the_timeout(sent: bytes, expe
 
 
 @pytest.mark.both_loops
-async def test_shutdown_closes_silent_connections(place: Place) -> None:
+async def test_shutdown_closes_silent_connections(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         reader, writer = await connected(probes)
@@ -198,7 +198,7 @@ async def test_shutdown_closes_silent_connections(place: Place) -> None:
     writer.close()
 
 
-async def test_a_taken_port_is_reported_with_the_fix(place: Place) -> None:
+async def test_a_taken_port_is_reported_with_the_fix(place: Harness) -> None:
     server = await place.serve(Orders())
     with socket.create_server(("127.0.0.1", 0)) as taken:
         probes = Probes(server, f"127.0.0.1:{taken.getsockname()[1]}")
@@ -209,7 +209,7 @@ async def test_a_taken_port_is_reported_with_the_fix(place: Place) -> None:
 @pytest.mark.parametrize(
     "listen", ["8080", "http://127.0.0.1:8080", "127.0.0.1", "127.0.0.1:http", "", "x:1/y"]
 )
-async def test_what_is_no_host_and_port_is_refused(place: Place, listen: str) -> None:
+async def test_what_is_no_host_and_port_is_refused(place: Harness, listen: str) -> None:
     server = await place.serve(Orders())
     with pytest.raises(
         ValueError, match=r"is not a host and a port; use an address such as 127\.0\.0\.1:8080"
@@ -217,7 +217,7 @@ async def test_what_is_no_host_and_port_is_refused(place: Place, listen: str) ->
         Probes(server, listen)
 
 
-async def test_a_limit_of_no_lag_at_all_is_refused(place: Place) -> None:
+async def test_a_limit_of_no_lag_at_all_is_refused(place: Harness) -> None:
     server = await place.serve(Orders())
     with pytest.raises(ValueError, match="max_lag_s=0 must be more than 0 seconds"):
         Probes(server, ANYWHERE, max_lag_s=0)

@@ -36,12 +36,12 @@ from rpcfw.auth import JwtTokens, Login, StaticTokens, bearer_token, public, req
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import only_for
 from rpcfw.testing.memory import in_memory
-from tests.protocols.calls.rawpeer import RawPeer
 from tests.protocols.grpc.raw import GRPC, Peer, framed
 from tests.protocols.http.form_service import END as LAST_BOUNDARY
 from tests.protocols.http.form_service import MULTIPART, part
 from tests.protocols.http.raw import Connection
 from tests.protocols.mcp import raw as mcp
+from tests.support.raw_peer import RawPeer
 
 ADA, GUEST, SESSION = "token-of-ada", "token-of-a-guest", "session-of-bob"
 LONG = "x" * 200_000

@@ -16,7 +16,7 @@ import rpcfw
 from rpcfw.auth import BearerToken, Login, Token, bearer_token, refused
 from rpcfw.auth.followed_file import FollowedText
 from tests.auth.shop import ADA, BOB, Orders, served, static_login
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 METHOD = rpcfw.spec_of(Orders).methods["get"]
 START = 1_800_000_000.0

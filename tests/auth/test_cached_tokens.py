@@ -10,8 +10,8 @@ import pytest
 import rpcfw
 from rpcfw.auth import JwtTokens, Login, public, refused, requires
 from rpcfw.auth.login import _UNKNOWN
-from tests.protocols.calls.virtual import virtual_time
 from tests.seed import seeded_rng
+from tests.support.virtual_time import virtual_time
 
 SECRETS = [f"secret number {number}, which has more than 32 bytes" for number in range(2)]
 RULES = {"algorithms": ["HS256"], "issuer": None, "audience": None}

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 import rpcfw
 from rpcfw.auth import JwtTokens, Login
 from tests.auth.shop import served
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 OURS, OTHER = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
 SECRET = "a secret that is known to both sides, of 32 bytes or more"

@@ -17,7 +17,7 @@ from rpcfw.middleware import Hedge
 from rpcfw.transport import TlsTransport, default_transports
 from tests.auth.shop import ADA, BOB, Orders, static_login
 from tests.protocols.callers import CALLERS
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 from tests.transport.issue import write_certificate
 
 

@@ -20,7 +20,7 @@ from rpcfw.health import Status
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration, StaticRegistry
 from tests.cli.conftest import Rpcfw, Start
 from tests.cli.test_targets import NOBODY, enlist
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 
 @package.service("shop.Orders", version="2.1")

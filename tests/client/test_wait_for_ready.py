@@ -16,8 +16,8 @@ from rpcfw.grpc import Grpc
 from rpcfw.middleware import Broadcast
 from rpcfw.transport import MemoryTransport
 from tests.client.cluster.fleet import Desk, Fleet
-from tests.protocols.calls.place import QUIET, until
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import QUIET, until
+from tests.support.virtual_time import now, virtual_time
 
 
 @rpcfw.service("tests.Late")

@@ -19,7 +19,7 @@ import uvloop
 
 import rpcfw
 from rpcfw import Client, Code, RpcError
-from tests.protocols.calls.contract import KINDS, SUCCESS, Contract, OutOfStock, Service, Step, call, numbers
+from tests.support.contract import KINDS, SUCCESS, Contract, OutOfStock, Service, Step, call, numbers
 
 CALLERS = 64
 LARGE_BYTES = 1 << 20

@@ -25,8 +25,8 @@ from rpcfw.http import Http
 from rpcfw.telemetry import PrometheusMetrics
 from tests.fuzz.core import alive
 from tests.fuzz.http_traffic import Mirror, Protected, random_reads
-from tests.protocols.calls.place import assert_idle, limits
 from tests.protocols.native.wire.links import FakeLink
+from tests.support.harness import assert_idle, limits
 
 CONNECTIONS = 100
 QUIET_TURNS = 8

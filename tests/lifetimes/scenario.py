@@ -22,7 +22,7 @@ from tests.lifetimes.ledger import Ledger
 from tests.lifetimes.plan import plan_of
 from tests.lifetimes.services import middleware_of, service_of
 from tests.lifetimes.stepping import HANG_S, Network, SteppedLoop
-from tests.protocols.calls.place import Place, assert_idle, assert_unused, in_flight, limits
+from tests.support.harness import Harness, assert_idle, assert_unused, in_flight, limits
 
 TICK_S = 0.01
 """Long enough to start a partial batch, a hedge or a retry."""
@@ -36,7 +36,7 @@ class Scenario:
             loop,
             Ledger(),
         )
-        self.place, self.network = Place("tcp"), Network(is_slow=self.plan.stalls)
+        self.place, self.network = Harness("tcp"), Network(is_slow=self.plan.stalls)
         self.place.transports = {"tcp": self.network}  # gRPC requires this scheme; no socket is opened
         nodes = 2 if self.plan.policy in ("hedge", "forking") else 1
         self.urls = [f"tcp://127.0.0.{node + 1}:1" for node in range(nodes)]
@@ -259,7 +259,7 @@ class Scenario:
         for server in self.place.servers:
             assert_idle(server)
             self.ledger.require(not server.references, "references left", server.references)
-        if self.plan.protocol == "native":  # `Place.close` checks a gRPC client
+        if self.plan.protocol == "native":  # `Harness.close` checks a gRPC client
             assert_unused(*self.place.clients)
 
 

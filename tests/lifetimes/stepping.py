@@ -17,7 +17,7 @@ from unittest import mock
 
 from rpcfw._server.processes.pool import ProcessPool
 from rpcfw.transport import MemoryTransport
-from tests.protocols.calls.virtual import START_S
+from tests.support.virtual_time import START_S
 
 LARGE_BYTES = 8_000
 HANG_S = 60.0

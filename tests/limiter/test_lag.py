@@ -8,7 +8,7 @@ import pytest
 
 from rpcfw.limiter import LagMeter
 from rpcfw.testing import simulate
-from tests.protocols.calls.virtual import VirtualLoop, virtual_time
+from tests.support.virtual_time import VirtualLoop, virtual_time
 
 
 def block(seconds: float) -> None:

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from rpcfw.limiter import Turns
-from tests.protocols.calls.virtual import VirtualLoop, virtual_time
+from tests.support.virtual_time import VirtualLoop, virtual_time
 
 TARGET_S, INTERVAL_S = 0.01, 0.1
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import rpcfw
 from rpcfw import Call, Code, Handler, Origin, RpcError
 from rpcfw._core.call_route import CallRoute, Outcomes
-from tests.protocols.calls.virtual import now
+from tests.support.virtual_time import now
 
 Act = Callable[[Call], Awaitable[Any]]
 

@@ -12,8 +12,8 @@ from rpcfw import Code, Origin, RpcError
 from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Broadcast
 from tests.middleware.fleet import Fleet, Gone, answers, call_of, fails, hangs, outcome, told
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
 
 
 @virtual_time
@@ -122,7 +122,7 @@ async def test_a_client_of_one_endpoint_has_one_node() -> None:
         async def sizes(self) -> list[int]:
             return [1, 2]
 
-    place = Place("mem")
+    place = Harness("mem")
     server = await place.serve(Cache())
     assert await place.connect(server, middleware=[Broadcast()]).stub(Cache).sizes() == [1, 2]
     to_all: Any = place.connect(server, middleware=[Broadcast(result="all")]).stub(Cache)

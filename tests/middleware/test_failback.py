@@ -14,7 +14,7 @@ from rpcfw import Call, Code, RpcError
 from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Failback
 from tests.middleware.fleet import Fleet, answers, call_of, each, fails, hangs, outcome, refuses, told
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 arrives = answers(None)
 

@@ -15,7 +15,7 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Failsafe, Fallback
 from rpcfw.testing.memory import in_memory
 from tests.middleware.fleet import Fleet, Gone, Service, answers, call_of, fails, outcome, told
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 
 class Local:

@@ -11,7 +11,7 @@ from rpcfw import Code, RpcError
 from rpcfw._core.call_route import CallRoute
 from rpcfw.middleware import Forking
 from tests.middleware.fleet import Fleet, Gone, answers, call_of, fails, hangs, outcome
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 
 async def settled(fleet: Fleet) -> None:

@@ -13,7 +13,7 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Hedge, Retry
 from tests.middleware.fleet import Act, Fleet, Gone, answers, call_of, each, fails, hangs, outcome, told
-from tests.protocols.calls.virtual import VirtualLoop, now, virtual_time
+from tests.support.virtual_time import VirtualLoop, now, virtual_time
 
 
 def with_metadata(act: Act, **metadata: str) -> Act:

@@ -17,7 +17,7 @@ from rpcfw.middleware import IdempotencyCache, MemoryIdempotencyStore
 from rpcfw.middleware.idempotency.outcome import Outcome
 from rpcfw.middleware.idempotency.store import MARGIN_S
 from tests.middleware.fleet import Act, Fleet, Gone, answers, call_of, fails, hangs, outcome
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 
 class Link:

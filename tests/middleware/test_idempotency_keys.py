@@ -13,7 +13,7 @@ from rpcfw._core.idempotency_keys import KEY
 from rpcfw._core.metadata import pack_metadata
 from rpcfw.middleware import IdempotencyKeys
 from tests.middleware.fleet import Fleet, answers, call_of
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 
 @virtual_time

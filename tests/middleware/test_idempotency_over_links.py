@@ -14,8 +14,8 @@ from rpcfw import Client, Code, Middleware, RpcError
 from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Retry
 from rpcfw.testing import Host, Simulation, simulate
 from rpcfw.transport import MemoryTransport
-from tests.protocols.calls.place import QUIET
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import QUIET
+from tests.support.virtual_time import virtual_time
 
 IMPATIENT = rpcfw.ConnectionOptions(keepalive_s=1.0, keepalive_timeout_s=1.0)
 

@@ -31,7 +31,7 @@ from rpcfw.middleware import (
     retry,
 )
 from tests.middleware.fleet import call_of, outcome, told
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 
 class Exchange:

@@ -23,9 +23,9 @@ from rpcfw.registry.redis.errors import COMMANDS
 from rpcfw.registry.remote import StoreUnavailable
 from tests.middleware.fleet import METHODS, Gone, answers, outcome
 from tests.middleware.test_idempotency_cache import Shelf, counted, keyed
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.registry.servers import Redis, Relay, owned
 from tests.stored.test_idempotency import RECORD_1
+from tests.support.virtual_time import now, virtual_time
 
 PLACE = METHODS["place"]
 DONE = Outcome(b"\xa4done", digest=b"digest")

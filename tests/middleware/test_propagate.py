@@ -12,7 +12,7 @@ import rpcfw
 import rpcfw.blocking
 from rpcfw import Call
 from rpcfw.middleware import Propagate
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 
 @rpcfw.service("tests.Relay")

@@ -13,8 +13,8 @@ import rpcfw.blocking
 from rpcfw import Call, Code, RpcError
 from rpcfw.middleware import Failback, IdempotencyKeys, Retry, only_for
 from rpcfw.transport import MemoryTransport
-from tests.protocols.calls.place import QUIET
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import QUIET
+from tests.support.virtual_time import virtual_time
 
 
 @rpcfw.service("tests.Hello")

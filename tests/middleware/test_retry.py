@@ -14,8 +14,8 @@ from rpcfw import Call, Code, RpcError
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Retry
 from rpcfw.transport import MemoryTransport, Transport
-from tests.protocols.calls.place import QUIET
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import QUIET
+from tests.support.virtual_time import now, virtual_time
 
 DEADLINE_S = 10.0
 

@@ -13,7 +13,7 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw.limiter.budget import RetryBudget
 from rpcfw.middleware import Retry
 from tests.middleware.fleet import Act, Fleet, answers, call_of, each, fails, outcome, refuses, told
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 lost = fails(message="lost", origin=Origin.CONNECTION)
 TOO_LARGE = fails(Code.RESOURCE_EXHAUSTED, "too large", origin=Origin.LOCAL, executed=False)

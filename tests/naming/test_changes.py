@@ -18,7 +18,7 @@ from rpcfw.testing._registry.places import ORDERS, registration
 from rpcfw.testing.memory import in_memory
 from rpcfw.transport import MemoryTransport
 from tests.naming.test_server import ports, text, watching
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 
 @contextlib.asynccontextmanager

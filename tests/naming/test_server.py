@@ -18,7 +18,7 @@ from rpcfw.registry import Registration
 from rpcfw.testing._loop.virtual_clock import VirtualClock
 from rpcfw.testing._registry.places import ORDERS, STOCK, registration
 from rpcfw.testing.memory import in_memory
-from tests.protocols.calls.virtual import VirtualLoop, virtual_time
+from tests.support.virtual_time import VirtualLoop, virtual_time
 
 
 def text(port: int = 7001, **more: Any) -> str:

@@ -34,10 +34,10 @@ from rpcfw._protocols.protobuf.model_fields import varint
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.platforms import resource
-from tests.protocols.calls.rawpeer import SERVICE, RawPeer
 from tests.protocols.grpc.raw import Peer, framed
 from tests.protocols.http.raw import Connection
 from tests.protocols.mcp import raw as mcp
+from tests.support.raw_peer import SERVICE, RawPeer
 
 CAP_BYTES = 800 << 20
 MAX_MESSAGE_BYTES = 16 << 20

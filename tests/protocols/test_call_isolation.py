@@ -12,8 +12,8 @@ import pytest
 import rpcfw
 from rpcfw._protocols.native.wire.frames import REQUEST
 from rpcfw.middleware import Hedge
-from tests.protocols.calls.place import assert_idle, until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import assert_idle, until
+from tests.support.virtual_time import virtual_time
 
 pytestmark = pytest.mark.both_loops
 TENANT = contextvars.ContextVar("tenant", default="")

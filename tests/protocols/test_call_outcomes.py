@@ -24,8 +24,8 @@ from rpcfw._protocols.native.server.exchange import ServerExchange
 from rpcfw.telemetry import AccessLog, PrometheusMetrics
 from rpcfw.transport import default_transports
 from tests.protocols.callers import CALLERS, DeclaredError
-from tests.protocols.calls.place import assert_idle, assert_unused, until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import assert_idle, assert_unused, until
+from tests.support.virtual_time import virtual_time
 
 LARGE = 300_000
 

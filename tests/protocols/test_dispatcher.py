@@ -17,8 +17,8 @@ from rpcfw._protocols.native.failures import pack_failure, unpack_failure
 from rpcfw.auth import Login
 from rpcfw.errors import REDIRECT_TO
 from rpcfw.middleware import IdempotencyCache
-from tests.protocols.calls.place import limits
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import limits
+from tests.support.virtual_time import now, virtual_time
 
 
 class Interrupted(BaseException):

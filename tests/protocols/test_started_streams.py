@@ -12,8 +12,8 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import Retry
 from rpcfw.transport import default_transports
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.http.raw import request, serving
+from tests.support.virtual_time import virtual_time
 
 TRANSPORTS = default_transports()
 both = pytest.mark.parametrize("scheme", ["tcp", "grpc"])

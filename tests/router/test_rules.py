@@ -12,7 +12,7 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw.balancer import by_argument
 from rpcfw.router import ByTag, ByVersion, Canary, PreferZone
 from tests.balancer.nodes import PLAIN, FakeNode, keyed, many, names, plain
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 # ---------------------------------------------------------------------------------------------- tags
 

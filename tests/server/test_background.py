@@ -19,7 +19,7 @@ import rpcfw.http
 from rpcfw.middleware import IdempotencyCache
 from rpcfw.transport import default_transports
 from tests.protocols.callers import CALLERS
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 TRANSPORTS = default_transports()
 tenant = contextvars.ContextVar("tenant", default="")

@@ -13,7 +13,7 @@ import rpcfw
 from rpcfw import Code, InterfaceError, RpcError
 from rpcfw.testing.memory import in_memory
 from tests.protocols.callers import CALLERS, DeclaredError
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 tenant = contextvars.ContextVar("tenant", default="")
 

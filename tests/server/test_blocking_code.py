@@ -12,9 +12,9 @@ import pytest
 
 import rpcfw
 from tests.codegen.conftest import REPOSITORY, run_tool
-from tests.protocols.calls.place import QUIET
 from tests.server.computing import Computing, logged
 from tests.server.test_decorated import here
+from tests.support.harness import QUIET
 
 
 @rpcfw.service("tests.Reading")

@@ -12,8 +12,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import rpcfw
 from tests.examples.transactions.database_servers import Postgresql
-from tests.protocols.calls.place import until
 from tests.registry.servers import owned
+from tests.support.harness import until
 
 STEPS = 3
 

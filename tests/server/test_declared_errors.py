@@ -10,8 +10,8 @@ import pytest_asyncio
 
 import rpcfw
 from rpcfw import Code, RpcError
-from tests.protocols.calls.place import QUIET
 from tests.server.computing import Computing, Lost, OutOfStock, SoldOut
+from tests.support.harness import QUIET
 
 
 @rpcfw.service("tests.Store")

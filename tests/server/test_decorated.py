@@ -10,8 +10,8 @@ from typing import Any, Protocol
 import pytest
 
 import rpcfw
-from tests.protocols.calls.place import QUIET
 from tests.server.computing import Computing, logged
+from tests.support.harness import QUIET
 
 
 def unnamed(function: Any) -> Any:

@@ -22,7 +22,7 @@ from rpcfw._server import executors
 from rpcfw.middleware import around
 from rpcfw.testing import override_dependency
 from tests.protocols.callers import CALLERS
-from tests.protocols.calls.place import until
+from tests.support.harness import until
 
 tenant = contextvars.ContextVar("tenant", default="nobody")
 

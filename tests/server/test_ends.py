@@ -18,9 +18,9 @@ from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.wire.frames import GOAWAY
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.transport import TlsTransport
-from tests.protocols.calls.contract import Contract, Service, Step
-from tests.protocols.calls.place import Place, connection_of, limits
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.contract import Contract, Service, Step
+from tests.support.harness import Harness, connection_of, limits
+from tests.support.virtual_time import now, virtual_time
 
 
 @rpcfw.service("tests.Ending")
@@ -62,7 +62,7 @@ async def test_a_handler_that_closes_its_server_does_not_stop_the_end_half_way()
 
 
 async def test_any_number_of_cancelled_drains_reach_the_end() -> None:
-    place = Place("tcp")
+    place = Harness("tcp")
     service = Service()
     server = await place.serve(service, limits=rpcfw.Limits())
     stub = place.connect(server, middleware=[]).stub(Contract)
@@ -86,7 +86,7 @@ async def test_any_number_of_cancelled_drains_reach_the_end() -> None:
 
 @virtual_time
 async def test_a_drain_that_another_has_cut_short_ends_without_an_error() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service = Service()
     server = await place.serve(service)
     waiting = asyncio.create_task(place.connect(server, timeout_s=None).stub(Contract).one(Step.WAIT))
@@ -102,7 +102,7 @@ async def test_a_drain_that_another_has_cut_short_ends_without_an_error() -> Non
 
 @virtual_time
 async def test_closing_amid_a_drain_closes_at_once() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service = Service()
     server = await place.serve(service)
     waiting = asyncio.create_task(place.connect(server, timeout_s=None).stub(Contract).one(Step.WAIT))
@@ -151,7 +151,7 @@ async def test_a_client_amid_its_tls_handshake_is_not_served_once_the_server_has
 def test_a_client_that_was_asked_to_go_and_stays_is_cut_off_when_its_last_call_has_ended(reason: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         service = Service()
         most = limits(idle_s=50) if reason == "idle" else limits(max_age_s=50)
         server = await place.serve(service, limits=most)

@@ -12,7 +12,7 @@ import pytest
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.middleware import IdempotencyCache, IdempotencyKeys
-from tests.protocols.calls.place import QUIET, Place, until
+from tests.support.harness import QUIET, Harness, until
 
 PATIENCE_S = 20
 
@@ -82,7 +82,7 @@ async def first_error(stub: Any, where: str, what: str) -> RpcError:
 async def test_whatever_a_handler_raises_ends_its_call_and_not_the_server(
     where: str, remembering: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = Place("tcp")
+    place = Harness("tcp")
     server = await place.serve(Leaving(), middleware=[IdempotencyCache()] if remembering else [])
     client = place.connect(server, middleware=[IdempotencyKeys()] if remembering else [], timeout_s=None)
     stub: Any = client.stub(Leaving)

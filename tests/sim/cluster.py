@@ -25,7 +25,7 @@ from rpcfw.registry import MemoryRegistry, MemoryStore
 from rpcfw.testing._faults.schedule import Fault, Kind, Schedule, random_schedule
 from rpcfw.testing._network.conditions import Conditions, Latency
 from rpcfw.testing._simulation import SCENARIO, Simulation
-from tests.protocols.calls.place import QUIET, assert_idle, assert_unused
+from tests.support.harness import QUIET, assert_idle, assert_unused
 
 HEARTBEAT_S, MISSES = 1.5, 3
 DETECTED_S = HEARTBEAT_S * MISSES

@@ -35,7 +35,7 @@ from tests.protocols.calls import (
     test_versions,
 )
 from tests.protocols.calls.conftest import Served
-from tests.protocols.calls.contract import (
+from tests.support.contract import (
     KINDS,
     OUT_OF_STOCK,
     SUCCESS,
@@ -45,7 +45,7 @@ from tests.protocols.calls.contract import (
     Step,
     call,
 )
-from tests.protocols.calls.place import QUIET, Place, assert_idle, assert_unused
+from tests.support.harness import QUIET, Harness, assert_idle, assert_unused
 
 SHARE = 5
 """How many tests of the other suites a seed plays."""
@@ -74,7 +74,7 @@ IN_ORDER = {
 Case = Callable[[Simulation], Awaitable[None]]
 
 
-class SimPlace(Place):
+class SimPlace(Harness):
     """Servers on one host, clients on the scenario's."""
 
     def __init__(self, simulation: Simulation) -> None:

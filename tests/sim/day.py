@@ -26,8 +26,8 @@ from rpcfw.testing._loop.tasks import SimTask
 from rpcfw.testing._network.link import SimLink
 from rpcfw.testing._network.tcp import TcpSocket
 from rpcfw.testing._simulation import SCENARIO, Simulation
-from tests.protocols.calls.contract import KINDS, SUCCESS, Contract, OutOfStock, Service, Step, call
-from tests.protocols.calls.place import QUIET, assert_idle, assert_unused, in_flight
+from tests.support.contract import KINDS, SUCCESS, Contract, OutOfStock, Service, Step, call
+from tests.support.harness import QUIET, assert_idle, assert_unused, in_flight
 
 HOUR_S = 3600.0
 HOURS = 24

@@ -16,7 +16,7 @@ from rpcfw import ConnectionOptions, Server
 from rpcfw.testing._faults.schedule import Kind, Schedule, random_schedule
 from rpcfw.testing._network.conditions import Conditions, Latency
 from rpcfw.testing._simulation import Simulation
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 CLIENT, SERVER = "client", "s1"
 KEEPALIVE_S, KEEPALIVE_TIMEOUT_S = 15.0, 5.0

@@ -13,12 +13,12 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry
 
 from rpcfw.telemetry import PrometheusMetrics
-from tests.protocols.calls.place import Place
+from tests.support.harness import Harness
 
 
 @pytest_asyncio.fixture
-async def place() -> AsyncIterator[Place]:
-    place = Place("mem")
+async def place() -> AsyncIterator[Harness]:
+    place = Harness("mem")
     yield place
     await place.close()
 

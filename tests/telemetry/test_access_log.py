@@ -16,8 +16,8 @@ import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw._core.observers.observer import ObservedCall, RefusedRequest, Side
 from rpcfw.telemetry import AccessLog, JsonFormatter, PrometheusMetrics, Tracing
-from tests.protocols.calls.place import Place
 from tests.seed import seeded_rng
+from tests.support.harness import Harness
 from tests.telemetry.conftest import Spans
 
 SECRET = "4111-1111"
@@ -53,7 +53,7 @@ def told(lines: pytest.LogCaptureFixture, logger: str = "rpcfw.access") -> list[
 
 
 async def test_a_record_has_the_facts_of_its_call_and_no_values(
-    place: Place, spans: Spans, lines: pytest.LogCaptureFixture
+    place: Harness, spans: Spans, lines: pytest.LogCaptureFixture
 ) -> None:
     log = AccessLog(metadata=["request-id"])
     client = place.connect(await place.serve(Payments(), observers=[log, Tracing(spans.provider)]))
@@ -79,7 +79,7 @@ async def test_a_record_has_the_facts_of_its_call_and_no_values(
 
 
 async def test_errors_and_slow_calls_are_logged_whatever_the_sampling(
-    place: Place, lines: pytest.LogCaptureFixture
+    place: Harness, lines: pytest.LogCaptureFixture
 ) -> None:
     log = AccessLog(sample_ratio=0.0, slow_s=1.0)
     payments = place.connect(await place.serve(Payments(), observers=[log])).stub(Payments)
@@ -97,7 +97,7 @@ async def test_errors_and_slow_calls_are_logged_whatever_the_sampling(
 
 @pytest.mark.parametrize("beside", [[], [PrometheusMetrics]], ids=["alone", "beside metrics"])
 async def test_a_failed_call_has_the_same_record_whatever_the_sampling(
-    place: Place, lines: pytest.LogCaptureFixture, beside: list[Callable[[], rpcfw.Observer]]
+    place: Harness, lines: pytest.LogCaptureFixture, beside: list[Callable[[], rpcfw.Observer]]
 ) -> None:
     found = []
     for ratio in (1.0, 0.0):
@@ -124,7 +124,7 @@ async def test_a_failed_call_has_the_same_record_whatever_the_sampling(
 
 
 async def test_the_share_of_calls_that_succeed_is_logged(
-    place: Place, lines: pytest.LogCaptureFixture
+    place: Harness, lines: pytest.LogCaptureFixture
 ) -> None:
     log = AccessLog(sample_ratio=0.25)
     payments = place.connect(await place.serve(Payments(), observers=[log])).stub(Payments)
@@ -149,7 +149,7 @@ def test_what_strangers_write_stays_within_its_line(caplog: pytest.LogCaptureFix
 
 
 async def test_the_callers_trace_is_told_where_nobody_traces(
-    place: Place, lines: pytest.LogCaptureFixture
+    place: Harness, lines: pytest.LogCaptureFixture
 ) -> None:
     client = place.connect(await place.serve(Payments(), observers=[AccessLog()]))
     traceparent = f"00-{7:032x}-{8:016x}-01"
@@ -213,7 +213,7 @@ def test_records_equal_those_of_logger_log(added: str | None) -> None:
 
 @pytest.mark.parametrize("name", ["pay", "wait"])
 async def test_the_compiled_core_reports_calls_like_the_dispatcher(
-    place: Place, lines: pytest.LogCaptureFixture, name: str
+    place: Harness, lines: pytest.LogCaptureFixture, name: str
 ) -> None:
     for others in ([], [rpcfw.Observer()]):  # with two observers, the dispatcher runs each call
         server = await place.serve(Payments(), observers=[AccessLog(), *others])

@@ -17,8 +17,8 @@ import pytest
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.telemetry import MetricsPage
-from tests.protocols.calls.place import Place
 from tests.registry.servers import RealServer
+from tests.support.harness import Harness
 from tests.telemetry.conftest import Metrics
 
 DASHBOARD = Path(__file__).parents[2] / "docs/operations/grafana-dashboard.json"
@@ -97,7 +97,7 @@ async def _numbers() -> AsyncIterator[int]:
 
 
 @pytest.mark.integration
-async def test_every_query_of_the_dashboard_finds_something(place: Place, metrics: Metrics) -> None:
+async def test_every_query_of_the_dashboard_finds_something(place: Harness, metrics: Metrics) -> None:
     servers = [await place.serve(Orders(), observers=[metrics]) for _ in range(2)]
     client = place.connect(*servers, observers=[metrics])
     orders = client.stub(Orders)

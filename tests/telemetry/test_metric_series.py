@@ -15,7 +15,7 @@ import rpcfw
 from rpcfw._core.observers.observer import RefusedRequest
 from rpcfw.telemetry import AccessLog, OpenTelemetryMetrics, PrometheusMetrics
 from rpcfw.testing._loop.virtual_clock import VirtualClock
-from tests.protocols.calls.place import Place
+from tests.support.harness import Harness
 from tests.telemetry.conftest import Metrics
 
 
@@ -61,7 +61,7 @@ def test_existing_process_metrics_are_not_duplicated(auto_describe: bool, existi
 
 @pytest.mark.parametrize("rejected_first", [False, True])
 async def test_declared_errors_are_counted_by_class_and_apart_from_crashes(
-    place: Place, metrics: Metrics, caplog: pytest.LogCaptureFixture, rejected_first: bool
+    place: Harness, metrics: Metrics, caplog: pytest.LogCaptureFixture, rejected_first: bool
 ) -> None:
     caplog.set_level(logging.INFO, "rpcfw.access")
     if rejected_first:
@@ -89,7 +89,7 @@ async def test_declared_errors_are_counted_by_class_and_apart_from_crashes(
 async def test_durations_are_counted_in_the_configured_buckets(
     virtual_clock: VirtualClock, metrics: Metrics
 ) -> None:
-    place, exported = Place("mem"), OpenTelemetryMetrics(buckets_s=[0.001, 0.003, 1])
+    place, exported = Harness("mem"), OpenTelemetryMetrics(buckets_s=[0.001, 0.003, 1])
     server = await place.serve(Orders(), observers=[metrics])
     PrometheusMetrics(metrics.registry, buckets_s=[0.001, 0.003, 1, math.inf])
     orders = place.connect(server, observers=[exported]).stub(Orders)
@@ -105,7 +105,7 @@ async def test_durations_are_counted_in_the_configured_buckets(
     await place.close()
 
 
-async def test_buckets_that_are_in_use_cannot_be_changed(place: Place, metrics: Metrics) -> None:
+async def test_buckets_that_are_in_use_cannot_be_changed(place: Harness, metrics: Metrics) -> None:
     await place.connect(await place.serve(Orders(), observers=[metrics])).stub(Orders).take(0)
     configured = PrometheusMetrics(CollectorRegistry(), buckets_s=[2])
     PrometheusMetrics(configured.registry, buckets_s=[2.0])

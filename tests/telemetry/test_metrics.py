@@ -14,7 +14,7 @@ import rpcfw
 from rpcfw import ClusterOptions, Code, RpcError, ServiceError
 from rpcfw._core.observers.observer import RefusedRequest
 from rpcfw.telemetry import OpenTelemetryMetrics, PrometheusMetrics, Tracing
-from tests.protocols.calls.place import Place, limits, until
+from tests.support.harness import Harness, limits, until
 from tests.telemetry.conftest import Metrics, Spans
 
 
@@ -54,7 +54,7 @@ class Orders:
 
 
 async def test_a_call_has_the_names_units_and_labels_of_the_conventions(
-    place: Place, metrics: Metrics
+    place: Harness, metrics: Metrics
 ) -> None:
     server = await place.serve(Orders(), observers=[metrics])
     client = place.connect(server, observers=[metrics])
@@ -94,7 +94,7 @@ async def test_a_call_has_the_names_units_and_labels_of_the_conventions(
 
 
 async def test_a_declared_error_is_the_callers_and_no_fault_of_the_server(
-    place: Place, metrics: Metrics
+    place: Harness, metrics: Metrics
 ) -> None:
     client = place.connect(await place.serve(Orders(), observers=[metrics]), observers=[metrics])
     with pytest.raises(SoldOut):
@@ -109,7 +109,7 @@ async def test_a_declared_error_is_the_callers_and_no_fault_of_the_server(
 
 
 async def test_what_is_refused_before_its_handler_counts_and_strangers_make_no_labels(
-    place: Place, metrics: Metrics
+    place: Harness, metrics: Metrics
 ) -> None:
     orders = Orders()
     server = await place.serve(orders, observers=[metrics], limits=limits(max_running=1))
@@ -132,7 +132,7 @@ async def test_what_is_refused_before_its_handler_counts_and_strangers_make_no_l
 
 
 async def test_a_call_that_a_login_stops_is_refused_and_one_that_its_handler_refuses_is_not(
-    place: Place, metrics: Metrics
+    place: Harness, metrics: Metrics
 ) -> None:
     def login(handler: rpcfw.Handler) -> rpcfw.Handler:
         async def check(call: rpcfw.Call) -> object:
@@ -152,7 +152,7 @@ async def test_a_call_that_a_login_stops_is_refused_and_one_that_its_handler_ref
     assert (labels["rpc_method"], labels["rpc_status_code"]) == ("shop.Orders/get", "UNAUTHENTICATED")
 
 
-async def test_calls_and_streams_in_progress_count_already(place: Place, metrics: Metrics) -> None:
+async def test_calls_and_streams_in_progress_count_already(place: Harness, metrics: Metrics) -> None:
     orders = Orders()
     client = place.connect(await place.serve(orders, observers=[metrics]), observers=[metrics])
     reading = client.stub(Orders).ticks(5)
@@ -168,7 +168,7 @@ async def test_calls_and_streams_in_progress_count_already(place: Place, metrics
         assert metrics.value(f"rpcfw_{side}_items_{name}_total", rpc_method="shop.Orders/ticks") == 5
 
 
-async def test_metrics_of_one_registry_count_each_call_once(place: Place, metrics: Metrics) -> None:
+async def test_metrics_of_one_registry_count_each_call_once(place: Harness, metrics: Metrics) -> None:
     further = PrometheusMetrics(metrics.registry)
     client = place.connect(await place.serve(Orders(), observers=[metrics, further]))
     await client.stub(Orders).get(1)
@@ -178,7 +178,7 @@ async def test_metrics_of_one_registry_count_each_call_once(place: Place, metric
 
 @pytest.mark.usefixtures("small_heap")
 async def test_a_client_of_several_nodes_tells_of_them_and_its_counters_never_fall(
-    place: Place, metrics: Metrics
+    place: Harness, metrics: Metrics
 ) -> None:
     servers = [await place.serve(Orders(), observers=[metrics]) for _ in range(2)]
     client = place.connect(*servers, observers=[metrics], cluster=ClusterOptions())
@@ -197,7 +197,7 @@ async def test_a_client_of_several_nodes_tells_of_them_and_its_counters_never_fa
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_the_process_and_the_servers_limits_are_told(place: Place, metrics: Metrics) -> None:
+async def test_the_process_and_the_servers_limits_are_told(place: Harness, metrics: Metrics) -> None:
     server = await place.serve(Orders(), observers=[metrics], limits=limits(max_running=7))
     await place.connect(server).stub(Orders).get(1)
     gc.collect()
@@ -209,7 +209,7 @@ async def test_the_process_and_the_servers_limits_are_told(place: Place, metrics
     await until(lambda: metrics.value("rpcfw_event_loop_lag_seconds_count"))
 
 
-async def test_opentelemetry_reads_the_same_by_its_own_names(place: Place) -> None:
+async def test_opentelemetry_reads_the_same_by_its_own_names(place: Harness) -> None:
     metrics = OpenTelemetryMetrics()
     reader = InMemoryMetricReader(metric_producers=[metrics])
     provider = MeterProvider([reader])
@@ -235,7 +235,7 @@ async def test_opentelemetry_reads_the_same_by_its_own_names(place: Place) -> No
 
 
 @pytest.mark.both_loops
-async def test_what_is_counted_quickly_is_what_observers_are_told(place: Place, metrics: Metrics) -> None:
+async def test_what_is_counted_quickly_is_what_observers_are_told(place: Harness, metrics: Metrics) -> None:
     told = Metrics()
     full = [told, rpcfw.Observer()]  # beside one that wants to be told of each call, nothing is quick
     for observers in ([metrics], full):
@@ -268,7 +268,7 @@ async def test_what_is_counted_quickly_is_what_observers_are_told(place: Place, 
 @pytest.mark.both_loops
 @pytest.mark.parametrize("traced", [None, 0, 0.5, 1])
 async def test_a_client_counts_each_call_once_whatever_becomes_of_it(
-    place: Place, metrics: Metrics, spans: Spans, traced: float | None
+    place: Harness, metrics: Metrics, spans: Spans, traced: float | None
 ) -> None:
     tracing = [] if traced is None else [Tracing(spans.provider, sample_ratio=traced)]
     service = Orders()

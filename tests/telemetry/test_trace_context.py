@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON, ParentBased,
 import rpcfw
 from rpcfw.middleware import Propagate
 from rpcfw.telemetry import JsonFormatter, Tracing
-from tests.protocols.calls.place import Place
+from tests.support.harness import Harness
 from tests.telemetry.conftest import Spans
 
 TRACE, SPAN = "ab" * 16, "cd" * 8
@@ -74,7 +74,9 @@ class SpreadIds(RandomIdGenerator):
 
 @pytest.mark.parametrize("side", ["client", "server"])
 @pytest.mark.parametrize("ratio", [None, 0.0])
-async def test_each_unsampled_call_has_its_own_trace_id(place: Place, side: str, ratio: float | None) -> None:
+async def test_each_unsampled_call_has_its_own_trace_id(
+    place: Harness, side: str, ratio: float | None
+) -> None:
     ids = SpreadIds()
     spans = Spans(sampler=ParentBased(TraceIdRatioBased(0.01)), id_generator=ids)
     tracing = [Tracing(spans.provider, sample_ratio=ratio)]
@@ -85,7 +87,7 @@ async def test_each_unsampled_call_has_its_own_trace_id(place: Place, side: str,
     assert logged == ids.generated
 
 
-async def test_services_with_the_same_ratio_keep_the_same_traces(place: Place) -> None:
+async def test_services_with_the_same_ratio_keep_the_same_traces(place: Harness) -> None:
     ids = SpreadIds()
     caller = Spans(sampler=ParentBased(TraceIdRatioBased(0.25)), id_generator=ids)
     callee = Spans(sampler=TraceIdRatioBased(0.25))
@@ -100,7 +102,7 @@ async def test_services_with_the_same_ratio_keep_the_same_traces(place: Place) -
         assert {span.context.trace_id for span in spans.ended()} == expected
 
 
-async def test_an_invalid_traceparent_starts_a_new_trace(place: Place, spans: Spans) -> None:
+async def test_an_invalid_traceparent_starts_a_new_trace(place: Harness, spans: Spans) -> None:
     probe = place.connect(await place.serve(Probe(), observers=[Tracing(spans.provider)])).stub(Probe)
     logged = [
         await rpcfw.with_options(probe, metadata={"traceparent": value}).logged_trace() for value in INVALID
@@ -111,7 +113,7 @@ async def test_an_invalid_traceparent_starts_a_new_trace(place: Place, spans: Sp
     assert all(span.parent is None for span in spans.ended())
 
 
-async def test_without_tracing_only_a_valid_traceparent_is_logged(place: Place) -> None:
+async def test_without_tracing_only_a_valid_traceparent_is_logged(place: Harness) -> None:
     probe = place.connect(await place.serve(Probe())).stub(Probe)
     for value in INVALID:
         assert await rpcfw.with_options(probe, metadata={"traceparent": value}).logged_trace() == ""
@@ -119,7 +121,9 @@ async def test_without_tracing_only_a_valid_traceparent_is_logged(place: Place) 
         assert await rpcfw.with_options(probe, metadata={"traceparent": value}).logged_trace() == TRACE
 
 
-async def test_the_tracestate_of_an_invalid_traceparent_is_not_forwarded(place: Place, spans: Spans) -> None:
+async def test_the_tracestate_of_an_invalid_traceparent_is_not_forwarded(
+    place: Harness, spans: Spans
+) -> None:
     tracing = [Tracing(spans.provider)]
     forward = Propagate("traceparent", "tracestate")
     last = place.connect(await place.serve(Probe()), observers=tracing, middleware=[forward])
@@ -128,14 +132,14 @@ async def test_the_tracestate_of_an_invalid_traceparent_is_not_forwarded(place: 
     assert list(await rpcfw.with_options(probe, metadata=sent).metadata()) == ["traceparent"]
 
 
-async def test_the_random_flag_of_an_unsampled_trace_is_forwarded(place: Place, spans: Spans) -> None:
+async def test_the_random_flag_of_an_unsampled_trace_is_forwarded(place: Harness, spans: Spans) -> None:
     tracing = [Tracing(spans.provider)]
     probe = place.connect(await place.serve(Probe()), observers=tracing).stub(Probe)
     with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 8, True, trace.TraceFlags(2)))):
         assert (await probe.metadata())["traceparent"].endswith("-02")
 
 
-async def test_the_sampler_decides_about_an_unsampled_parent(place: Place) -> None:
+async def test_the_sampler_decides_about_an_unsampled_parent(place: Harness) -> None:
     spans = Spans(sampler=ParentBased(ALWAYS_OFF, remote_parent_not_sampled=ALWAYS_ON))
     probe = place.connect(await place.serve(Probe(), observers=[Tracing(spans.provider)])).stub(Probe)
     await rpcfw.with_options(probe, metadata={"traceparent": f"00-{TRACE}-{SPAN}-00"}).logged_trace()
@@ -144,7 +148,7 @@ async def test_the_sampler_decides_about_an_unsampled_parent(place: Place) -> No
 
 
 async def test_a_global_propagator_that_is_set_after_the_first_call_is_used(
-    place: Place, spans: Spans
+    place: Harness, spans: Spans
 ) -> None:
     probe = place.connect(await place.serve(Probe()), observers=[Tracing(spans.provider)]).stub(Probe)
     assert "traceparent" in await probe.metadata()
@@ -157,7 +161,7 @@ async def test_a_global_propagator_that_is_set_after_the_first_call_is_used(
 
 
 async def test_a_stream_sees_baggage_and_may_be_closed_by_another_task(
-    place: Place, spans: Spans, caplog: pytest.LogCaptureFixture
+    place: Harness, spans: Spans, caplog: pytest.LogCaptureFixture
 ) -> None:
     tracing = [Tracing(spans.provider)]
     probe = place.connect(await place.serve(Probe(), observers=tracing), observers=tracing).stub(Probe)
@@ -171,7 +175,7 @@ async def test_a_stream_sees_baggage_and_may_be_closed_by_another_task(
     assert [tenant async for tenant in probe.tenants()] == ["None", "None"]
 
 
-async def test_spans_name_a_declared_error(place: Place, spans: Spans) -> None:
+async def test_spans_name_a_declared_error(place: Harness, spans: Spans) -> None:
     tracing = [Tracing(spans.provider)]
     probe = place.connect(await place.serve(Probe(), observers=tracing), observers=tracing).stub(Probe)
     with pytest.raises(SoldOut):

@@ -18,7 +18,7 @@ from rpcfw import Code, RpcError
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import Tracing
 from rpcfw.testing._loop.virtual_clock import VirtualClock
-from tests.protocols.calls.place import Place
+from tests.support.harness import Harness
 from tests.telemetry.conftest import Spans
 
 
@@ -69,7 +69,7 @@ PROVIDERS: list[trace.TracerProvider] = []
 class Traced:
     """Servers and clients that are traced."""
 
-    def __init__(self, place: Place, spans: Spans, **options: Any) -> None:
+    def __init__(self, place: Harness, spans: Spans, **options: Any) -> None:
         self.place = place
         self.observers: list[rpcfw.Observer] = [Tracing(spans.provider, **options)]
 
@@ -83,7 +83,7 @@ class Traced:
 async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
     virtual_clock: VirtualClock,
 ) -> None:
-    place, spans = Place("mem"), Spans(resource=Resource({}))  # the default resource starts threads
+    place, spans = Harness("mem"), Spans(resource=Resource({}))  # the default resource starts threads
     traced = Traced(place, spans)
     fourth = [await traced.serve(Hop()), await traced.serve(Hop())]
     third = await traced.serve(Hop(traced.connect(*fourth, middleware=[Hedge(after_s=0.0)]), failures=1))
@@ -116,7 +116,7 @@ async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
     await place.close()
 
 
-async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Place, spans: Spans) -> None:
+async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Harness, spans: Spans) -> None:
     traced = Traced(place, spans)
     client = traced.connect(await traced.serve(Hop()))
     with pytest.raises(RpcError):
@@ -138,7 +138,7 @@ async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Pla
 async def test_the_spans_of_calls_are_the_same_beside_an_observer_that_is_told_of_each_attempt(
     virtual_clock: VirtualClock,
 ) -> None:
-    place = Place("mem")
+    place = Harness("mem")
 
     async def outcomes(*others: rpcfw.Observer) -> list[dict[str, Any]]:
         spans, hop = Spans(resource=Resource({})), Hop()  # the default resource starts threads
@@ -175,7 +175,7 @@ async def test_the_spans_of_calls_are_the_same_beside_an_observer_that_is_told_o
     await place.close()
 
 
-async def test_a_callers_mistake_is_an_error_of_its_spans_alone(place: Place, spans: Spans) -> None:
+async def test_a_callers_mistake_is_an_error_of_its_spans_alone(place: Harness, spans: Spans) -> None:
     traced = Traced(place, spans)
     client = traced.connect(await traced.serve(Hop()))
     with pytest.raises(RpcError):
@@ -189,7 +189,7 @@ async def test_a_callers_mistake_is_an_error_of_its_spans_alone(place: Place, sp
 
 
 async def test_spans_of_a_handler_are_below_that_of_its_call_also_in_a_thread(
-    place: Place, spans: Spans
+    place: Harness, spans: Spans
 ) -> None:
     traced = Traced(place, spans)
     PROVIDERS.append(spans.provider)
@@ -204,7 +204,7 @@ async def test_spans_of_a_handler_are_below_that_of_its_call_also_in_a_thread(
     ]
 
 
-async def test_the_span_of_a_stream_lasts_until_its_end(place: Place, spans: Spans) -> None:
+async def test_the_span_of_a_stream_lasts_until_its_end(place: Harness, spans: Spans) -> None:
     traced = Traced(place, spans)
     reading = traced.connect(await traced.serve(Hop())).stub(Hop).items(3)
     assert await anext(reading) == 0
@@ -217,7 +217,7 @@ async def test_the_span_of_a_stream_lasts_until_its_end(place: Place, spans: Spa
 @pytest.mark.parametrize("others", [[], [rpcfw.Observer()]], ids=["alone", "beside others"])
 @pytest.mark.parametrize("ratio", [None, 0.0])
 async def test_a_trace_that_is_not_sampled_stays_so_over_all_hops(
-    place: Place, ratio: float | None, others: list[rpcfw.Observer]
+    place: Harness, ratio: float | None, others: list[rpcfw.Observer]
 ) -> None:
     nothing = Spans(sampler=ParentBased(ALWAYS_OFF if ratio is None else ALWAYS_ON))
     everything = Spans()  # a server that samples all traces that begin there
@@ -241,7 +241,7 @@ async def test_a_trace_that_is_not_sampled_stays_so_over_all_hops(
 
 
 @pytest.mark.parametrize("sampler", [ParentBased(ALWAYS_ON), ParentBased(ALWAYS_OFF)], ids=["sampled", "not"])
-async def test_baggage_and_tracestate_travel_with_every_trace(place: Place, sampler: Sampler) -> None:
+async def test_baggage_and_tracestate_travel_with_every_trace(place: Harness, sampler: Sampler) -> None:
     spans = Spans(sampler=sampler)
     traced = Traced(place, spans)
     last = Hop()
@@ -258,7 +258,7 @@ async def test_baggage_and_tracestate_travel_with_every_trace(place: Place, samp
     assert last.metadata[0]["traceparent"].startswith(f"00-{7:032x}-")
 
 
-async def test_a_sampler_that_does_not_follow_its_parent_is_asked(place: Place) -> None:
+async def test_a_sampler_that_does_not_follow_its_parent_is_asked(place: Harness) -> None:
     spans = Spans(sampler=ALWAYS_ON)
     quiet = Traced(place, Spans(), sample_ratio=0.0)
     await quiet.connect(await Traced(place, spans).serve(Hop())).stub(Hop).go()
@@ -267,7 +267,7 @@ async def test_a_sampler_that_does_not_follow_its_parent_is_asked(place: Place) 
 
 
 async def test_the_share_of_the_usual_sampler_holds_and_a_sampled_call_is_so_on_all_hops(
-    place: Place,
+    place: Harness,
 ) -> None:
     spans = Spans(sampler=ParentBased(TraceIdRatioBased(0.25)))
     traced = Traced(place, spans)
@@ -282,7 +282,7 @@ async def test_the_share_of_the_usual_sampler_holds_and_a_sampled_call_is_so_on_
 
 
 async def test_a_server_traces_the_sampled_ones_among_calls_that_return_wait_and_fail(
-    place: Place, spans: Spans
+    place: Harness, spans: Spans
 ) -> None:
     stub = place.connect(await Traced(place, spans).serve(Hop())).stub(Hop)
     known = [f"00-{7:032x}-{number:016x}-{number % 2:02x}" for number in range(1, 5)]
@@ -303,7 +303,7 @@ async def test_a_server_traces_the_sampled_ones_among_calls_that_return_wait_and
     }
 
 
-async def test_sample_ratio_applies_to_new_traces_only(place: Place) -> None:
+async def test_sample_ratio_applies_to_new_traces_only(place: Harness) -> None:
     spans = Spans()
     tracing = Tracing(spans.provider, sample_ratio=0.2)
     server = await place.serve(Hop())
@@ -317,7 +317,7 @@ async def test_sample_ratio_applies_to_new_traces_only(place: Place) -> None:
     assert sum(span.context.trace_id == 7 for span in spans.ended()) == 10
 
 
-async def test_without_an_sdk_the_callers_trace_is_passed_on(place: Place) -> None:
+async def test_without_an_sdk_the_callers_trace_is_passed_on(place: Harness) -> None:
     tracing = Tracing(trace.NoOpTracerProvider())
     last = Hop()
     middle = Hop(place.connect(await place.serve(last, observers=[tracing]), observers=[tracing]))

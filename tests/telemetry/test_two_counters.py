@@ -12,8 +12,8 @@ import pytest
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.telemetry import Statistics, statistics
-from tests.protocols.calls.place import Place
 from tests.seed import seeded_rng
+from tests.support.harness import Harness
 from tests.telemetry.conftest import Metrics
 
 TOKEN = "0123456789abcdef"
@@ -39,7 +39,7 @@ class Mixed:
         yield 1
 
 
-async def counted(place: Place, order: str, seed: float, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+async def counted(place: Harness, order: str, seed: float, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Make generated calls, and return the counts of the observers whose initials are in `order`."""
     monkeypatch.setattr(statistics, "_outgoing", statistics._Outcomes(rpcfw.Side.CLIENT))
     rng, metrics = random.Random(seed), Metrics()
@@ -73,7 +73,7 @@ async def counted(place: Place, order: str, seed: float, monkeypatch: pytest.Mon
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("order", ["ps", "sp"])
 async def test_each_counter_sees_every_call(
-    place: Place, order: str, monkeypatch: pytest.MonkeyPatch
+    place: Harness, order: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seed = seeded_rng().random()
     together = await counted(place, order, seed, monkeypatch)

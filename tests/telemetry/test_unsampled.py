@@ -38,8 +38,8 @@ from rpcfw.limiter import RetryBudget
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import Tracing
 from rpcfw.telemetry.unsampled import follows_parent
-from tests.protocols.calls.place import Place
 from tests.seed import seeded_rng
+from tests.support.harness import Harness
 from tests.telemetry.conftest import Metrics, Spans
 
 
@@ -133,7 +133,7 @@ def ambient(rng: random.Random) -> context.Context:
 
 
 async def run(
-    place: Place, make: Callable[[Spans], Tracing], sampler: Sampler, side: str, seed: float
+    place: Harness, make: Callable[[Spans], Tracing], sampler: Sampler, side: str, seed: float
 ) -> Any:
     """Make generated calls, and return everything that tracing has an effect on."""
     rng, spans = random.Random(seed), Spans(sampler=sampler, id_generator=SeededIds(), resource=Resource({}))
@@ -162,7 +162,7 @@ async def run(
     ("sampler", "ratio"), [*itertools.product(SAMPLERS, [0.3]), ("default", None), ("ratio", None)]
 )
 async def test_shortcuts_agree_with_opentelemetry(
-    place: Place, monkeypatch: pytest.MonkeyPatch, sampler: str, ratio: float | None, side: str
+    place: Harness, monkeypatch: pytest.MonkeyPatch, sampler: str, ratio: float | None, side: str
 ) -> None:
     monkeypatch.setattr("rpcfw.telemetry.tracing.new_rng", lambda: random.Random(2))
     seed = seeded_rng().random()
@@ -181,7 +181,7 @@ async def test_shortcuts_agree_with_opentelemetry(
 
 @pytest.mark.parametrize("given", [None, TraceContextTextMapPropagator()])
 async def test_unsampled_calls_do_not_run_the_default_propagator(
-    place: Place, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, given: Any
+    place: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, given: Any
 ) -> None:
     spans = Spans(sampler=DEFAULT_ON)
     monkeypatch.delattr(TraceContextTextMapPropagator, "inject")
@@ -194,7 +194,7 @@ async def test_unsampled_calls_do_not_run_the_default_propagator(
     assert not caplog.records
 
 
-async def test_the_hedges_of_an_unsampled_call_share_its_trace(place: Place, spans: Spans) -> None:
+async def test_the_hedges_of_an_unsampled_call_share_its_trace(place: Harness, spans: Spans) -> None:
     witness = Witness(spans)
     servers = [await place.serve(witness) for _ in range(2)]
     observers = [Tracing(spans.provider, sample_ratio=0.0)]
@@ -209,7 +209,7 @@ async def test_the_hedges_of_an_unsampled_call_share_its_trace(place: Place, spa
     assert first[2] != second[2]
 
 
-async def test_each_new_client_draws_its_own_samples(place: Place, spans: Spans) -> None:
+async def test_each_new_client_draws_its_own_samples(place: Harness, spans: Spans) -> None:
     tracing, server = Tracing(spans.provider, sample_ratio=0.5), await place.serve(Witness(Spans()))
     for _ in range(40):
         await place.connect(server, observers=[tracing]).stub(Witness).go()

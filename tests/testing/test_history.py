@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rpcfw.testing._checkers.history import FIELDS, History, HistoryError, Operation, freeze, shorten
-from tests.protocols.calls.virtual import START_S, virtual_time
+from tests.support.virtual_time import START_S, virtual_time
 
 
 class Clock:

@@ -10,7 +10,7 @@ import pytest
 
 from rpcfw.testing._faults.nemesis import HEAL, Nemesis
 from rpcfw.testing._faults.schedule import Schedule, random_schedule
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 HOSTS = ("a", "b", "c", "d", "e")
 EVERY_KIND = Schedule.parse(

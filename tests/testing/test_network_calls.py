@@ -17,9 +17,9 @@ from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw.testing._loop.trace import LOST
 from rpcfw.testing._network.conditions import Conditions, Latency
 from rpcfw.transport import TcpTransport
-from tests.protocols.calls.contract import KINDS, SUCCESS, Contract, Service, Step, call
-from tests.protocols.calls.place import assert_idle, assert_unused
 from tests.seed import SEED
+from tests.support.contract import KINDS, SUCCESS, Contract, Service, Step, call
+from tests.support.harness import assert_idle, assert_unused
 from tests.testing.world import World, simulate
 from tests.transport import test_contract as transports
 from tests.transport.recorder import Meeting

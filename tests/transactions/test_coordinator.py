@@ -9,7 +9,7 @@ from rpcfw import Code, RpcError
 from rpcfw.transactions.coordinator.active import ActiveTransactions
 from rpcfw.transactions.coordinator.delivery import deliver
 from rpcfw.transactions.coordinator.machine import Branch, State, follow, pending, tell
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 SCHEME = types.SimpleNamespace(step=follow, messages=lambda state: ())
 

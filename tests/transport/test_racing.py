@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rpcfw.transport.racing import NEXT_ATTEMPT_S, connect_to_first
-from tests.protocols.calls.virtual import VirtualLoop, now, virtual_time
+from tests.support.virtual_time import VirtualLoop, now, virtual_time
 
 V6, V4 = ["2001:db8::1", "2001:db8::2"], ["192.0.2.1", "192.0.2.2"]
 

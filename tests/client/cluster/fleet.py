@@ -15,7 +15,7 @@ from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw.balancer import RoundRobin
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration
-from tests.protocols.calls.place import Place
+from tests.support.harness import Harness
 
 
 @rpcfw.service("tests.Desk")
@@ -53,7 +53,7 @@ class Fleet:
     """Servers `a`, `b` ... in memory, a store that lists them, and clients."""
 
     def __init__(self) -> None:
-        self.place = Place("mem")
+        self.place = Harness("mem")
         self.store = MemoryStore()
         self.desks: dict[str, Desk] = {}
         self.servers: dict[str, Server] = {}

@@ -16,8 +16,8 @@ from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.balancer import RoundRobin
 from rpcfw.registry import MemoryRegistry
 from tests.client.cluster.fleet import Desk
-from tests.protocols.calls.place import Place, limits
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness, limits
+from tests.support.virtual_time import virtual_time
 
 GOODBYES: dict[str, tuple[dict[str, Any], ConnectionOptions]] = {
     "the server's idle limit": ({"idle_s": 60.0}, ConnectionOptions()),
@@ -32,7 +32,7 @@ def test_a_goodbye_of_a_server_that_is_well_is_no_failure(goodbye: str) -> None:
     @virtual_time
     async def scenario() -> None:
         its, options = GOODBYES[goodbye]
-        place, events = Place("mem"), list[ClusterEvent]()
+        place, events = Harness("mem"), list[ClusterEvent]()
         servers = [await place.serve(Desk(name), limits=limits(**its)) for name in "abc"]
         client = place.connect(*servers, options=options, cluster=ClusterOptions(on_event=events.append))
         desk = client.stub(Desk)
@@ -55,7 +55,7 @@ def test_a_goodbye_of_a_server_that_is_well_is_no_failure(goodbye: str) -> None:
 
 @virtual_time
 async def test_calls_at_the_moment_of_a_goodbye_wait_for_the_next_connection() -> None:
-    place, failed = Place("mem"), list[str]()
+    place, failed = Harness("mem"), list[str]()
     servers = [await place.serve(Desk(name), limits=limits(idle_s=5.0)) for name in "ab"]
     client = place.connect(*servers, middleware=[], cluster=ClusterOptions(on_event=lambda event: None))
     desk = client.stub(Desk)
@@ -75,7 +75,7 @@ async def test_calls_at_the_moment_of_a_goodbye_wait_for_the_next_connection() -
 
 @virtual_time
 async def test_a_server_that_says_goodbye_and_is_gone_is_down_with_both_reasons() -> None:
-    place, events = Place("mem"), list[ClusterEvent]()
+    place, events = Harness("mem"), list[ClusterEvent]()
     servers = [await place.serve(Desk(name)) for name in "ab"]
     client = place.connect(*servers, cluster=ClusterOptions(on_event=events.append))
     await client.ready(Desk, nodes=2)
@@ -92,7 +92,7 @@ async def test_a_server_that_says_goodbye_and_is_gone_is_down_with_both_reasons(
 def test_calls_that_wait_for_their_turn_at_a_node_that_leaves_are_made_at_another(end: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place, desks = Place("mem"), [Desk("a"), Desk("b")]
+        place, desks = Harness("mem"), [Desk("a"), Desk("b")]
         registry, its = MemoryRegistry(), limits(connection=ConnectionLimits(max_streams=2))
         servers = [await place.serve(desk, limits=its) for desk in desks]
         client = rpcfw.connect(

@@ -11,7 +11,7 @@ from rpcfw._client.cluster.events import ClusterEvent, EventKind
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw.testing import Simulation, simulate
 from tests.client.cluster.fleet import Desk
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 HEARTBEAT_S, MISSES = 1.5, 3
 ROUND_TRIP_S = 0.1

@@ -18,8 +18,8 @@ from rpcfw.breaker import Breaker, ConsecutiveFailures, FailureRatio, State
 from rpcfw.detector import OutlierRules
 from rpcfw.router import ByTag
 from tests.client.cluster.fleet import Desk, Fleet, node_of, shares
-from tests.protocols.calls.place import until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import until
+from tests.support.virtual_time import virtual_time
 
 
 def every(handler: Handler) -> Handler:

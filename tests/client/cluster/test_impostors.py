@@ -18,7 +18,7 @@ import rpcfw
 from rpcfw import Endpoint, Registration, TlsConfig
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registry, open_registry
 from rpcfw.transport import TcpTransport, TlsTransport, Transport
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 from tests.transport.issue import write_certificate
 
 CALLS = 200

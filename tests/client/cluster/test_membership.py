@@ -8,7 +8,7 @@ import pytest
 
 import rpcfw
 from rpcfw.registry import MemoryRegistry, MemoryStore
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 
 @rpcfw.service

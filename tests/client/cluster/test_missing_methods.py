@@ -16,8 +16,8 @@ from rpcfw.balancer import RoundRobin
 from rpcfw.breaker import ConsecutiveFailures
 from rpcfw.grpc import Grpc
 from rpcfw.transport import MemoryTransport
-from tests.protocols.calls.place import QUIET
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import QUIET
+from tests.support.virtual_time import virtual_time
 
 BOTH = pytest.mark.parametrize("scheme", ["tcp", "grpc"])
 

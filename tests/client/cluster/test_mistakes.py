@@ -18,7 +18,7 @@ from rpcfw.breaker import ConsecutiveFailures
 from rpcfw.detector import HeartbeatTimeout, Outlier, OutlierRules, PhiAccrual
 from rpcfw.middleware import AdaptiveLimit, RateLimit, Retry
 from rpcfw.router import PreferZone
-from tests.protocols.calls.contract import Service
+from tests.support.contract import Service
 
 URL = "tcp://127.0.0.1:7000"
 connect: Any = functools.partial(rpcfw.connect, URL)

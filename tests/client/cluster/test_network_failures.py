@@ -14,7 +14,7 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.middleware import Broadcast
 from rpcfw.testing import Simulation, simulate
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 SERVERS = ("s1", "s2", "s3")
 HEARTBEAT_S, MISSES = 1.5, 3

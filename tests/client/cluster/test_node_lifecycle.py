@@ -30,8 +30,8 @@ from rpcfw.registry import Registration
 from rpcfw.transport import Link, Listener, MemoryTransport, TlsTransport
 from rpcfw.transport.link import ReceiverFactory
 from tests.client.cluster.fleet import Desk, Fleet, node_of, shares
-from tests.protocols.calls.place import until
-from tests.protocols.calls.virtual import now, turns, virtual_time
+from tests.support.harness import until
+from tests.support.virtual_time import now, turns, virtual_time
 
 
 class Said:

@@ -13,8 +13,8 @@ from rpcfw._client.cluster.events import EventKind
 from rpcfw.health import Status
 from rpcfw.registry import Registration
 from tests.client.cluster.fleet import Desk, Fleet, node_of, shares
-from tests.protocols.calls.place import until
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import until
+from tests.support.virtual_time import now, virtual_time
 
 
 @virtual_time

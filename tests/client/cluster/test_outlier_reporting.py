@@ -18,7 +18,7 @@ from rpcfw.detector import Outlier, OutlierRules
 from rpcfw.registry import Registration
 from tests.client.cluster.fleet import Desk
 from tests.client.cluster.test_walk import MadeUpFleet, MadeUpPeer
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 WHO = Call(rpcfw.spec_of(Desk).methods["who"], ())
 BAD = RpcError(rpcfw.Code.UNAVAILABLE, "so it is", executed=True)

@@ -13,7 +13,7 @@ from rpcfw.registry import StaticRegistry
 from rpcfw.router import ByTag
 from rpcfw.transport import MemoryTransport
 from tests.client.cluster.fleet import Desk
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 URLS = [f"mem://n{number}" for number in range(100)]
 

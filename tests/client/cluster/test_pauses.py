@@ -21,8 +21,8 @@ from rpcfw._protocols.native.session import Session
 from rpcfw.detector import FailureDetector, HeartbeatTimeout, PhiAccrual
 from rpcfw.testing import Host, Simulation, simulate
 from tests.client.cluster.test_stalled import ENDPOINTS, SERVERS, Till
-from tests.protocols.calls.place import QUIET, Place, limits
-from tests.protocols.calls.virtual import VirtualLoop, virtual_time
+from tests.support.harness import QUIET, Harness, limits
+from tests.support.virtual_time import VirtualLoop, virtual_time
 
 DETECTORS: dict[str, Callable[[], FailureDetector]] = {
     "HeartbeatTimeout": lambda: HeartbeatTimeout(3.0, 3),
@@ -153,7 +153,7 @@ def test_a_first_call_succeeds_though_the_client_computes_while_it_connects(turn
     @virtual_time
     async def scenario() -> None:
         loop = cast(VirtualLoop, asyncio.get_running_loop())
-        place, events = Place("mem"), list[ClusterEvent]()
+        place, events = Harness("mem"), list[ClusterEvent]()
         servers = [await place.serve(Till(), limits=limits(handshake_timeout_s=100.0)) for _ in range(2)]
         client = place.connect(*servers, timeout_s=60, cluster=ClusterOptions(on_event=events.append))
         call = asyncio.create_task(client.stub(Till).price(7))
@@ -171,7 +171,7 @@ def test_a_first_call_succeeds_though_the_client_computes_while_it_connects(turn
 def test_a_client_of_one_server_connects_though_it_computes_meanwhile(turns: int) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         client = place.connect(
             await place.serve(Till(), limits=limits(handshake_timeout_s=100.0)), middleware=[]
         )
@@ -187,7 +187,7 @@ def test_a_client_of_one_server_connects_though_it_computes_meanwhile(turns: int
 
 @virtual_time
 async def test_a_server_that_leaves_the_handshake_unanswered_is_given_up_in_any_case() -> None:
-    place = Place("mem")
+    place = Harness("mem")
 
     mute = Session(
         Resources(Budget(1000), BusyPoller(0)),

@@ -13,9 +13,9 @@ from rpcfw._client.cluster.events import EventKind
 from rpcfw.middleware import Broadcast
 from rpcfw.registry import MemoryRegistry, MemoryStore, Registration
 from tests.client.cluster.fleet import Desk
-from tests.protocols.calls.place import until
 from tests.registry.name_server import own_name_server
 from tests.registry.servers import Relay
+from tests.support.harness import until
 
 PATIENCE_S = 20.0
 

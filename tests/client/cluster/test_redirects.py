@@ -14,8 +14,8 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw.middleware import IdempotencyCache, IdempotencyKeys, Retry
 from rpcfw.router import ToLeader
 from rpcfw.transport import MemoryTransport
-from tests.protocols.calls.place import QUIET
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import QUIET
+from tests.support.virtual_time import now, virtual_time
 
 
 @rpcfw.service("tests.Ledger")

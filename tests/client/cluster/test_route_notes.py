@@ -5,8 +5,8 @@ from __future__ import annotations
 import rpcfw
 from rpcfw._core.call_route import CallRoute
 from rpcfw.transport import MemoryTransport
-from tests.protocols.calls.place import QUIET
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import QUIET
+from tests.support.virtual_time import virtual_time
 
 
 @rpcfw.service("tests.Clock")

@@ -9,8 +9,8 @@ import pytest
 
 import rpcfw
 from rpcfw.balancer import Balancer, PowerOfTwo, RoundRobin
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
 
 SERVERS = 5
 PER_S = 200
@@ -39,7 +39,7 @@ class Town:
     """Five servers, a client, and calls at a steady rate."""
 
     def __init__(self, balancer: Balancer, seed: int) -> None:
-        self.place = Place("mem")
+        self.place = Harness("mem")
         self.rng = random.Random(seed)
         self.works = [Work(random.Random(self.rng.getrandbits(64))) for _ in range(SERVERS)]
         self._balancer = balancer

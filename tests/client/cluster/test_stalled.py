@@ -14,7 +14,7 @@ from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._client.cluster.silence import Silence
 from rpcfw.balancer import Balancer, LeastInFlight, LeastLoaded, PowerOfTwo, RoundRobin, ShortestResponse
 from rpcfw.testing import Host, Simulation, simulate
-from tests.protocols.calls.place import limits
+from tests.support.harness import limits
 
 SERVERS = ("s1", "s2", "s3")
 ENDPOINTS = [f"tcp://{name}:7000" for name in SERVERS]

@@ -28,7 +28,7 @@ from rpcfw.detector import OutlierRules
 from rpcfw.limiter import RetryBudget
 from rpcfw.registry import Registration
 from tests.client.cluster.fleet import Desk
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 STEPS = 50_000
 WHO = rpcfw.spec_of(Desk).methods["who"]

@@ -14,7 +14,7 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import only_for
 from tests.config.rules.fleet import Stock, Store, Warehouse, closing, connect, fleet, serve, spread
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 
 def about(seconds):

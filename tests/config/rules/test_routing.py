@@ -12,7 +12,7 @@ from rpcfw.config import TrafficRules
 from rpcfw.router import ByTag
 from rpcfw.telemetry import AccessLog
 from tests.config.rules.fleet import Stock, Store, Warehouse, connect, fleet, serve, spread
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 CANARY = {"percent": 10, "labels": {"tag": "new"}}
 

@@ -9,7 +9,7 @@ import pytest
 import rpcfw
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES
-from tests.protocols.calls.place import connection_of
+from tests.support.harness import connection_of
 
 
 @rpcfw.service

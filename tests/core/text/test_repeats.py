@@ -16,7 +16,7 @@ from rpcfw._core.text.repeats import counting_repeats
 from rpcfw.middleware import ErrorCodes, Failback
 from rpcfw.testing.memory import in_memory
 from tests.middleware.fleet import Fleet, call_of, refuses
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 logger = get_logger("rpcfw")
 

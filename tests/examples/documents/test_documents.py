@@ -20,8 +20,8 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from tests.docs.pages import ROOT
 from tests.examples.transactions.database_servers import Postgresql
-from tests.protocols.calls.place import until
 from tests.registry.servers import owned
+from tests.support.harness import until
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Client, Code, Middleware, RpcError
-from tests.protocols.calls.place import Place, until
+from tests.support.harness import Harness, until
 
 
 @rpcfw.service("tests.Shop")
@@ -90,7 +90,7 @@ class Scene:
     """A server with the middleware in question, and a client without any."""
 
     def __init__(self, *middleware: Middleware) -> None:
-        self.place = Place("mem")
+        self.place = Harness("mem")
         self.middleware = middleware
         self.service = Shop()
         self.client: Client

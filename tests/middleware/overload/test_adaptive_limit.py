@@ -13,8 +13,8 @@ from rpcfw import Code, Middleware, RpcError
 from rpcfw._core.metadata import pack_metadata
 from rpcfw.limiter import Gradient, LagMeter, Priority
 from rpcfw.middleware.adaptive import AdaptiveLimit
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import VirtualLoop, now, virtual_time
+from tests.support.harness import Harness
+from tests.support.virtual_time import VirtualLoop, now, virtual_time
 
 SEED = 5
 
@@ -89,7 +89,7 @@ class Run:
     """A server with an engine, and a client."""
 
     def __init__(self, engine: Engine, *middleware: Middleware) -> None:
-        self.place = Place("mem")
+        self.place = Harness("mem")
         self.engine, self.middleware = engine, middleware
 
     async def __aenter__(self) -> Engine:

@@ -10,7 +10,7 @@ from rpcfw import RpcError
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from tests.middleware.overload.shop import Quiet, Scene, refusal_of
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.virtual_time import virtual_time
 
 
 @virtual_time

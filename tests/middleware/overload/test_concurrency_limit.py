@@ -11,8 +11,8 @@ from rpcfw import Code, RpcError
 from rpcfw.limiter import Priority
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from tests.middleware.overload.shop import Scene, Shop, cancel, refusal_of
-from tests.protocols.calls.place import until
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import until
+from tests.support.virtual_time import now, virtual_time
 
 
 @virtual_time

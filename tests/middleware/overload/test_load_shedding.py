@@ -11,7 +11,7 @@ from rpcfw import Code, RpcError
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from rpcfw.middleware.load_shedding import LoadShedding
 from tests.middleware.overload.shop import Scene, Shop, refusal_of
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 
 async def learn(scene: Scene, seconds: float, times: int = 20) -> None:

@@ -16,8 +16,8 @@ from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from rpcfw.middleware.priority import PropagatePriority
 from tests.middleware.overload.shop import Scene, Shop, cancel, refusal_of
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
 
 METHOD = rpcfw.spec_of(Shop).methods["wait"]
 
@@ -85,7 +85,7 @@ class Relay:
 
 @virtual_time
 async def test_a_priority_holds_from_hop_to_hop() -> None:
-    place, relay = Place("mem"), Relay()
+    place, relay = Harness("mem"), Relay()
     server = await place.serve(relay)
     relay.next = place.connect(server, middleware=[PropagatePriority()]).stub(Relay)
     first = place.connect(server, middleware=[PropagatePriority(Priority.SHEDDABLE)]).stub(Relay)

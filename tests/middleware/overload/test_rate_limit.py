@@ -14,7 +14,7 @@ from rpcfw import Call, RpcError
 from rpcfw.middleware import Retry
 from rpcfw.middleware.rate import RateLimit, per_caller, per_method, per_service
 from tests.middleware.overload.shop import Quiet, Scene, Shop, refusal_of
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.virtual_time import now, virtual_time
 
 METHODS = rpcfw.spec_of(Shop).methods
 

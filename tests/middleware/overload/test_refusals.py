@@ -17,8 +17,8 @@ from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from rpcfw.middleware.rate import RateLimit
 from tests.middleware.overload.shop import Scene, Shop, first_of
-from tests.protocols.calls.place import until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import until
+from tests.support.virtual_time import virtual_time
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from tests.middleware.overload.shop import Scene, Shop, cancel, first_of, refusal_of
-from tests.protocols.calls.place import until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import until
+from tests.support.virtual_time import virtual_time
 
 LIMIT = 3
 

@@ -11,8 +11,8 @@ import pytest_asyncio
 import trustme
 
 from rpcfw import Client, Server, TlsConfig
-from tests.protocols.calls.contract import Contract, Service
-from tests.protocols.calls.place import SCHEMES, Place
+from tests.support.contract import Contract, Service
+from tests.support.harness import SCHEMES, Harness
 
 
 @dataclasses.dataclass
@@ -40,23 +40,23 @@ def mutual_tls(tmp_path_factory: pytest.TempPathFactory) -> TlsConfig:
 @pytest_asyncio.fixture(params=SCHEMES)
 async def place(
     request: pytest.FixtureRequest, tmp_path: Path, mutual_tls: TlsConfig
-) -> AsyncIterator[Place]:
+) -> AsyncIterator[Harness]:
     """A place on each transport in turn."""
-    place = Place(request.param, tmp_path, mutual_tls)
+    place = Harness(request.param, tmp_path, mutual_tls)
     yield place
     await place.close()
 
 
 @pytest_asyncio.fixture
-async def here() -> AsyncIterator[Place]:
+async def here() -> AsyncIterator[Harness]:
     """One place, over TCP, for what does not depend on the transport."""
-    place = Place("tcp")
+    place = Harness("tcp")
     yield place
     await place.close()
 
 
 @pytest_asyncio.fixture
-async def served(place: Place) -> Served:
+async def served(place: Harness) -> Served:
     """The contract, served and called with the standard limits and options."""
     service = Service()
     server = await place.serve(service)

@@ -36,8 +36,8 @@ from rpcfw._protocols.native.wire.frames import (
 from rpcfw._protocols.native.wire.handshake import Hello, MethodEntry
 from rpcfw._protocols.native.wire.window import cost_of
 from rpcfw.transport import Link
-from tests.protocols.calls.contract import Contract
-from tests.protocols.calls.place import Place
+from tests.support.contract import Contract
+from tests.support.harness import Harness
 
 
 class Message(NamedTuple):
@@ -233,7 +233,7 @@ class Hands:
     """
 
     def __init__(self) -> None:
-        self.place = Place("mem")
+        self.place = Harness("mem")
         self.peers: list[Peer] = []
         self._complaints: list[Any] = []
         loop = asyncio.get_running_loop()

@@ -12,7 +12,7 @@ from rpcfw._protocols.native.wire.frames import FRAME_NAMES, HEADER, HEADER_BYTE
 from rpcfw.transport import Link, MemoryTransport
 from rpcfw.transport.link import ReceiverFactory
 from rpcfw.transport.memory import MemoryLink
-from tests.protocols.calls.place import Diary, Place
+from tests.support.harness import EventLog, Harness
 
 HOPS = 4
 
@@ -37,7 +37,7 @@ class Passing(Hop):
         remaining_s: what was left of the time of each call when it came here.
     """
 
-    def __init__(self, following: Hop | None, diary: Diary, gate: asyncio.Event) -> None:
+    def __init__(self, following: Hop | None, diary: EventLog, gate: asyncio.Event) -> None:
         self.following = following
         self.diary = diary
         self.gate = gate
@@ -100,9 +100,9 @@ class Passing(Hop):
 class Chain:
     """`HOPS` servers in a row, and the client at their head."""
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Harness) -> None:
         self.place = place
-        self.diary = Diary()
+        self.diary = EventLog()
         self.gate = asyncio.Event()
         self.hops: list[Passing] = []
         self.servers: list[Server] = []

@@ -14,7 +14,7 @@ from typing import Protocol
 
 import rpcfw
 from tests.platforms import fastest_loop
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 GRACE_S = 20.0
 

@@ -12,7 +12,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Call, Code, Handler, RpcError
-from tests.protocols.calls.place import Place, until
+from tests.support.harness import Harness, until
 
 
 class Red(enum.Enum):
@@ -50,7 +50,7 @@ async def stream(*items: Any) -> AsyncIterator[Any]:
         yield item
 
 
-async def test_a_server_refuses_only_the_value_that_it_does_not_know(here: Place) -> None:
+async def test_a_server_refuses_only_the_value_that_it_does_not_know(here: Harness) -> None:
     stub = here.connect(await here.serve(paint(Red)())).stub(paint(RedAndGreen))
     assert await stub.mix(RedAndGreen.RED) == "red"
     assert await stub.pour(stream(RedAndGreen.RED)) == ["red"]
@@ -63,7 +63,7 @@ async def test_a_server_refuses_only_the_value_that_it_does_not_know(here: Place
         await stub.pour(stream(RedAndGreen.RED, RedAndGreen.GREEN))
 
 
-async def test_a_client_refuses_only_the_value_that_it_does_not_know(here: Place) -> None:
+async def test_a_client_refuses_only_the_value_that_it_does_not_know(here: Harness) -> None:
     stub = here.connect(await here.serve(paint(RedAndGreen)())).stub(paint(Red))
     assert await stub.last("red") is Red.RED
     told = r"'green'.*Red: this client does not know the value 'green', which the server may send"
@@ -74,7 +74,7 @@ async def test_a_client_refuses_only_the_value_that_it_does_not_know(here: Place
         assert [one async for one in stub.all()]
 
 
-async def test_an_error_about_something_else_does_not_blame_the_versions(here: Place) -> None:
+async def test_an_error_about_something_else_does_not_blame_the_versions(here: Harness) -> None:
     @rpcfw.service("tests.Paint")
     class Picky:
         async def mix(self, colour: Red) -> str:
@@ -85,7 +85,7 @@ async def test_an_error_about_something_else_does_not_blame_the_versions(here: P
         await stub.mix(RedAndGreen.RED)
 
 
-async def test_an_old_client_calls_a_server_whose_parameter_got_a_default(here: Place) -> None:
+async def test_an_old_client_calls_a_server_whose_parameter_got_a_default(here: Harness) -> None:
     @rpcfw.service("tests.F")
     class Old:
         async def f(self, a: int) -> int:
@@ -100,7 +100,7 @@ async def test_an_old_client_calls_a_server_whose_parameter_got_a_default(here: 
     assert await here.connect(await here.serve(Old())).stub(New).f() == 1
 
 
-async def test_a_difference_is_told_by_side_and_not_by_time(here: Place) -> None:
+async def test_a_difference_is_told_by_side_and_not_by_time(here: Harness) -> None:
     @rpcfw.service("tests.Stock")
     class Wide:
         async def get(self, sku: str, region: str) -> str:
@@ -122,7 +122,7 @@ async def test_a_difference_is_told_by_side_and_not_by_time(here: Place) -> None
         await here.connect(await here.serve(Narrow())).stub(Wide).get("tea", "north")
 
 
-async def test_each_direction_is_judged_by_itself(here: Place) -> None:
+async def test_each_direction_is_judged_by_itself(here: Harness) -> None:
     """An int is read as a float, but not the other way round."""
 
     def declare(given: Any, got: Any) -> Any:
@@ -150,7 +150,7 @@ class LongitudeFirst(NamedTuple):
     lat: float
 
 
-async def test_fields_that_changed_places_are_not_swapped_silently(here: Place) -> None:
+async def test_fields_that_changed_places_are_not_swapped_silently(here: Harness) -> None:
     def declare(point: Any) -> Any:
         @rpcfw.service("tests.Map")
         class Map:
@@ -166,7 +166,7 @@ async def test_fields_that_changed_places_are_not_swapped_silently(here: Place) 
 
 
 async def test_equal_sides_do_not_compare_and_a_server_that_does_not_tell_places_is_asked(
-    here: Place,
+    here: Harness,
 ) -> None:
     @rpcfw.service("tests.Map")
     class Map:
@@ -199,7 +199,7 @@ class PaperGift:
     paper: str
 
 
-async def test_a_part_that_calls_can_do_without_stops_only_those_that_have_it(here: Place) -> None:
+async def test_a_part_that_calls_can_do_without_stops_only_those_that_have_it(here: Harness) -> None:
     def declare(gift: Any) -> Any:
         @rpcfw.service("tests.Shop")
         class Shop:
@@ -258,7 +258,7 @@ class Gate:
         return passed
 
 
-async def test_a_server_is_asked_once_however_many_methods_differ(here: Place) -> None:
+async def test_a_server_is_asked_once_however_many_methods_differ(here: Harness) -> None:
     gate = Gate()
     stub = here.connect(await here.serve(large(Literal["a"])(), middleware=[gate])).stub(
         large(Literal["a", "b"])
@@ -274,7 +274,7 @@ async def test_a_server_is_asked_once_however_many_methods_differ(here: Place) -
     assert gate.described == described
 
 
-async def test_a_call_waits_for_a_description_no_longer_than_it_may(here: Place) -> None:
+async def test_a_call_waits_for_a_description_no_longer_than_it_may(here: Harness) -> None:
     gate = Gate()
     stub = here.connect(await here.serve(large(Literal["a"])(), middleware=[gate])).stub(
         large(Literal["a", "b"])
@@ -289,7 +289,9 @@ async def test_a_call_waits_for_a_description_no_longer_than_it_may(here: Place)
 
 
 @pytest.mark.parametrize("code", [Code.PERMISSION_DENIED, Code.UNAUTHENTICATED])
-async def test_a_server_that_does_not_describe_itself_is_called_all_the_same(here: Place, code: Code) -> None:
+async def test_a_server_that_does_not_describe_itself_is_called_all_the_same(
+    here: Harness, code: Code
+) -> None:
     gate = Gate(code)
     gate.open.set()
     stub = here.connect(await here.serve(large(Literal["a"])(), middleware=[gate])).stub(
@@ -298,7 +300,7 @@ async def test_a_server_that_does_not_describe_itself_is_called_all_the_same(her
     assert await stub.call_0("a") == "a"
 
 
-async def test_a_server_that_wants_a_token_of_each_call_gets_it_for_its_description(here: Place) -> None:
+async def test_a_server_that_wants_a_token_of_each_call_gets_it_for_its_description(here: Harness) -> None:
     def with_token(handler: Handler) -> Handler:
         async def passed(call: Call) -> Any:
             if call.metadata.get("token") != "t":
@@ -313,7 +315,7 @@ async def test_a_server_that_wants_a_token_of_each_call_gets_it_for_its_descript
 
 
 async def test_a_call_is_made_again_whose_connection_is_lost_before_the_server_has_described_itself(
-    here: Place,
+    here: Harness,
 ) -> None:
     asked: list[str] = []
 

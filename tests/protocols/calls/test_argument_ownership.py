@@ -23,8 +23,8 @@ from rpcfw.auth import BearerToken
 from rpcfw.grpc import Grpc
 from rpcfw.middleware import Broadcast, Failback, Forking, Hedge, IdempotencyCache
 from rpcfw.transport import TcpTransport
-from tests.protocols.calls.place import Place, connection_of, limits, until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness, connection_of, limits, until
+from tests.support.virtual_time import virtual_time
 
 Array = NDArray[np.uint8]
 NOISE = np.random.default_rng(0).integers(1, 256, 1_500_000, np.uint8)
@@ -105,7 +105,7 @@ async def sender(kind: str, client: rpcfw.Client) -> Callable[[Array], Awaitable
     }.get(kind, store.put)
 
 
-async def check_ending(place: Place, ending: str, size: int, *, compression: bool = False) -> None:
+async def check_ending(place: Harness, ending: str, size: int, *, compression: bool = False) -> None:
     store, array = Store(), NOISE[:size].copy()
     settings = rpcfw.ConnectionLimits(max_streams=1 if ending == "queued" else 100)
     slow = await place.serve(
@@ -146,7 +146,7 @@ ENDINGS = ("timeout", "cancelled", "early error", "closed", "queued", "forking",
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ENDINGS)
-async def test_a_stalled_server_never_sees_later_content(here: Place, ending: str) -> None:
+async def test_a_stalled_server_never_sees_later_content(here: Harness, ending: str) -> None:
     for size in SIZES[:2]:
         await check_ending(here, ending, size)
 
@@ -154,13 +154,13 @@ async def test_a_stalled_server_never_sees_later_content(here: Place, ending: st
 @pytest.mark.long
 @pytest.mark.parametrize("compression", [False, True])
 @pytest.mark.parametrize("ending", ENDINGS)
-async def test_no_transport_delivers_later_content(place: Place, ending: str, compression: bool) -> None:
+async def test_no_transport_delivers_later_content(place: Harness, ending: str, compression: bool) -> None:
     for size in SIZES:
         await check_ending(place, ending, size, compression=compression)
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
-async def test_an_array_is_not_read_after_a_cancellation_at_any_moment(here: Place, scheme: str) -> None:
+async def test_an_array_is_not_read_after_a_cancellation_at_any_moment(here: Harness, scheme: str) -> None:
     store = Store()
     server = await here.serve(store, protocols=[Grpc()])
     async with rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client:
@@ -176,7 +176,7 @@ async def test_an_array_is_not_read_after_a_cancellation_at_any_moment(here: Pla
     assert set(store.intact) == {True}
 
 
-async def test_small_calls_do_not_starve_large_arrays(place: Place) -> None:
+async def test_small_calls_do_not_starve_large_arrays(place: Harness) -> None:
     store = Store()
     stub = place.connect(await place.serve(store)).stub(Store)
     large = asyncio.gather(*(stub.put(NOISE[:size]) for size in SIZES))
@@ -187,7 +187,7 @@ async def test_small_calls_do_not_starve_large_arrays(place: Place) -> None:
     assert set(store.intact) == {True}
 
 
-async def test_failback_delivers_an_array_as_it_was(here: Place) -> None:
+async def test_failback_delivers_an_array_as_it_was(here: Harness) -> None:
     store, array = Store(), NOISE[:100_000].copy()
     failures = [RpcError(Code.UNAVAILABLE, "starting", executed=False)]
 
@@ -248,7 +248,7 @@ async def assert_separate_errors(client: rpcfw.Client, fail: Callable[[], None] 
     assert "user" not in second.details
 
 
-async def test_the_callers_of_a_lost_connection_get_separate_errors(here: Place) -> None:
+async def test_the_callers_of_a_lost_connection_get_separate_errors(here: Harness) -> None:
     server = await here.serve(Store(), middleware=[IdempotencyCache()])
     client = here.connect(server, retry=None)
     await client.ready(Store)

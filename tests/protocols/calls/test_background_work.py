@@ -8,8 +8,8 @@ import math
 import pytest
 
 import rpcfw
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
 
 
 @rpcfw.service
@@ -48,7 +48,7 @@ class Leaving:
 def test_work_that_a_handler_leaves_running_is_free_of_its_deadline(method: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         leaf = place.connect(await place.serve(Leaf()), timeout_s=None).stub(Leaf)
         leaving = Leaving(leaf)
         stub = place.connect(await place.serve(leaving), timeout_s=2).stub(Leaving)
@@ -68,6 +68,6 @@ async def test_code_that_is_detached_serves_no_call() -> None:
                 rpcfw.current_call()
             return rpcfw.current_call().method.name
 
-    place = Place("mem")
+    place = Harness("mem")
     assert await place.connect(await place.serve(Looking())).stub(Looking).look() == "look"
     await place.close()

@@ -10,8 +10,8 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, ConnectionLimits, ConnectionOptions, RpcError
-from tests.protocols.calls.place import Place, connection_of, limits, until
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import Harness, connection_of, limits, until
+from tests.support.virtual_time import now, virtual_time
 
 STREAMS = 8
 SMALL = limits(connection=ConnectionLimits(max_streams=STREAMS))
@@ -41,7 +41,7 @@ class Desk:
 
 @virtual_time
 async def test_calls_beyond_max_streams_wait_for_their_turn_in_order() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, middleware=[], timeout_s=None).stub(Desk)
     await asyncio.gather(*(stub.ask(number) for number in range(10 * STREAMS)))
@@ -53,7 +53,7 @@ async def test_calls_beyond_max_streams_wait_for_their_turn_in_order() -> None:
 
 @virtual_time
 async def test_a_call_whose_turn_does_not_come_in_time_names_the_limit() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     stub = place.connect(await place.serve(desk, limits=SMALL), timeout_s=1.5).stub(Desk)
     outcomes = await asyncio.gather(*(stub.ask(n) for n in range(2 * STREAMS + 1)), return_exceptions=True)
     late = [outcome for outcome in outcomes if isinstance(outcome, RpcError)]
@@ -69,7 +69,7 @@ async def test_a_call_whose_turn_does_not_come_in_time_names_the_limit() -> None
 
 @virtual_time
 async def test_calls_that_are_given_up_leave_the_queue_to_the_others() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     client = place.connect(await place.serve(desk, limits=SMALL))
     stub = client.stub(Desk)
     calls = [asyncio.create_task(stub.ask(number)) for number in range(3 * STREAMS)]
@@ -86,7 +86,7 @@ async def test_calls_that_are_given_up_leave_the_queue_to_the_others() -> None:
 
 @virtual_time
 async def test_the_turn_of_a_call_that_is_given_up_in_progress_is_free_at_once() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, middleware=[]).stub(Desk)
     calls = [asyncio.create_task(stub.ask(number)) for number in range(3 * STREAMS)]
@@ -101,7 +101,7 @@ async def test_the_turn_of_a_call_that_is_given_up_in_progress_is_free_at_once()
 
 @virtual_time
 async def test_one_way_calls_that_run_take_no_turn_of_others() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, middleware=[]).stub(Desk)
     for number in range(2 * STREAMS):  # as many run as other calls may, and no more
@@ -113,7 +113,7 @@ async def test_one_way_calls_that_run_take_no_turn_of_others() -> None:
 
 @virtual_time
 async def test_a_turn_that_is_not_used_goes_to_the_next() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     stub: Any = place.connect(await place.serve(desk, limits=SMALL)).stub(Desk)
     first = [asyncio.create_task(stub.ask(number)) for number in range(STREAMS)]
     await until(lambda: len(desk.begun) == STREAMS)
@@ -127,7 +127,7 @@ async def test_a_turn_that_is_not_used_goes_to_the_next() -> None:
 
 @virtual_time
 async def test_the_queue_has_an_end() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     options = ConnectionOptions(max_waiting=2)
     stub = place.connect(await place.serve(desk, limits=SMALL), options=options).stub(Desk)
     await stub.ask(0)
@@ -140,7 +140,7 @@ async def test_the_queue_has_an_end() -> None:
 
 @virtual_time
 async def test_calls_that_wait_go_elsewhere_when_the_connection_is_replaced() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, middleware=[]).stub(Desk)
     calls = [asyncio.create_task(stub.ask(number)) for number in range(2 * STREAMS)]
@@ -155,7 +155,7 @@ async def test_calls_that_wait_go_elsewhere_when_the_connection_is_replaced() ->
 
 @virtual_time
 async def test_calls_that_wait_outlast_any_number_of_connections() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     options = ConnectionOptions(max_age_s=1.5)
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, middleware=[], timeout_s=None, options=options).stub(Desk)
@@ -178,7 +178,7 @@ class Ends:
 
 @pytest.mark.parametrize("calls_before", [0, 3])
 async def test_a_burst_is_spread_evenly_over_the_pool(
-    place: Place, calls_before: int, monkeypatch: pytest.MonkeyPatch
+    place: Harness, calls_before: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "rpcfw._protocols.native.client.channel._SPREAD_S", 60.0
@@ -194,7 +194,7 @@ async def test_a_burst_is_spread_evenly_over_the_pool(
 
 @virtual_time
 async def test_a_full_connection_of_a_pool_is_passed_over() -> None:
-    place, desk = Place("mem"), Desk()
+    place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, options=ConnectionOptions(pool_size=2)).stub(Desk)
     await asyncio.gather(stub.ask(0), stub.ask(1))

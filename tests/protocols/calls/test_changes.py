@@ -18,7 +18,7 @@ import pytest
 import rpcfw
 from rpcfw import Code
 from rpcfw._core.interface import compare, service_schema, spec_of
-from tests.protocols.calls.place import Place
+from tests.support.harness import Harness
 
 Module = Callable[[str], ModuleType]
 
@@ -217,7 +217,7 @@ def module(monkeypatch: pytest.MonkeyPatch) -> Module:
 
 @pytest.fixture
 async def memory() -> Any:
-    place = Place("mem")
+    place = Harness("mem")
     yield place
     await place.close()
 
@@ -239,7 +239,7 @@ def declared(module: Module, head: str, version: Version) -> ModuleType:
     return made
 
 
-async def refused(place: Place, sender: ModuleType, receiver: ModuleType) -> list[bool]:
+async def refused(place: Harness, sender: ModuleType, receiver: ModuleType) -> list[bool]:
     """For each message of a sender whether the receiver does not get it, or gets another: as argument and as result."""
     outcomes = []
     as_client = place.connect(await place.serve(receiver.Changes())).stub(sender.Changes)
@@ -271,7 +271,7 @@ def level_between(old: ModuleType, new: ModuleType) -> str:
 @pytest.mark.parametrize("kind", HEADS)
 @pytest.mark.parametrize("change", CHANGES)
 async def test_the_check_says_what_happens_to_messages(
-    memory: Place, module: Module, change: str, kind: str
+    memory: Harness, module: Module, change: str, kind: str
 ) -> None:
     before, after, level, others = CHANGES[change]
     old, new = (declared(module, HEADS[kind], version) for version in (before, after))
@@ -299,7 +299,7 @@ def with_methods(module: Module, version: Method) -> ModuleType:
     return made
 
 
-async def failures(place: Place, client: ModuleType, server: ModuleType) -> list[bool]:
+async def failures(place: Harness, client: ModuleType, server: ModuleType) -> list[bool]:
     """For each call that a client makes, whether it fails with a server, other than by an error that is declared."""
     stub = place.connect(await place.serve(server.Changes())).stub(client.Changes)
     outcomes = []
@@ -318,7 +318,7 @@ async def failures(place: Place, client: ModuleType, server: ModuleType) -> list
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("change", METHODS)
-async def test_the_check_says_what_happens_to_calls(memory: Place, module: Module, change: str) -> None:
+async def test_the_check_says_what_happens_to_calls(memory: Harness, module: Module, change: str) -> None:
     before, after, level = METHODS[change]
     old, new = with_methods(module, before), with_methods(module, after)
     assert level_between(old, new) == level

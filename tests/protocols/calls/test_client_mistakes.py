@@ -9,8 +9,8 @@ import pytest
 
 import rpcfw
 from rpcfw.errors import InterfaceError
-from tests.protocols.calls.contract import Service
-from tests.protocols.calls.place import Place
+from tests.support.contract import Service
+from tests.support.harness import Harness
 
 
 def test_endpoints_given_as_a_list_and_stubs_of_instances_are_told_how_to_be_given() -> None:
@@ -28,7 +28,7 @@ class Users:
 
 
 async def test_a_forgotten_await_is_told_with_the_name_of_the_method() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     client = place.connect(await place.serve(Users()))
     users = client.stub(Users)
     for _ in range(3):  # before there is a connection, and on it
@@ -39,7 +39,7 @@ async def test_a_forgotten_await_is_told_with_the_name_of_the_method() -> None:
 
 
 async def test_in_debug_mode_every_call_has_the_name_of_its_method() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     users = place.connect(await place.serve(Users())).stub(Users)
     loop = asyncio.get_running_loop()
     was = loop.get_debug()

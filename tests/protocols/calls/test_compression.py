@@ -21,8 +21,8 @@ from rpcfw._protocols.native.wire import reader
 from rpcfw._protocols.native.wire.frames import COMPRESSED, HEADER_BYTES, HELLO, frame
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw.auth import BearerToken
-from tests.protocols.calls.place import Place, until
-from tests.protocols.calls.rawpeer import RawPeer
+from tests.support.harness import Harness, until
+from tests.support.raw_peer import RawPeer
 
 KIB, MIB = 1024, 1024 * 1024
 NOISE = random.Random(1).randbytes(2 * MIB)
@@ -61,7 +61,7 @@ class Blobs:
 
 @pytest.fixture
 async def place():
-    place = Place("tcp")
+    place = Harness("tcp")
     yield place
     await place.close()
 

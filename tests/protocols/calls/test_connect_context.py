@@ -22,9 +22,9 @@ from rpcfw import Client, Endpoint, RpcError
 from rpcfw._protocols.native.wire.frames import frame
 from rpcfw.transport import Link, Listener, MemoryTransport, Transport
 from rpcfw.transport.link import ReceiverFactory
-from tests.protocols.calls.contract import Contract, Service
-from tests.protocols.calls.place import Place, until
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.contract import Contract, Service
+from tests.support.harness import Harness, until
+from tests.support.virtual_time import now, virtual_time
 
 pytestmark = pytest.mark.usefixtures("small_heap")
 
@@ -111,7 +111,7 @@ class Asked(Service):
 
 
 @pytest_asyncio.fixture
-async def noting(place: Place) -> Noting:
+async def noting(place: Harness) -> Noting:
     """Notes every connect of the place."""
     noting = Noting(place.transports[place.scheme])
     place.transports[place.scheme] = noting
@@ -139,7 +139,7 @@ async def collected(reference: weakref.ref[Any]) -> bool:
 # ---------------------------------------------------------------------------------------------- for whom it runs
 
 
-async def test_a_connection_is_opened_for_nobody_and_runs_for_nobody(place: Place, noting: Noting) -> None:
+async def test_a_connection_is_opened_for_nobody_and_runs_for_nobody(place: Harness, noting: Noting) -> None:
     service = Asked()
     client = place.connect(await place.serve(service))
     for who in ("ada", "bob"):
@@ -153,7 +153,7 @@ async def test_a_connection_is_opened_for_nobody_and_runs_for_nobody(place: Plac
 
 
 async def test_what_a_connection_logs_is_not_said_to_be_of_the_call_that_opened_it(
-    place: Place, noting: Noting, caplog: pytest.LogCaptureFixture
+    place: Harness, noting: Noting, caplog: pytest.LogCaptureFixture
 ) -> None:
     def name_the_caller(record: logging.LogRecord) -> bool:
         record.who = WHO.get()
@@ -188,7 +188,7 @@ async def test_a_call_that_a_transport_makes_to_connect_has_not_the_deadline_of_
             await names.look_up()
             return await place.memory.connect(endpoint, receiver)
 
-    place = Place("mem")
+    place = Harness("mem")
     names = place.connect(await place.serve(Names()), timeout_s=None).stub(Names)
     server = await place.serve(Service())
     front = place.connect(await place.serve(Front())).stub(Front)
@@ -220,7 +220,7 @@ class Slow(MemoryTransport):
 def test_the_end_of_the_call_that_began_to_connect_does_not_end_the_attempt(ending: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         place.memory = slow = Slow()
         place.transports["mem"] = slow
         client = place.connect(await place.serve(Service()), timeout_s=None)
@@ -246,7 +246,7 @@ class Luggage:
     """What a caller carries in its context: a session, a user, a request of some megabytes."""
 
 
-async def test_a_connection_keeps_nothing_of_the_call_that_opened_it(place: Place) -> None:
+async def test_a_connection_keeps_nothing_of_the_call_that_opened_it(place: Harness) -> None:
     client = place.connect(await place.serve(Service()), timeout_s=None)
     luggage = Luggage()
     reference = weakref.ref(luggage)

@@ -14,7 +14,8 @@ import rpcfw
 from rpcfw import Call, CallKind, Client, Code, Metadata, Origin, RpcError
 from rpcfw._protocols.calls.stub import Stub
 from tests.protocols.calls.conftest import Served
-from tests.protocols.calls.contract import (
+from tests.protocols.calls.messages import ORDER, VALUES, Messages, Order
+from tests.support.contract import (
     BEFORE_THE_STEP,
     KINDS,
     OUT_OF_STOCK,
@@ -28,8 +29,7 @@ from tests.protocols.calls.contract import (
     call,
     numbers,
 )
-from tests.protocols.calls.messages import ORDER, VALUES, Messages, Order
-from tests.protocols.calls.place import Place, connection_of, until
+from tests.support.harness import Harness, connection_of, until
 
 MB = 1_000_000
 each_kind = pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value.replace(" ", "_"))
@@ -91,7 +91,7 @@ async def test_a_declared_error_without_fields_arrives_as_itself(served: Served)
     assert caught.value.args == ("for lunch", 7)
 
 
-async def test_in_dev_mode_an_undeclared_error_brings_its_traceback(place: Place) -> None:
+async def test_in_dev_mode_an_undeclared_error_brings_its_traceback(place: Harness) -> None:
     stub = place.connect(await place.serve(Service(), dev=True)).stub(Contract)
     with pytest.raises(RpcError, match="secret of the server") as caught:
         await stub.one(Step.UNDECLARED)
@@ -141,14 +141,14 @@ async def test_a_wrong_call_is_a_type_error_that_names_the_parameter(
 @pytest.mark.parametrize(
     ("method", "value"), VALUES, ids=[f"{m}-{number}" for number, (m, _) in enumerate(VALUES)]
 )
-async def test_every_sort_of_value_comes_back_equal(place: Place, method: str, value: Any) -> None:
+async def test_every_sort_of_value_comes_back_equal(place: Harness, method: str, value: Any) -> None:
     stub = place.connect(await place.serve(Messages())).stub(Messages)
     back = await getattr(stub, method)(value)
     assert back == value
     assert type(back) is type(value)
 
 
-async def test_messages_come_back_equal_in_streams(place: Place) -> None:
+async def test_messages_come_back_equal_in_streams(place: Harness) -> None:
     stub = place.connect(await place.serve(Messages())).stub(Messages)
 
     async def orders() -> AsyncIterator[Order]:
@@ -180,7 +180,7 @@ async def test_a_wrong_argument_is_refused_with_its_path_and_value(served: Serve
     assert (caught.value.code, caught.value.executed) == (Code.INVALID_ARGUMENT, False)
 
 
-async def test_a_wrong_field_deep_inside_is_refused_with_its_path_and_value(place: Place) -> None:
+async def test_a_wrong_field_deep_inside_is_refused_with_its_path_and_value(place: Harness) -> None:
     stub = place.connect(await place.serve(Messages())).stub(Messages)
     order = {"id": 1, "lines": [{"sku": "a"}, {"sku": "b", "count": "many"}], "at": ORDER.at}
     with pytest.raises(RpcError, match=r"value\.lines\[1\]\.count: .*'many'"):
@@ -397,7 +397,7 @@ async def test_one_way_calls_do_not_wait_and_are_done_in_order(served: Served) -
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("size", [10, 5 * MB])
-async def test_a_one_way_call_arrives_though_its_client_closes_at_once(place: Place, size: int) -> None:
+async def test_a_one_way_call_arrives_though_its_client_closes_at_once(place: Harness, size: int) -> None:
     service = Service()
     client = place.connect(await place.serve(service))
     stub = client.stub(Contract)
@@ -431,7 +431,7 @@ async def test_a_call_whose_thread_has_not_ended_counts_as_running(served: Serve
 
 
 @pytest.mark.slow
-async def test_computing_code_runs_in_a_process_of_its_own(here: Place) -> None:
+async def test_computing_code_runs_in_a_process_of_its_own(here: Harness) -> None:
     computing = Computing()
     stub = cast(Any, here.connect(await here.serve(computing)).stub(Computing))
     (four, first), (also_four, second) = await asyncio.gather(stub.divide(12, 3), stub.divide(10, 4, scale=2))
@@ -449,7 +449,7 @@ async def test_computing_code_runs_in_a_process_of_its_own(here: Place) -> None:
 
 
 @pytest.mark.slow_cases
-async def test_handlers_and_middleware_see_the_call(place: Place) -> None:
+async def test_handlers_and_middleware_see_the_call(place: Harness) -> None:
     seen: list[tuple[str, str, float, bool]] = []
 
     def spy(handler: rpcfw.Handler) -> rpcfw.Handler:
@@ -468,7 +468,7 @@ async def test_handlers_and_middleware_see_the_call(place: Place) -> None:
     assert [peer for *_, peer in seen] == [False, True]
 
 
-async def test_with_mutual_tls_a_handler_knows_its_callers_name(here: Place, mutual_tls: Any) -> None:
+async def test_with_mutual_tls_a_handler_knows_its_callers_name(here: Harness, mutual_tls: Any) -> None:
     peers: list[str] = []
 
     def spy(handler: rpcfw.Handler) -> rpcfw.Handler:
@@ -478,7 +478,7 @@ async def test_with_mutual_tls_a_handler_knows_its_callers_name(here: Place, mut
 
         return look
 
-    place = Place("tls", tls=mutual_tls)
+    place = Harness("tls", tls=mutual_tls)
     client = place.connect(await place.serve(Service(), middleware=[spy]))
     await client.stub(Contract).nothing()
     await place.close()
@@ -486,7 +486,7 @@ async def test_with_mutual_tls_a_handler_knows_its_callers_name(here: Place, mut
     assert peers[0].count("CN=") == 1
 
 
-async def test_a_method_or_service_that_the_server_lacks_is_told_with_what_it_has(place: Place) -> None:
+async def test_a_method_or_service_that_the_server_lacks_is_told_with_what_it_has(place: Harness) -> None:
     client: Client = place.connect(await place.serve(Messages()))
     with pytest.raises(
         RpcError, match=r"does not serve 'tests.Contract'; it serves .*tests.Messages"

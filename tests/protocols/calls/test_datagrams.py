@@ -13,9 +13,9 @@ import pytest_asyncio
 import rpcfw
 from rpcfw import CallKind, Client, Code, RpcError, Server
 from rpcfw._protocols.native.datagram import DatagramChannel
-from tests.protocols.calls.contract import KINDS, Contract, Service, Step, call
-from tests.protocols.calls.place import QUIET
 from tests.seed import seeded_rng
+from tests.support.contract import KINDS, Contract, Service, Step, call
+from tests.support.harness import QUIET
 
 Datagrams = tuple[Service, Server, Client, Contract]
 

@@ -12,9 +12,9 @@ import pytest
 
 import rpcfw
 from rpcfw import Client, ClusterOptions, RpcError, Server
-from tests.protocols.calls.contract import Contract, Service, Step
-from tests.protocols.calls.place import Place, connection_of, until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.contract import Contract, Service, Step
+from tests.support.harness import Harness, connection_of, until
+from tests.support.virtual_time import virtual_time
 
 
 @rpcfw.service
@@ -46,7 +46,7 @@ def compute(client: Client) -> None:
 @pytest.mark.parametrize("place", ["tcp", "unix", "tls"], indirect=True)
 @pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
 async def test_the_first_call_after_a_long_computation_goes_over_a_new_connection(
-    place: Place, cluster: ClusterOptions | None
+    place: Harness, cluster: ClusterOptions | None
 ) -> None:
     shop = Shop()
     server = await place.serve(shop)
@@ -61,7 +61,7 @@ async def test_the_first_call_after_a_long_computation_goes_over_a_new_connectio
     assert sorted(await asyncio.gather(*(stub.buy() for _ in range(100)))) == list(range(4, 104))
 
 
-async def test_replies_that_came_before_the_link_was_closed_are_still_read(here: Place) -> None:
+async def test_replies_that_came_before_the_link_was_closed_are_still_read(here: Harness) -> None:
     shop = Shop()
     server = await here.serve(shop)
     client = here.connect(server, middleware=[])
@@ -80,7 +80,9 @@ async def test_replies_that_came_before_the_link_was_closed_are_still_read(here:
     assert [await first, await second] == [2, 3]
 
 
-async def test_a_call_that_may_have_run_is_not_repeated(here: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_that_may_have_run_is_not_repeated(
+    here: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(
         "rpcfw._protocols.native.client.requests.QUIET_S", math.inf
     )  # however slow this machine is
@@ -98,7 +100,7 @@ async def test_a_call_that_may_have_run_is_not_repeated(here: Place, monkeypatch
 def test_calls_that_were_never_written_are_made_over_another_connection(size: int) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         service = Service()
         client = place.connect(await place.serve(service), middleware=[])
         stub = client.stub(Contract)
@@ -124,7 +126,7 @@ def test_a_call_whose_stream_was_read_is_not_made_again_with_the_rest_of_it(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         client = place.connect(await place.serve(Service()), cluster=cluster)
         stub = client.stub(Contract)
         await stub.nothing()

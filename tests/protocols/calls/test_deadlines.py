@@ -12,17 +12,17 @@ import rpcfw
 from rpcfw import CallKind, Code, ConnectionLimits, Endpoint, Origin, RpcError
 from rpcfw._protocols.native.wire.frames import END, HELLO, REQUEST, frame
 from rpcfw._protocols.native.wire.handshake import Hello
-from tests.protocols.calls.contract import KINDS, Contract, Service, Step, call
-from tests.protocols.calls.place import Place, connection_of, limits, until
-from tests.protocols.calls.rawpeer import RawPeer
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.contract import KINDS, Contract, Service, Step, call
+from tests.support.harness import Harness, connection_of, limits, until
+from tests.support.raw_peer import RawPeer
+from tests.support.virtual_time import now, virtual_time
 
 MB = 1_000_000
 TICK_S = 1e-5
 """What a deadline is cut down to on the wire."""
 
 
-async def begin(place: Place, **options: Any) -> tuple[Service, Contract, rpcfw.Client]:
+async def begin(place: Harness, **options: Any) -> tuple[Service, Contract, rpcfw.Client]:
     service = Service()
     client = place.connect(await place.serve(service), **options)
     stub = client.stub(Contract)
@@ -34,7 +34,7 @@ def within(stub: Contract, timeout_s: float) -> Contract:
     return cast(Contract, cast(Any, stub).with_options(timeout_s=timeout_s))
 
 
-def server_links(place: Place) -> list[Any]:
+def server_links(place: Harness) -> list[Any]:
     return [connection.session.link for server in place.servers for connection in server._connections]
 
 
@@ -42,7 +42,7 @@ def server_links(place: Place) -> list[Any]:
 def test_a_call_ends_at_its_deadline_on_both_sides(kind: CallKind) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         service, stub, _ = await begin(place)
         with pytest.raises(RpcError, match=r"before the deadline|at its deadline") as caught:
             await call(within(stub, 3.5), kind, Step.WAIT)
@@ -60,7 +60,7 @@ def test_a_call_ends_at_its_deadline_on_both_sides(kind: CallKind) -> None:
 def test_what_is_left_of_a_time_that_is_over_is_a_passed_deadline(kind: CallKind, left_s: float) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         service = Service()
         client = place.connect(await place.serve(service))
         for _ in range(2):  # before there is a connection, and with one
@@ -75,7 +75,7 @@ def test_what_is_left_of_a_time_that_is_over_is_a_passed_deadline(kind: CallKind
 
 
 @pytest.mark.parametrize("timeout_s", [-1, -1.0, -30, float("nan"), float("-inf")])
-async def test_a_timeout_that_is_no_time_left_is_refused(here: Place, timeout_s: float) -> None:
+async def test_a_timeout_that_is_no_time_left_is_refused(here: Harness, timeout_s: float) -> None:
     stub = here.connect(await here.serve(Service())).stub(Contract)
     with pytest.raises(ValueError, match="must be None or a positive number"):
         within(stub, timeout_s)
@@ -83,7 +83,7 @@ async def test_a_timeout_that_is_no_time_left_is_refused(here: Place, timeout_s:
 
 @virtual_time
 async def test_a_one_way_call_ends_at_its_deadline_though_nobody_waits_for_it() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, client = await begin(place)
     await within(stub, 3).tell_slowly("x")
     await service.diary.until("telling")
@@ -93,7 +93,7 @@ async def test_a_one_way_call_ends_at_its_deadline_though_nobody_waits_for_it() 
     await place.close()
 
 
-async def test_a_server_keeps_the_deadline_of_a_caller_that_does_not(here: Place) -> None:
+async def test_a_server_keeps_the_deadline_of_a_caller_that_does_not(here: Harness) -> None:
     server = await here.serve(service := Service())
     peer = await RawPeer.connect(server)
     for name, argument in (("one", "step"), ("out", "step")):
@@ -109,7 +109,7 @@ async def test_a_server_keeps_the_deadline_of_a_caller_that_does_not(here: Place
 
 @virtual_time
 async def test_only_unary_calls_have_the_clients_timeout() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, _ = await begin(place)
     with pytest.raises(RpcError, match="deadline"):
         await stub.one(Step.WAIT)
@@ -129,7 +129,7 @@ async def test_the_interfaces_timeout_goes_before_the_clients_and_the_callers_be
         async def wait(self) -> None:
             await asyncio.sleep(1000)
 
-    place = Place("mem")
+    place = Harness("mem")
     stub = place.connect(await place.serve(Slow()), timeout_s=5).stub(Slow)
     for waiting, expected in ((stub, 20), (within(cast(Any, stub), 2), 2), (within(cast(Any, stub), 30), 30)):
         began = now()
@@ -141,7 +141,7 @@ async def test_the_interfaces_timeout_goes_before_the_clients_and_the_callers_be
 
 @virtual_time
 async def test_many_deadlines_each_end_their_own_call() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, _ = await begin(place)
     ended: list[float] = []
 
@@ -157,7 +157,7 @@ async def test_many_deadlines_each_end_their_own_call() -> None:
 
 @virtual_time
 async def test_a_handler_is_cancelled_once_at_its_deadline_and_may_tidy_up() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place)
     others = [asyncio.create_task(within(stub, 2.0 + n).one(Step.WAIT)) for n in range(3)]
     with pytest.raises(RpcError):
@@ -172,7 +172,7 @@ async def test_a_handler_is_cancelled_once_at_its_deadline_and_may_tidy_up() -> 
 
 @virtual_time
 async def test_a_deadline_ends_the_wait_for_a_link_that_takes_no_bytes() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, client = await begin(place)
     (link,) = server_links(place)
     link.pause_reading()
@@ -190,7 +190,7 @@ async def test_a_deadline_ends_the_wait_for_a_link_that_takes_no_bytes() -> None
 
 @virtual_time
 async def test_a_deadline_amid_a_large_item_ends_the_call_and_no_other() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, client = await begin(place)
     connection = connection_of(client)
     link = cast(Any, connection.session.link)
@@ -234,7 +234,7 @@ class Silent(asyncio.BufferedProtocol):
         pass
 
 
-async def stranger(place: Place, says: bytes = b"", **options: Any) -> tuple[rpcfw.Client, Contract]:
+async def stranger(place: Harness, says: bytes = b"", **options: Any) -> tuple[rpcfw.Client, Contract]:
     """A client of something that is no server."""
     address = Endpoint.parse(place.address())
     await place.memory.listen(address, lambda: Silent(says))
@@ -245,7 +245,7 @@ async def stranger(place: Place, says: bytes = b"", **options: Any) -> tuple[rpc
 
 @virtual_time
 async def test_a_listener_that_says_nothing_is_given_up_after_the_handshake_timeout() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub = await stranger(place)
     with pytest.raises(
         RpcError, match=r"did not complete the handshake within 5 s; is it an rpcfw server\?"
@@ -259,7 +259,7 @@ async def test_a_listener_that_says_nothing_is_given_up_after_the_handshake_time
 
 @virtual_time
 async def test_a_deadline_ends_the_wait_for_a_connection() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub = await stranger(place)
     with pytest.raises(RpcError, match="no connection to mem://0 before the deadline") as caught:
         await within(stub, 1).nothing()
@@ -272,7 +272,7 @@ async def test_a_deadline_ends_the_wait_for_a_connection() -> None:
 def test_another_protocol_is_told_by_its_first_bytes_and_at_once(says: bytes) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         _, stub = await stranger(place, says)
         with pytest.raises(RpcError, match="does not speak rpcfw: the data received starts with") as caught:
             await stub.nothing()
@@ -286,7 +286,7 @@ def test_another_protocol_is_told_by_its_first_bytes_and_at_once(says: bytes) ->
 
 @virtual_time
 async def test_a_call_that_waits_for_a_connection_fails_when_its_client_closes() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     client, stub = await stranger(place)
     calling = [asyncio.create_task(stub.nothing()) for _ in range(3)]
     await asyncio.sleep(1)
@@ -302,7 +302,7 @@ async def test_a_call_that_waits_for_a_connection_fails_when_its_client_closes()
 
 @virtual_time
 async def test_a_call_cancelled_while_it_waits_for_a_connection_leaves_the_attempt_to_others() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub = await stranger(place)
     first, second = (asyncio.create_task(stub.nothing()) for _ in range(2))
     await asyncio.sleep(1)
@@ -316,7 +316,7 @@ async def test_a_call_cancelled_while_it_waits_for_a_connection_leaves_the_attem
 
 @virtual_time
 async def test_a_client_that_never_says_hello_is_closed_with_the_reason() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     server = await place.serve(Service(), limits=limits(handshake_timeout_s=3))
     heard = bytearray()
 
@@ -335,7 +335,7 @@ async def test_a_client_that_never_says_hello_is_closed_with_the_reason() -> Non
 
 @virtual_time
 async def test_a_server_that_drains_says_hello_first_to_a_client_that_has_not_yet() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     server = await place.serve(Service())
     heard = bytearray()
 
@@ -358,7 +358,7 @@ async def test_a_server_that_drains_says_hello_first_to_a_client_that_has_not_ye
 
 @virtual_time
 async def test_a_server_that_drains_while_a_client_connects_says_so() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     server = await place.serve(Service())
     client = place.connect(server, middleware=[])
     calling = asyncio.create_task(client.stub(Contract).nothing())

@@ -17,9 +17,9 @@ import pytest_asyncio
 import rpcfw
 from rpcfw import CallKind, Code, RpcError
 from tests.protocols.calls.conftest import Served
-from tests.protocols.calls.contract import SUCCESS, Contract, Service, Step, call
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.contract import SUCCESS, Contract, Service, Step, call
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
 
 KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.value.replace(" ", "_"))
 
@@ -52,7 +52,7 @@ if sys.version_info >= (3, 12):
             await calling
         await served.service.diary.until("cancelled")
 
-    async def test_a_client_connects_once_its_server_is_there(place: Place) -> None:
+    async def test_a_client_connects_once_its_server_is_there(place: Harness) -> None:
         first = await place.serve(Service())
         client = place.connect(first, middleware=[], options=rpcfw.ConnectionOptions(first_backoff_s=0.0))
         where = first.endpoint
@@ -67,7 +67,7 @@ if sys.version_info >= (3, 12):
         await client.stub(Contract).nothing()
         assert service.diary.counts["nothing"] == 1
 
-    async def test_many_calls_share_one_refused_attempt_and_none_complains(place: Place) -> None:
+    async def test_many_calls_share_one_refused_attempt_and_none_complains(place: Harness) -> None:
         complaints: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
         server = await place.serve(Service())
@@ -79,7 +79,7 @@ if sys.version_info >= (3, 12):
         assert len(failed) == 10
         assert complaints == []
 
-    async def test_a_client_may_be_closed_while_it_connects(place: Place) -> None:
+    async def test_a_client_may_be_closed_while_it_connects(place: Harness) -> None:
         server = await place.serve(Service())
         client = place.connect(server, middleware=[])
         calling = asyncio.create_task(client.stub(Contract).nothing())
@@ -90,7 +90,7 @@ if sys.version_info >= (3, 12):
     @virtual_time
     async def test_a_refused_connect_that_never_waits_is_over_for_the_next_call() -> None:
         asyncio.get_running_loop().set_task_factory(eager_task)
-        place = Place("mem")
+        place = Harness("mem")
         client = rpcfw.connect("mem://later", transports=place.transports, middleware=[])
         place.clients.append(client)
         stub = client.stub(Contract)

@@ -17,9 +17,9 @@ import pytest
 import rpcfw
 from examples.ports import free_url
 from rpcfw import Code, ConnectionOptions, Origin, RpcError
-from tests.protocols.calls.contract import Contract, Service
-from tests.protocols.calls.place import Place, in_flight
 from tests.protocols.calls.server_process import GRACE_S, Parting
+from tests.support.contract import Contract, Service
+from tests.support.harness import Harness, in_flight
 
 ROOT = Path(__file__).parents[3]
 CALLS = 1000
@@ -164,7 +164,7 @@ async def test_a_client_used_after_a_fork_says_so() -> None:
     )
 
 
-async def test_a_client_of_another_loop_says_so(here: Place) -> None:
+async def test_a_client_of_another_loop_says_so(here: Harness) -> None:
     client = here.connect(await here.serve(Service()))
     stub = client.stub(Contract)
     await stub.nothing()
@@ -245,7 +245,7 @@ TLS_HANDSHAKE = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(50)
     ids=["http", "tls"],
 )
 async def test_a_server_tells_another_protocol_at_its_first_bytes(
-    here: Place, says: bytes, answer: bytes
+    here: Harness, says: bytes, answer: bytes
 ) -> None:
     server = await here.serve(Service())
     reader, writer = await asyncio.open_connection(server.endpoint.host, server.endpoint.port)

@@ -13,8 +13,8 @@ import pytest
 
 import rpcfw
 from tests.platforms import LOOPS
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
 
 TURNS_TO_LEAVE = 10
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
@@ -53,7 +53,7 @@ class Keeper:
 
 @virtual_time
 async def test_a_handler_is_cancelled_once_so_that_its_cleanup_is_not_cut_short() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     keeper = Keeper()
     client = place.connect(await place.serve(keeper))
     waiting = asyncio.ensure_future(client.stub(Keeper).wait())
@@ -69,7 +69,7 @@ async def test_a_handler_is_cancelled_once_so_that_its_cleanup_is_not_cut_short(
 
 @virtual_time
 async def test_a_task_that_outlives_its_handler_does_not_inherit_the_deadline() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     keeper = Keeper()
     client = place.connect(await place.serve(keeper))
     keeper.other = client.stub(Keeper)
@@ -86,7 +86,7 @@ async def test_a_task_that_outlives_its_handler_does_not_inherit_the_deadline() 
 def test_a_signal_amid_a_handler_ends_the_process_and_not_only_the_call(
     new_loop: LoopFactory, number: signal.Signals, ended_by: type[BaseException]
 ) -> None:
-    place = Place("tcp")
+    place = Harness("tcp")
 
     def leave(code: int, signum: int, frame: FrameType | None) -> None:
         if signum == signal.SIGINT:

@@ -11,7 +11,7 @@ import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw.testing.memory import in_memory
 from rpcfw.transport import MemoryTransport
-from tests.protocols.calls.place import QUIET
+from tests.support.harness import QUIET
 
 
 @rpcfw.service("tests.Inner")

@@ -10,7 +10,7 @@ import pytest
 
 from rpcfw import CallKind, with_options
 from tests.protocols.calls.conftest import Served
-from tests.protocols.calls.contract import Step, call
+from tests.support.contract import Step, call
 
 pytestmark = pytest.mark.usefixtures("small_heap")
 KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.value.replace(" ", "_"))

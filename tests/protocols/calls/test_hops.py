@@ -11,8 +11,8 @@ import pytest
 
 from rpcfw import CallKind, Code, RpcError
 from tests.protocols.calls.hops import HOPS, Chain, Hop, TappedTransport
-from tests.protocols.calls.place import Place, assert_idle, assert_unused
-from tests.protocols.calls.virtual import now, turns, virtual_time
+from tests.support.harness import Harness, assert_idle, assert_unused
+from tests.support.virtual_time import now, turns, virtual_time
 
 KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.value.replace(" ", "_"))
 TURNS_OF_A_HOP = 6
@@ -53,14 +53,14 @@ def assert_nothing_left(chain: Chain, tasks: int) -> None:
 
 @pytest.mark.slow_cases
 @KIND
-async def test_calls_pass_over_four_hops(place: Place, kind: CallKind) -> None:
+async def test_calls_pass_over_four_hops(place: Harness, kind: CallKind) -> None:
     chain = Chain(place)
     stub = await chain.build()
     chain.gate.set()
     assert await call(stub, kind, chain.gate) == RESULTS[kind]
 
 
-async def test_the_remaining_time_never_grows_from_hop_to_hop(place: Place) -> None:
+async def test_the_remaining_time_never_grows_from_hop_to_hop(place: Harness) -> None:
     chain = Chain(place)
     stub = await chain.build()
     chain.gate.set()
@@ -75,7 +75,7 @@ async def test_the_remaining_time_never_grows_from_hop_to_hop(place: Place) -> N
 
 @virtual_time
 async def test_time_spent_on_the_way_is_gone_for_the_hops_below() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     chain = Chain(place)
     stub = await chain.build()
     chain.gate.set()
@@ -105,7 +105,7 @@ async def test_time_spent_on_the_way_is_gone_for_the_hops_below() -> None:
 @pytest.mark.slow_cases
 @KIND
 async def test_cancelling_at_the_head_reaches_the_leaf_and_leaves_nothing(
-    place: Place, kind: CallKind
+    place: Harness, kind: CallKind
 ) -> None:
     chain = Chain(place)
     stub = await chain.build()
@@ -136,7 +136,7 @@ async def test_cancelling_at_the_head_reaches_the_leaf_and_leaves_nothing(
 def test_cancelling_at_the_head_reaches_the_leaf_in_one_round_of_messages(kind: CallKind) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         place.memory = tapped = TappedTransport()
         place.transports["mem"] = tapped
         chain = Chain(place)
@@ -166,7 +166,7 @@ def test_cancelling_at_the_head_reaches_the_leaf_in_one_round_of_messages(kind: 
 def test_a_deadline_ends_all_hops_and_leaves_nothing(kind: CallKind) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         chain = Chain(place)
         stub = await chain.build()
         with pytest.raises(RpcError) as caught:
@@ -182,7 +182,7 @@ def test_a_deadline_ends_all_hops_and_leaves_nothing(kind: CallKind) -> None:
     scenario()
 
 
-async def test_an_error_of_the_leaf_reaches_the_head(place: Place) -> None:
+async def test_an_error_of_the_leaf_reaches_the_head(place: Harness) -> None:
     chain = Chain(place)
     stub = await chain.build()
     await place.servers[0].close()

@@ -23,8 +23,8 @@ from rpcfw import (
     RpcError,
 )
 from rpcfw.middleware import Bulkhead, ConcurrencyLimit, Failsafe, Retry
-from tests.protocols.calls.place import Place, until
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.harness import Harness, until
+from tests.support.virtual_time import now, virtual_time
 
 PAUSE_S = 10.0
 
@@ -100,7 +100,7 @@ STACKS: dict[str, list[Middleware]] = {
 def test_a_limit_on_each_item_cuts_no_stream_short(stack: str, cluster: ClusterOptions | None) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         server = await place.serve(Ticks())
         stub = place.connect(server, middleware=STACKS[stack], cluster=cluster).stub(Ticks)
         assert await patiently(stub.out(4)) == [0, 1, 2, 3]
@@ -113,7 +113,7 @@ def test_a_limit_on_each_item_cuts_no_stream_short(stack: str, cluster: ClusterO
 
 @virtual_time
 async def test_a_wait_cut_short_as_the_item_comes_does_not_lose_it() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     stub = place.connect(await place.serve(Ticks())).stub(Ticks)
     stream = stub.both(slowly(200))
     got: list[int] = []
@@ -130,7 +130,7 @@ async def test_a_wait_cut_short_as_the_item_comes_does_not_lose_it() -> None:
 
 @virtual_time
 async def test_a_wait_cut_short_before_there_is_a_connection_makes_one_call() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     server = await place.serve(Ticks())
     connect = place.memory.connect
 
@@ -147,7 +147,7 @@ async def test_a_wait_cut_short_before_there_is_a_connection_makes_one_call() ->
 
 @virtual_time
 async def test_several_tasks_may_read_one_stream() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     stub = place.connect(await place.serve(Ticks())).stub(Ticks)
     stream = stub.out(9)
 
@@ -161,7 +161,7 @@ async def test_several_tasks_may_read_one_stream() -> None:
 
 @virtual_time
 async def test_a_stream_that_several_slow_tasks_read_goes_on() -> None:
-    place, small = Place("mem"), ConnectionLimits(window_bytes=1000)
+    place, small = Harness("mem"), ConnectionLimits(window_bytes=1000)
     server = await place.serve(Ticks(), limits=Limits(block_threshold_s=None, connection=small))
     stub = place.connect(server, options=ConnectionOptions(settings=small)).stub(Ticks)
 
@@ -187,7 +187,7 @@ async def test_a_stream_that_several_slow_tasks_read_goes_on() -> None:
 def test_a_stream_that_is_closed_does_not_look_complete_to_who_waits(stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         ticks = Ticks()
         stub = place.connect(await place.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
         stream: Any = stub.out(9)
@@ -211,7 +211,7 @@ def test_a_stream_that_is_closed_does_not_look_complete_to_who_waits(stack: str)
 def test_a_stream_whose_wait_was_cut_short_ends_its_call_when_it_is_let_go(end: str, stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         ticks = Ticks()
         stub = place.connect(await place.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
         stream: Any = stub.out(9)
@@ -235,7 +235,7 @@ def test_a_stream_whose_wait_was_cut_short_ends_its_call_when_it_is_let_go(end: 
 def test_cancelling_the_task_that_reads_ends_the_call_although_the_task_is_kept(stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         ticks = Ticks()
         stub = place.connect(await place.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
 
@@ -257,7 +257,7 @@ def test_cancelling_the_task_that_reads_ends_the_call_although_the_task_is_kept(
 
 @virtual_time
 async def test_waits_cut_short_leave_nothing_behind() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     client = place.connect(await place.serve(Ticks()))
     stream: Any = client.stub(Ticks).out(1)
     for _ in range(50):
@@ -270,7 +270,7 @@ async def test_waits_cut_short_leave_nothing_behind() -> None:
 
 @virtual_time
 async def test_the_deadline_of_a_stream_tells_what_came() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     stub: Any = place.connect(await place.serve(Ticks())).stub(Ticks)
     with pytest.raises(RpcError, match=r"did not finish before the deadline; 3 items were received"):
         _ = [number async for number in stub.with_options(timeout_s=3.5 * PAUSE_S).out(9)]

@@ -25,10 +25,10 @@ from rpcfw._protocols.native.wire.frames import (
     RESET,
     frame,
 )
-from tests.protocols.calls.contract import Contract, Service
 from tests.protocols.calls.handpeer import Hands, Message, Peer
-from tests.protocols.calls.place import Place, connection_of, in_flight, limits
-from tests.protocols.calls.virtual import now, virtual_time
+from tests.support.contract import Contract, Service
+from tests.support.harness import Harness, connection_of, in_flight, limits
+from tests.support.virtual_time import now, virtual_time
 
 MB = 1_000_000
 FRAME_BYTES = 16 * 1024
@@ -131,7 +131,9 @@ async def test_the_end_of_a_stream_waits_for_its_last_large_message(hands: Hands
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_streams_of_large_messages_both_ways_arrive_whole_and_in_order(place: Place, seed: int) -> None:
+async def test_streams_of_large_messages_both_ways_arrive_whole_and_in_order(
+    place: Harness, seed: int
+) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     small = ConnectionLimits(max_frame_bytes=FRAME_BYTES)
@@ -438,7 +440,7 @@ async def test_a_peer_that_never_reads_on_fails_a_large_one_way_call_by_its_sile
 
 
 async def test_a_server_that_drains_still_gets_the_large_one_way_call_that_is_on_its_way(
-    place: Place,
+    place: Harness,
 ) -> None:
     service = Service()
     server = await place.serve(

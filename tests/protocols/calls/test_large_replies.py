@@ -11,8 +11,8 @@ import pytest_asyncio
 import rpcfw
 from rpcfw import Code, ConnectionLimits, RpcError, Server
 from rpcfw._protocols.native.wire.frames import END, REPLY, REQUEST, RESET, frame, ticks_of
-from tests.protocols.calls.place import Diary, Place, limits, until
-from tests.protocols.calls.rawpeer import RawPeer
+from tests.support.harness import EventLog, Harness, limits, until
+from tests.support.raw_peer import RawPeer
 
 MB = 1_000_000
 BUDGET = 40 * MB
@@ -26,7 +26,7 @@ class Givers:
     """Gives what is large."""
 
     def __init__(self) -> None:
-        self.diary = Diary()
+        self.diary = EventLog()
 
     async def nothing(self) -> None:
         self.diary.note("nothing")
@@ -39,7 +39,7 @@ class Givers:
 class Asker:
     """A peer that asks for much more than the budget of its server, and reads nothing of it until it is told to."""
 
-    def __init__(self, place: Place, server: Server, service: Givers, peer: RawPeer) -> None:
+    def __init__(self, place: Harness, server: Server, service: Givers, peer: RawPeer) -> None:
         self.service = service
         self.server = server
         self.peer = peer
@@ -67,7 +67,7 @@ class Open(Protocol):
 
 
 @pytest_asyncio.fixture
-async def opened(here: Place) -> AsyncIterator[Open]:
+async def opened(here: Harness) -> AsyncIterator[Open]:
     """Makes askers, each with a server of its own."""
     peers: list[RawPeer] = []
 

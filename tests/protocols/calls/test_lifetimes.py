@@ -16,13 +16,13 @@ from rpcfw._protocols.native.wire.frames import CHUNK, MAX_STREAM_ID, frame
 from rpcfw.transport import Link
 from rpcfw.transport.link import ReceiverFactory
 from rpcfw.transport.memory import MemoryTransport
-from tests.protocols.calls.contract import Contract, Service, Step
-from tests.protocols.calls.place import Place, connection_of, in_flight, limits, until
-from tests.protocols.calls.virtual import START_S, now, virtual_time
+from tests.support.contract import Contract, Service, Step
+from tests.support.harness import Harness, connection_of, in_flight, limits, until
+from tests.support.virtual_time import START_S, now, virtual_time
 
 
 async def begin(
-    place: Place, server_limits: Any = None, **options: Any
+    place: Harness, server_limits: Any = None, **options: Any
 ) -> tuple[Service, Contract, rpcfw.Client]:
     service = Service()
     server = await place.serve(service, limits=limits(**(server_limits or {})))
@@ -30,7 +30,7 @@ async def begin(
     return service, client.stub(Contract), client
 
 
-def server_link(place: Place) -> Any:
+def server_link(place: Harness) -> Any:
     (connection,) = place.servers[0]._connections
     return connection.session.link
 
@@ -80,7 +80,7 @@ async def test_attempts_to_connect_back_off_and_calls_meanwhile_fail_at_once() -
 
 @virtual_time
 async def test_calls_that_wait_for_a_connection_share_one_attempt() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     place.memory = transport = Dialling()
     place.transports["mem"] = transport
     service, stub, _ = await begin(place)
@@ -92,7 +92,7 @@ async def test_calls_that_wait_for_a_connection_share_one_attempt() -> None:
 
 @virtual_time
 async def test_a_client_connects_again_when_its_server_is_back() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, _ = await begin(place)
     await stub.nothing()
     address = place.servers[0].endpoint
@@ -108,7 +108,7 @@ async def test_a_client_connects_again_when_its_server_is_back() -> None:
 
 @virtual_time
 async def test_a_pool_opens_as_many_connections_and_uses_all() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place, pool_size=3)
     for _ in range(20):
         await stub.nothing()
@@ -125,7 +125,7 @@ async def test_a_pool_opens_as_many_connections_and_uses_all() -> None:
 async def test_a_pool_goes_on_with_fewer_connections_when_the_server_grants_no_more() -> None:
     complaints: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, _ = await begin(place, {"max_connections": 1}, pool_size=2)
     for _ in range(30):
         await stub.nothing()
@@ -137,7 +137,7 @@ async def test_a_pool_goes_on_with_fewer_connections_when_the_server_grants_no_m
 
 @virtual_time
 async def test_used_up_stream_ids_lead_to_another_connection_while_calls_go_on() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, client = await begin(place)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
@@ -158,7 +158,7 @@ async def test_used_up_stream_ids_lead_to_another_connection_while_calls_go_on()
 
 @virtual_time
 async def test_a_server_that_has_vanished_is_noticed_and_its_calls_fail() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place)
     calling = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
@@ -174,7 +174,7 @@ async def test_a_server_that_has_vanished_is_noticed_and_its_calls_fail() -> Non
 
 @virtual_time
 async def test_a_client_that_has_vanished_is_noticed_and_its_handlers_are_cancelled() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, client = await begin(place, keepalive_s=None)
     calling = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
@@ -188,7 +188,7 @@ async def test_a_client_that_has_vanished_is_noticed_and_its_handlers_are_cancel
 
 @virtual_time
 async def test_quiet_connections_live_on_as_long_as_pings_are_answered() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, client = await begin(place)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
@@ -204,7 +204,7 @@ async def test_quiet_connections_live_on_as_long_as_pings_are_answered() -> None
 
 @virtual_time
 async def test_a_client_that_pings_too_often_is_sent_away_with_the_reason() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, client = await begin(place, keepalive_s=None)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
@@ -222,7 +222,7 @@ async def test_a_client_that_pings_too_often_is_sent_away_with_the_reason() -> N
 def test_keepalive_is_no_more_frequent_than_the_server_bears(least_s: float) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         service = Service()
         server = await place.serve(service, limits=limits(min_ping_interval_s=least_s))
         options = ConnectionOptions(keepalive_s=0.2, keepalive_timeout_s=0.2)
@@ -248,7 +248,7 @@ def test_heartbeats_are_no_more_frequent_than_the_server_bears(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        place, events = Place("mem"), list[str]()
+        place, events = Harness("mem"), list[str]()
         server = await place.serve(Service())
         cluster = ClusterOptions(
             heartbeat_s=heartbeat_s,
@@ -277,7 +277,7 @@ async def until_virtual(holds: Callable[[], object], limit_s: float) -> None:
 
 @virtual_time
 async def test_a_round_trip_can_be_measured_and_fails_when_the_link_is_gone() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, client = await begin(place)
     await stub.nothing()
     session = connection_of(client).session
@@ -298,7 +298,7 @@ async def test_a_round_trip_can_be_measured_and_fails_when_the_link_is_gone() ->
 
 @virtual_time
 async def test_an_unused_connection_is_closed_and_opened_again_by_the_next_call() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place, idle_s=100)
     await stub.nothing()
     await asyncio.sleep(90)
@@ -318,7 +318,7 @@ async def test_an_unused_connection_is_closed_and_opened_again_by_the_next_call(
 
 @virtual_time
 async def test_one_way_calls_are_use() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, client = await begin(place, idle_s=100)
     await stub.tell("x")
     connection = connection_of(client)
@@ -331,7 +331,7 @@ async def test_one_way_calls_are_use() -> None:
 
 @virtual_time
 async def test_a_server_sends_unused_connections_away() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, _ = await begin(place, {"idle_s": 50}, idle_s=None)
     await stub.nothing()
     await asyncio.sleep(45)
@@ -346,7 +346,7 @@ async def test_a_server_sends_unused_connections_away() -> None:
 def test_an_old_connection_is_replaced_while_its_calls_end_on_it(side: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         if side == "client":
             service, stub, client = await begin(place, max_age_s=100)
         else:
@@ -371,7 +371,7 @@ def test_an_old_connection_is_replaced_while_its_calls_end_on_it(side: str) -> N
 @pytest.mark.usefixtures("small_heap")
 @virtual_time
 async def test_connections_that_are_lost_young_are_not_kept_until_their_age() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, client = await begin(place, max_age_s=3600)
     for _ in range(10):
         await stub.nothing()
@@ -389,7 +389,7 @@ async def test_connections_that_are_lost_young_are_not_kept_until_their_age() ->
 
 @virtual_time
 async def test_a_drain_ends_with_the_last_call() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
@@ -404,7 +404,7 @@ async def test_a_drain_ends_with_the_last_call() -> None:
 def test_a_drain_ends_however_the_last_call_does(ending: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         service, stub, client = await begin(place)
         go_on = asyncio.Event()
 
@@ -441,7 +441,7 @@ def test_a_drain_ends_however_the_last_call_does(ending: str) -> None:
 
 @virtual_time
 async def test_a_drain_cuts_off_at_the_end_of_the_grace() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     await stub.tell_slowly("never")
@@ -458,7 +458,7 @@ async def test_a_drain_cuts_off_at_the_end_of_the_grace() -> None:
 
 @virtual_time
 async def test_cancelling_a_drain_ends_it_at_once() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     await service.diary.until("waiting")
@@ -474,7 +474,7 @@ async def test_cancelling_a_drain_ends_it_at_once() -> None:
 
 @virtual_time
 async def test_a_handler_that_does_not_end_does_not_hold_up_the_server_for_ever() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     service, stub, _ = await begin(place)
     waiting = asyncio.create_task(stub.mend_slowly())
     await service.diary.until("waiting")
@@ -489,7 +489,7 @@ async def test_a_handler_that_does_not_end_does_not_hold_up_the_server_for_ever(
 
 @virtual_time
 async def test_a_peer_that_reads_nothing_does_not_hold_up_the_end() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, client = await begin(place, keepalive_s=None)
     await stub.nothing()
     cast(Any, connection_of(client).session.link).pause_reading()
@@ -508,7 +508,7 @@ async def test_a_peer_that_reads_nothing_does_not_hold_up_the_end() -> None:
 
 @virtual_time
 async def test_a_message_that_comes_to_a_stand_ends_its_connection_and_gives_its_memory_back() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     _, stub, client = await begin(place)
     await stub.nothing()
     link = connection_of(client).session.link

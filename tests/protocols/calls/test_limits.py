@@ -28,9 +28,9 @@ from rpcfw._protocols.native.wire.frames import (
     RESET,
     frame,
 )
-from tests.protocols.calls.contract import Contract, Service, Step
-from tests.protocols.calls.place import Place, assert_idle, limits, until
-from tests.protocols.calls.rawpeer import RawPeer, header
+from tests.support.contract import Contract, Service, Step
+from tests.support.harness import Harness, assert_idle, limits, until
+from tests.support.raw_peer import RawPeer, header
 
 MB = 1_000_000
 U32 = 0xFFFF_FFFF
@@ -39,7 +39,7 @@ U32 = 0xFFFF_FFFF
 class Shop:
     """A server under attack: what it serves, a raw peer of it, and a bystander whose call must not be harmed."""
 
-    def __init__(self, place: Place, server: rpcfw.Server, service: Service) -> None:
+    def __init__(self, place: Harness, server: rpcfw.Server, service: Service) -> None:
         self.place = place
         self.server = server
         self.service = service
@@ -75,7 +75,7 @@ Opened = Any
 
 
 @pytest_asyncio.fixture
-async def opened(here: Place) -> AsyncIterator[Opened]:
+async def opened(here: Harness) -> AsyncIterator[Opened]:
     """Opens shops with limits of one's own."""
     shops: list[Shop] = []
 
@@ -139,7 +139,7 @@ class Anything:
 @pytest.mark.one_loop
 @pytest.mark.parametrize("bomb", BOMBS)
 @pytest.mark.parametrize("method", ["anything", "lists"])
-async def test_a_bomb_is_refused_at_little_cost(here: Place, memory: Any, method: str, bomb: str) -> None:
+async def test_a_bomb_is_refused_at_little_cost(here: Harness, memory: Any, method: str, bomb: str) -> None:
     server = await here.serve(Anything())
     peer = await RawPeer.connect(server)
     body = b"\x81\xa5value" + BOMBS[bomb]
@@ -205,7 +205,7 @@ async def test_a_message_of_four_gigabytes_is_refused_at_its_first_chunk(opened:
     assert memory() < 5 * MB
 
 
-async def test_a_hello_of_four_gigabytes_is_refused(here: Place) -> None:
+async def test_a_hello_of_four_gigabytes_is_refused(here: Harness) -> None:
     server = await here.serve(Service())
     peer = RawPeer(*await asyncio.open_connection(server.endpoint.host, server.endpoint.port))
     peer.write(header(U32, HELLO, extra=MAGIC))
@@ -294,7 +294,7 @@ async def test_a_large_item_without_memory_for_it_is_refused_by_name(opened: Ope
     assert await shop.bystander.upload(b"", _items(500_000, 500_000)) == MB
 
 
-async def test_a_large_reply_without_memory_for_it_is_refused_by_the_client(here: Place) -> None:
+async def test_a_large_reply_without_memory_for_it_is_refused_by_the_client(here: Harness) -> None:
     server = await here.serve(Service())
     stub = here.connect(server, options=ConnectionOptions(max_memory_bytes=MB)).stub(Contract)
     with pytest.raises(RpcError, match=r"not enough memory.*max_memory_bytes") as caught:

@@ -26,9 +26,9 @@ from rpcfw._protocols.native.wire.frames import (
     RESET,
     frame,
 )
-from tests.protocols.calls.place import Diary, Place, limits, until
-from tests.protocols.calls.rawpeer import RawPeer, header
 from tests.resident_memory import resident_bytes
+from tests.support.harness import EventLog, Harness, limits, until
+from tests.support.raw_peer import RawPeer, header
 
 MB = 1_000_000
 CANCEL = int(Code.CANCELLED)
@@ -41,7 +41,7 @@ class Warehouse:
     """Gives what is large, and takes it, or leaves it lying until the gate opens."""
 
     def __init__(self) -> None:
-        self.diary = Diary()
+        self.diary = EventLog()
         self.gate = asyncio.Event()
 
     async def nothing(self) -> None:
@@ -79,7 +79,7 @@ class Warehouse:
 class Yard:
     """A server of little memory, raw peers of it, and somebody whose calls must go on whatever those do."""
 
-    def __init__(self, place: Place, server: Server, service: Warehouse) -> None:
+    def __init__(self, place: Harness, server: Server, service: Warehouse) -> None:
         self.server = server
         self.service = service
         self.stub = place.connect(server).stub(Warehouse)
@@ -106,7 +106,7 @@ class Open(Protocol):
 
 
 @pytest_asyncio.fixture
-async def opened(here: Place) -> AsyncIterator[Open]:
+async def opened(here: Harness) -> AsyncIterator[Open]:
     """Opens yards of so much memory."""
     yards: list[Yard] = []
 
@@ -180,7 +180,7 @@ async def test_the_memory_of_large_replies_is_free_once_they_are_sent_or_given_u
     assert await yard.is_free()
 
 
-async def test_a_request_and_its_reply_do_not_count_at_the_same_time(here: Place) -> None:
+async def test_a_request_and_its_reply_do_not_count_at_the_same_time(here: Harness) -> None:
     @rpcfw.service("tests.Echo")
     class Echo:
         async def double(self, data: bytes) -> bytes:
@@ -195,7 +195,7 @@ async def test_a_request_and_its_reply_do_not_count_at_the_same_time(here: Place
 
 
 async def test_a_message_for_which_the_system_has_no_memory_fails_its_call_alone(
-    here: Place, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    here: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def allocate(size: int) -> bytes:
         if size > 4 * MB:
@@ -331,7 +331,7 @@ async def test_a_large_batch_that_lies_about_its_count_gives_its_memory_back(ope
     assert await yard.is_free()
 
 
-async def test_a_client_refuses_items_it_does_not_take_beyond_its_budget(here: Place) -> None:
+async def test_a_client_refuses_items_it_does_not_take_beyond_its_budget(here: Harness) -> None:
     server = await here.serve(Warehouse())
     client = here.connect(server, options=ConnectionOptions(max_memory_bytes=500_000))
     stub = client.stub(Warehouse)
@@ -385,7 +385,7 @@ async def test_a_stranger_gets_no_memory_for_a_long_hello_and_is_told_so(opened:
 
 
 @pytest.mark.slow
-async def test_a_server_may_say_more_in_its_hello_than_a_stranger(here: Place) -> None:
+async def test_a_server_may_say_more_in_its_hello_than_a_stranger(here: Harness) -> None:
     async def nothing(self: Any) -> None:
         pass
 

@@ -18,8 +18,8 @@ from rpcfw._core.observers.observer import CallCounter
 from rpcfw.middleware import Hedge, Retry
 from rpcfw.telemetry import PrometheusMetrics, Tracing
 from tests.platforms import WINDOWS
-from tests.protocols.calls.place import Place, limits, until
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness, limits, until
+from tests.support.virtual_time import virtual_time
 
 span: contextvars.ContextVar[str] = contextvars.ContextVar("span", default="")
 
@@ -88,7 +88,7 @@ class Shopkeeper(Shop, Orders):  # type: ignore[misc]  # written above
     """It, as an implementation."""
 
 
-class Diary(Observer):
+class EventLog(Observer):
     """Notes what it is told."""
 
     def __init__(self) -> None:
@@ -125,8 +125,8 @@ def traced() -> Observer:
     return Tracing(TracerProvider())
 
 
-async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(here: Place) -> None:
-    near, far, shop = Diary(), Diary(), Shopkeeper()
+async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(here: Harness) -> None:
+    near, far, shop = EventLog(), EventLog(), Shopkeeper()
     server = await here.serve(shop, observers=[far])
     stub = here.connect(server, observers=[near]).stub(Orders)
     assert await stub.get(7) == "order 7"
@@ -146,8 +146,8 @@ async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(here:
         assert seen.duration_s > 0 or (WINDOWS and seen.duration_s == 0)  # its clock ticks every 16 ms
 
 
-async def test_streams_are_seen_item_by_item_until_their_end(here: Place) -> None:
-    near, far = Diary(), Diary()
+async def test_streams_are_seen_item_by_item_until_their_end(here: Harness) -> None:
+    near, far = EventLog(), EventLog()
     server = await here.serve(Shopkeeper(), observers=[far])
     stub = here.connect(server, observers=[near]).stub(Orders)
     assert [event async for event in stub.watch(3)] == ["event 0", "event 1", "event 2"]
@@ -178,7 +178,7 @@ async def test_streams_are_seen_item_by_item_until_their_end(here: Place) -> Non
 
 @virtual_time
 async def test_failures_say_how_a_call_ended() -> None:
-    here, near, far = Place("mem"), Diary(), Diary()
+    here, near, far = Harness("mem"), EventLog(), EventLog()
     shop = Shopkeeper()
     server = await here.serve(shop, observers=[far])
     stub = here.connect(server, observers=[near]).stub(Orders)
@@ -204,14 +204,14 @@ async def test_failures_say_how_a_call_ended() -> None:
     await here.close()
 
 
-async def test_what_is_refused_before_there_is_a_call_is_told(here: Place) -> None:
+async def test_what_is_refused_before_there_is_a_call_is_told(here: Harness) -> None:
     @rpcfw.service("shop.Orders")
     class Older(Protocol):
         async def get(self, number: str) -> str: ...
 
         async def gone(self) -> None: ...
 
-    far = Diary()
+    far = EventLog()
     server = await here.serve(Shopkeeper(), observers=[far], limits=limits(max_running=1))
     client = here.connect(server, middleware=[])
     connection: Any = client.stub(Orders)
@@ -228,14 +228,14 @@ async def test_what_is_refused_before_there_is_a_call_is_told(here: Place) -> No
     assert busy.peer.startswith("127.0.0.1:")
 
 
-async def test_what_a_middleware_refuses_is_seen_as_refused(here: Place) -> None:
+async def test_what_a_middleware_refuses_is_seen_as_refused(here: Harness) -> None:
     def closed(handler: rpcfw.Handler) -> rpcfw.Handler:
         async def refuse(call: rpcfw.Call) -> Any:
             raise RpcError(Code.UNAUTHENTICATED, "no token", executed=False)
 
         return refuse
 
-    far, near = Diary(), Diary()
+    far, near = EventLog(), EventLog()
     server = await here.serve(Shopkeeper(), observers=[far], middleware=[closed])
     with pytest.raises(RpcError, match="no token"):
         await here.connect(server, observers=[near]).stub(Orders).get(1)
@@ -243,8 +243,8 @@ async def test_what_a_middleware_refuses_is_seen_as_refused(here: Place) -> None
         assert (seen.code, seen.refused) == (Code.UNAUTHENTICATED, True)
 
 
-async def test_attempts_of_retries_and_hedges_belong_to_their_call(here: Place) -> None:
-    near, shop = Diary(), Shopkeeper()
+async def test_attempts_of_retries_and_hedges_belong_to_their_call(here: Harness) -> None:
+    near, shop = EventLog(), Shopkeeper()
     server = await here.serve(shop)
     shop.slow = 1
     client = here.connect(server, observers=[near], middleware=[Retry(), Hedge(0.005)])
@@ -263,7 +263,7 @@ async def test_attempts_of_retries_and_hedges_belong_to_their_call(here: Place) 
 
 
 async def test_an_observer_that_fails_is_logged_and_the_call_goes_on(
-    here: Place, caplog: pytest.LogCaptureFixture
+    here: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Broken(Observer):
         def begin(self, seen: ObservedCall) -> Any:
@@ -279,7 +279,7 @@ async def test_an_observer_that_fails_is_logged_and_the_call_goes_on(
         def end(self, seen: ObservedCall, token: Any) -> None:
             raise KeyError("end")
 
-    near, far = Diary(), Diary()
+    near, far = EventLog(), EventLog()
     server = await here.serve(Shopkeeper(), observers=[Broken(), Breaks(), far])
     stub = here.connect(server, observers=[Broken(), Breaks(), near]).stub(Orders)
     assert await stub.get(7) == "order 7"
@@ -291,7 +291,7 @@ async def test_an_observer_that_fails_is_logged_and_the_call_goes_on(
 
 
 async def test_a_counter_that_fails_is_logged_and_the_call_goes_on(
-    here: Place, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    here: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "rpcfw._core.observers.observer.QUICK_S", -1.0
@@ -323,8 +323,8 @@ async def test_a_counter_that_fails_is_logged_and_the_call_goes_on(
     assert caplog.text.count("the observer") == 4  # each observer of each side once a minute
 
 
-async def test_an_observer_that_counts_some_methods_is_told_of_each_call_of_the_others(here: Place) -> None:
-    class Choosy(Diary):
+async def test_an_observer_that_counts_some_methods_is_told_of_each_call_of_the_others(here: Harness) -> None:
+    class Choosy(EventLog):
         def counter(self, method: rpcfw.MethodSpec) -> CallCounter | None:
             return None
 
@@ -340,7 +340,7 @@ async def test_an_observer_that_counts_some_methods_is_told_of_each_call_of_the_
 )
 @pytest.mark.usefixtures("small_heap")
 async def test_the_errors_of_observed_calls_are_freed_at_once(
-    here: Place, observers: list[Callable[[], Observer]]
+    here: Harness, observers: list[Callable[[], Observer]]
 ) -> None:
     raised: list[weakref.ref[Exception]] = []
 
@@ -385,15 +385,15 @@ async def test_the_errors_of_observed_calls_are_freed_at_once(
 
 async def test_only_observers_are_taken() -> None:
     with pytest.raises(
-        TypeError, match=r"observers\[0\]=<class Diary> is a class, not an instance; use Diary\(\)"
+        TypeError, match=r"observers\[0\]=<class EventLog> is a class, not an instance; use EventLog\(\)"
     ):
-        rpcfw.serve(Shopkeeper(), observers=[Diary])  # type: ignore[list-item]  # the mistake
+        rpcfw.serve(Shopkeeper(), observers=[EventLog])  # type: ignore[list-item]  # the mistake
     with pytest.raises(TypeError, match=r"observers=.* is not a list"):
-        rpcfw.connect("tcp://127.0.0.1:1", observers=Diary())  # type: ignore[arg-type]  # the mistake
+        rpcfw.connect("tcp://127.0.0.1:1", observers=EventLog())  # type: ignore[arg-type]  # the mistake
 
 
 async def test_calls_over_datagrams_are_seen() -> None:
-    near, far = Diary(), Diary()
+    near, far = EventLog(), EventLog()
     async with (
         rpcfw.serve(Shopkeeper(), listen="udp://127.0.0.1:0", observers=[far]) as server,
         rpcfw.connect(server.endpoint, observers=[near]) as client,

@@ -16,8 +16,8 @@ import pytest_asyncio
 
 import rpcfw
 from rpcfw import current_call
-from tests.protocols.calls.place import Place, until
-from tests.protocols.calls.rawpeer import RawPeer
+from tests.support.harness import Harness, until
+from tests.support.raw_peer import RawPeer
 
 NOBODY: dict[str, str] = {}
 SESSION: ContextVar[dict[str, str]] = ContextVar("session", default=NOBODY)
@@ -108,7 +108,7 @@ class Asked:
 
 
 @pytest_asyncio.fixture
-async def asked(here: Place) -> AsyncIterator[Asked]:
+async def asked(here: Harness) -> AsyncIterator[Asked]:
     SESSION.set(NOBODY)  # in the context that the server starts in
     office = Office()
     server = await here.serve(office)

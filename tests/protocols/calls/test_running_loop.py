@@ -14,8 +14,8 @@ import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw._core.speedups import choice
 from rpcfw.testing import Simulation, simulate
-from tests.protocols.calls.contract import Contract, Service
-from tests.protocols.calls.place import Place
+from tests.support.contract import Contract, Service
+from tests.support.harness import Harness
 
 ROOT = Path(__file__).parents[3]
 NAMED = 100
@@ -30,7 +30,7 @@ def asking_is_dear(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("rpcfw._protocols.calls.stub.ASKS_SYSTEM", True)
 
 
-async def used(here: Place) -> Contract:
+async def used(here: Harness) -> Contract:
     """A stub that has been called often."""
     stub = here.connect(await here.serve(Service())).stub(Contract)
     for _ in range(NAMED):
@@ -54,7 +54,7 @@ def in_thread(run: Callable[[], object]) -> BaseException | None:
     return caught[0] if caught else None
 
 
-async def test_calls_do_not_ask_for_the_loop(here: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_calls_do_not_ask_for_the_loop(here: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     stub = await used(here)
 
     def ask() -> None:
@@ -67,7 +67,7 @@ async def test_calls_do_not_ask_for_the_loop(here: Place, monkeypatch: pytest.Mo
     await asyncio.gather(*calls)
 
 
-async def test_a_thread_is_refused_while_the_loop_runs(here: Place) -> None:
+async def test_a_thread_is_refused_while_the_loop_runs(here: Harness) -> None:
     stub = await used(here)
 
     async def call() -> None:
@@ -83,8 +83,8 @@ async def test_a_thread_is_refused_while_the_loop_runs(here: Place) -> None:
 def test_loops_of_one_thread_are_told_apart_and_one_that_stands_still_runs_nothing() -> None:
     first, second = asyncio.new_event_loop(), asyncio.new_event_loop()
 
-    async def begin() -> tuple[Contract, Place]:
-        place = Place("mem")
+    async def begin() -> tuple[Contract, Harness]:
+        place = Harness("mem")
         return await used(place), place
 
     async def call(stub: Contract) -> None:
@@ -110,7 +110,7 @@ def test_loops_of_one_thread_are_told_apart_and_one_that_stands_still_runs_nothi
 FORKED = """
 import asyncio, os
 import rpcfw, rpcfw._protocols.calls.stub
-from tests.protocols.calls.contract import Contract, Service
+from tests.support.contract import Contract, Service
 
 rpcfw._protocols.calls.stub.ASKS_SYSTEM |= rpcfw._core.speedups.choice.calls is None
 

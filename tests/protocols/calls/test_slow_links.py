@@ -13,9 +13,7 @@ import pytest
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw._protocols.native.wire.frames import CHUNK, END, GOAWAY, ITEMS, REPLY, REQUEST, RESET, frame
-from tests.protocols.calls.contract import Contract, Service
 from tests.protocols.calls.handpeer import Hands
-from tests.protocols.calls.place import Place, limits
 from tests.protocols.calls.test_connect_context import Luggage, ask, collected
 from tests.protocols.calls.test_large_messages import (
     FRAME_BYTES,
@@ -29,7 +27,9 @@ from tests.protocols.calls.test_large_messages import (
     traffic,
     turn,
 )
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.contract import Contract, Service
+from tests.support.harness import Harness, limits
+from tests.support.virtual_time import virtual_time
 
 __all__ = ["hands"]  # a fixture
 
@@ -171,7 +171,7 @@ def test_a_large_message_that_is_still_arriving_keeps_its_connection(limit: str)
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_an_attempt_that_fails_keeps_nothing_of_the_call_that_made_it(place: Place) -> None:
+async def test_an_attempt_that_fails_keeps_nothing_of_the_call_that_made_it(place: Harness) -> None:
     server = await place.serve(Service())
     client = place.connect(server, timeout_s=None, middleware=[])
     await server.close()
@@ -183,7 +183,7 @@ async def test_an_attempt_that_fails_keeps_nothing_of_the_call_that_made_it(plac
     assert await collected(reference)
 
 
-async def test_each_call_that_waits_for_a_connection_gets_an_error_of_its_own(place: Place) -> None:
+async def test_each_call_that_waits_for_a_connection_gets_an_error_of_its_own(place: Harness) -> None:
     server = await place.serve(Service())
     client = place.connect(server, timeout_s=None, middleware=[])
     await server.close()
@@ -199,7 +199,7 @@ async def test_each_call_that_waits_for_a_connection_gets_an_error_of_its_own(pl
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_a_connection_keeps_nothing_of_the_call_whose_deadline_it_watches(place: Place) -> None:
+async def test_a_connection_keeps_nothing_of_the_call_whose_deadline_it_watches(place: Harness) -> None:
     client = place.connect(await place.serve(Service()), timeout_s=60)
     assert [len(blob) async for blob in client.stub(Contract).blobs([7])] == [
         7

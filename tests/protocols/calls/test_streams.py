@@ -13,8 +13,8 @@ import rpcfw
 from rpcfw import CallKind, Code, ConnectionLimits, ConnectionOptions, RpcError
 from rpcfw._protocols.native.wire.frames import END, REPLY, frame
 from tests.protocols.calls.conftest import Served
-from tests.protocols.calls.contract import Contract, Service, Step, call
-from tests.protocols.calls.place import Place, connection_of, limits, until
+from tests.support.contract import Contract, Service, Step, call
+from tests.support.harness import Harness, connection_of, limits, until
 
 WINDOW_BYTES = ConnectionLimits().window_bytes
 BATCH_ITEMS = 64
@@ -70,7 +70,7 @@ async def test_a_slow_handler_stops_its_caller_and_no_other_call(served: Served)
     assert await swallowing == 1_000_000
 
 
-async def test_a_small_window_still_lets_every_item_pass(place: Place) -> None:
+async def test_a_small_window_still_lets_every_item_pass(place: Harness) -> None:
     small = ConnectionLimits(window_bytes=100)
     server = await place.serve(Service(), limits=limits(connection=small))
     stub = place.connect(server, options=ConnectionOptions(settings=small)).stub(Contract)
@@ -106,7 +106,7 @@ async def test_a_handler_may_end_before_its_callers_stream(served: Served) -> No
     assert sent < WINDOW_BYTES / 64 + BATCH_ITEMS
 
 
-async def test_a_stream_whose_call_is_over_ends_for_whoever_still_reads_it(place: Place) -> None:
+async def test_a_stream_whose_call_is_over_ends_for_whoever_still_reads_it(place: Harness) -> None:
     @rpcfw.service
     class Careless:
         def __init__(self) -> None:
@@ -143,7 +143,7 @@ async def test_a_caller_that_leaves_a_stream_closes_it_in_the_handler(served: Se
     await served.service.diary.until("closed")
 
 
-async def test_a_stream_that_its_handler_still_holds_is_closed_all_the_same(place: Place) -> None:
+async def test_a_stream_that_its_handler_still_holds_is_closed_all_the_same(place: Harness) -> None:
     @rpcfw.service
     class Holding:
         def __init__(self) -> None:

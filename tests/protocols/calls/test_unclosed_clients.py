@@ -10,8 +10,8 @@ import pytest
 
 import rpcfw
 from rpcfw import ClusterOptions
-from tests.protocols.calls.place import Place
-from tests.protocols.calls.virtual import virtual_time
+from tests.support.harness import Harness
+from tests.support.virtual_time import virtual_time
 
 
 @rpcfw.service
@@ -32,7 +32,7 @@ def test_a_client_that_is_dropped_warns_and_lets_go_of_its_connections(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         server = await place.serve(Slow())
         clients = [rpcfw.connect(server.endpoint, transports=place.transports, cluster=cluster)]
         assert await clients[0].stub(Slow).quick() == 7
@@ -50,7 +50,7 @@ def test_a_client_that_is_dropped_warns_and_lets_go_of_its_connections(
 def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOptions | None) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Place("mem")
+        place = Harness("mem")
         server = await place.serve(Slow())
 
         def call() -> Any:
@@ -72,7 +72,7 @@ def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOption
 @virtual_time
 @pytest.mark.usefixtures("small_heap")
 async def test_a_client_that_is_closed_or_was_not_used_is_dropped_without_a_word() -> None:
-    place = Place("mem")
+    place = Harness("mem")
     server = await place.serve(Slow())
     clients: list[Any] = [rpcfw.connect(server.endpoint, transports=place.transports) for _ in range(2)]
     await clients[0].stub(Slow).quick()

@@ -12,8 +12,8 @@ import pytest
 
 from rpcfw import Call, CallKind, Client, ConnectionOptions, Handler, RpcError, spec_of
 from tests.protocols.calls.conftest import Served
-from tests.protocols.calls.contract import Contract, Service, Step
-from tests.protocols.calls.place import Place, assert_idle, assert_unused, connection_of, in_flight, until
+from tests.support.contract import Contract, Service, Step
+from tests.support.harness import Harness, assert_idle, assert_unused, connection_of, in_flight, until
 
 LARGE_BYTES = 100_000
 METHODS = spec_of(Contract).methods
@@ -62,7 +62,7 @@ async def collect() -> None:
 @pytest.mark.slow_cases
 @WAY
 async def test_a_stream_dropped_before_it_was_begun_is_given_up_on_both_sides(
-    served: Served, place: Place, kind: CallKind
+    served: Served, place: Harness, kind: CallKind
 ) -> None:
     client = place.connect(served.server, middleware=[])
     source = Source()
@@ -82,7 +82,7 @@ async def test_a_stream_dropped_before_it_was_begun_is_given_up_on_both_sides(
     await assert_nothing_left(served, client)
 
 
-async def test_a_middleware_may_ask_for_more_streams_than_it_reads(served: Served, place: Place) -> None:
+async def test_a_middleware_may_ask_for_more_streams_than_it_reads(served: Served, place: Harness) -> None:
     def doubling(handler: Handler) -> Handler:
         async def handle(call: Call) -> Any:
             if call.method.kind.streams_out:
@@ -99,7 +99,7 @@ async def test_a_middleware_may_ask_for_more_streams_than_it_reads(served: Serve
 
 @pytest.mark.parametrize("step", [Step.SUCCEED, Step.REFUSE], ids=lambda step: step.value)
 async def test_a_stream_never_begun_whose_call_has_ended_leaves_nothing(
-    served: Served, place: Place, step: Step
+    served: Served, place: Harness, step: Step
 ) -> None:
     complaints: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
@@ -113,7 +113,7 @@ async def test_a_stream_never_begun_whose_call_has_ended_leaves_nothing(
     assert complaints == []  # nor of an error that nobody has seen
 
 
-async def test_a_stream_may_be_begun_long_after_it_was_asked_for(served: Served, place: Place) -> None:
+async def test_a_stream_may_be_begun_long_after_it_was_asked_for(served: Served, place: Harness) -> None:
     client = place.connect(served.server, middleware=[])
     stream = await ask(client, "out", Step.SUCCEED)
     await served.service.diary.until("closed")
@@ -123,7 +123,7 @@ async def test_a_stream_may_be_begun_long_after_it_was_asked_for(served: Served,
     await assert_nothing_left(served, client)
 
 
-async def test_a_stream_never_begun_does_not_outlive_its_client(served: Served, place: Place) -> None:
+async def test_a_stream_never_begun_does_not_outlive_its_client(served: Served, place: Harness) -> None:
     client = place.connect(served.server, middleware=[])
     source = Source()
     stream = await ask(client, "mirror", source.items())
@@ -139,7 +139,7 @@ async def test_a_stream_never_begun_does_not_outlive_its_client(served: Served, 
 def test_a_stream_dropped_after_the_end_of_its_loop_makes_no_complaint() -> None:
     async def ask_and_leave() -> AsyncIterator[Any]:
         # the program closes neither the client nor the stream
-        place = Place("mem")
+        place = Harness("mem")
         client = place.connect(await place.serve(Service()), middleware=[])
         stream = await ask(client, "out", Step.WAIT)
         await until(lambda: place.servers[0].running)
@@ -153,7 +153,7 @@ def test_a_stream_dropped_after_the_end_of_its_loop_makes_no_complaint() -> None
 
 
 def test_a_stream_dropped_between_two_runs_of_its_loop_is_given_up_on_both_sides() -> None:
-    place = Place("tcp")
+    place = Harness("tcp")
 
     async def ask_and_pause() -> AsyncIterator[Any]:
         server = await place.serve(Service())

@@ -11,7 +11,7 @@ import pytest
 
 import rpcfw
 from rpcfw import Code, RpcError, ServiceError
-from tests.protocols.calls.place import Place
+from tests.support.harness import Harness
 
 
 def old_side() -> Any:
@@ -96,7 +96,7 @@ async def items(cls: Any) -> Any:
     yield cls("y")
 
 
-async def test_an_old_client_calls_a_new_server(place: Place) -> None:
+async def test_an_old_client_calls_a_new_server(place: Harness) -> None:
     stub = place.connect(await place.serve(NEW.server)).stub(OLD.Shop)
     assert await stub.find("pen") == OLD.Item("pen")
     assert [item async for item in stub.all()] == [OLD.Item("a"), OLD.Item("b")]
@@ -106,7 +106,7 @@ async def test_an_old_client_calls_a_new_server(place: Place) -> None:
     assert vars(caught.value) == {"name": "none"}
 
 
-async def test_a_new_client_calls_an_old_server(place: Place) -> None:
+async def test_a_new_client_calls_an_old_server(place: Harness) -> None:
     stub = place.connect(await place.serve(OLD.server)).stub(NEW.Shop)
     assert await stub.find("pen", "green", limit=3) == NEW.Item("pen", "grey", [])
     assert [item.name async for item in stub.all(1)] == ["b", "c"]
@@ -116,7 +116,7 @@ async def test_a_new_client_calls_an_old_server(place: Place) -> None:
     assert vars(caught.value) == {"name": "none", "similar": []}
 
 
-async def test_a_method_that_an_old_server_lacks_is_told_with_what_it_has(place: Place) -> None:
+async def test_a_method_that_an_old_server_lacks_is_told_with_what_it_has(place: Harness) -> None:
     stub = place.connect(await place.serve(OLD.server)).stub(NEW.Shop)
     with pytest.raises(
         RpcError, match=r"tests.Shop 1.0 at .* has no method 'added'; it has all, find, keep"
@@ -126,7 +126,7 @@ async def test_a_method_that_an_old_server_lacks_is_told_with_what_it_has(place:
 
 
 async def test_a_parameter_added_without_a_default_is_told_by_name_before_anything_is_sent(
-    place: Place,
+    place: Harness,
 ) -> None:
     @rpcfw.service("tests.Shop", version="2.0")
     class Shop:

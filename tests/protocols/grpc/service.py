@@ -10,8 +10,8 @@ import pytest
 import rpcfw
 from rpcfw.grpc import Grpc
 from rpcfw.transport import default_transports
-from tests.protocols.calls.place import Diary, assert_idle, limits
 from tests.protocols.grpc.raw import Peer, codec_of, framed
+from tests.support.harness import EventLog, assert_idle, limits
 
 
 class Gone(rpcfw.ServiceError, code=rpcfw.Code.NOT_FOUND):
@@ -29,7 +29,7 @@ class Lab:
     """`action` is an async function that `act` runs as its body."""
 
     def __init__(self, name="", action=None):
-        self.name, self.action, self.diary = name, action, Diary()
+        self.name, self.action, self.diary = name, action, EventLog()
 
     async def echo(self, data: bytes = b"") -> bytes:
         self.diary.note("echo")

@@ -12,9 +12,9 @@ import pytest
 import rpcfw
 from rpcfw import Code, ConnectionLimits
 from rpcfw._protocols.grpc.http2 import link
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import GRPC, codec_of, framed, http2_frame
 from tests.protocols.grpc.service import Gone, Lab, error_of, listed, request, served, stream_of
+from tests.support.virtual_time import virtual_time
 
 LIMIT = 200_000
 SMALL = ConnectionLimits(max_message_bytes=LIMIT)

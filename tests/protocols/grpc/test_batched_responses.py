@@ -1,9 +1,9 @@
 """Unary responses are collected until the next write. Events in between must not lose them."""
 
 import rpcfw
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import http2_frame
 from tests.protocols.grpc.service import request, served
+from tests.support.virtual_time import virtual_time
 
 RST_STREAM = 3
 CANCEL = (8).to_bytes(4)

@@ -10,10 +10,10 @@ import pytest
 import rpcfw
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import codec_of, framed, unframed
 from tests.protocols.grpc.service import Gone, Lab, request, served
 from tests.protocols.http.raw import Connection
+from tests.support.virtual_time import virtual_time
 
 ORIGIN = "https://shop.example"
 CONNECT = {"content-type": "application/json", "connect-protocol-version": "1"}

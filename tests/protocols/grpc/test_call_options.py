@@ -19,9 +19,9 @@ from rpcfw._protocols.grpc.status import Status
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw.grpc import Grpc
 from rpcfw.transport import default_transports
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.grpc.raw import OK, RESPONSE, framed, scripted
 from tests.protocols.grpc.service import Lab, Row, error_of, listed, served
+from tests.support.virtual_time import now, virtual_time
 
 PAIRS = [("tag", "a, b"), ("id-bin", b"\xff,"), ("tag", "c"), ("id-bin", b""), ("id-bin", b"z")]
 VALUES = [["a, b", "c"], [b"\xff,", b"", b"z"], []]

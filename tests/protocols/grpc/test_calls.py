@@ -18,9 +18,9 @@ from rpcfw._protocols.grpc.http2.server import Http2Exchange
 from rpcfw._protocols.grpc.server.calls import GrpcCall
 from rpcfw.grpc import Grpc
 from rpcfw.transport import TlsTransport
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import GRPC, codec_of, framed, scripted, unframed
 from tests.protocols.grpc.service import Gone, Lab, error_of, grpc_url, listed, request, served, stream_of
+from tests.support.virtual_time import virtual_time
 from tests.transport.issue import write_certificate
 
 LARGE = bytes(range(256)) * 4000

@@ -17,10 +17,10 @@ from rpcfw.breaker import ConsecutiveFailures
 from rpcfw.grpc import Grpc
 from rpcfw.registry import FileRegistry, MemoryRegistry, Registration, StaticRegistry
 from rpcfw.telemetry import PrometheusMetrics
-from tests.protocols.calls.place import QUIET
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import codec_of
 from tests.protocols.grpc.service import Lab, error_of, grpc_url, listed, served, stream_of
+from tests.support.harness import QUIET
+from tests.support.virtual_time import virtual_time
 
 
 @contextlib.asynccontextmanager

@@ -8,9 +8,9 @@ import pytest
 
 import rpcfw
 from rpcfw import Code
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.grpc.raw import OK, RESPONSE, codec_of, framed, scripted
 from tests.protocols.grpc.service import Lab, error_of, listed, stream_of
+from tests.support.virtual_time import now, virtual_time
 
 REPLY = framed(codec_of(Lab, "echo").encode_result(b"a"))
 NOT_FOUND = {"grpc-status": 5, "grpc-message": "50% caf%C3%A9 %ff"}

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from rpcfw import ConnectionLimits
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import codec_of, framed
 from tests.protocols.grpc.service import Lab, request, served
+from tests.support.virtual_time import virtual_time
 
 LIMITS = ConnectionLimits(max_message_bytes=2_000_000)
 SENT_BYTES = 100_000

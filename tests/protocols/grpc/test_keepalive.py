@@ -12,9 +12,9 @@ import pytest
 import rpcfw
 from rpcfw._protocols.grpc.http2.link import ALLOWS_PINGS
 from rpcfw.balancer import RoundRobin
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.grpc.raw import OK, RESPONSE, framed, scripted
 from tests.protocols.grpc.service import Lab, error_of, served
+from tests.support.virtual_time import now, virtual_time
 
 CLUSTER = rpcfw.ClusterOptions()
 SERVER = """

@@ -16,12 +16,12 @@ from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache
 from rpcfw.transactions import OutcomeUnknown
-from tests.protocols.calls.place import limits
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import GRPC, framed
 from tests.protocols.grpc.service import error_of, request, served
 from tests.protocols.grpc.test_browsers import CONNECT, over_http1, over_http2
 from tests.protocols.http import raw
+from tests.support.harness import limits
+from tests.support.virtual_time import virtual_time
 
 JSON = {"content-type": "application/json"}
 

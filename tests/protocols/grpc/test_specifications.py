@@ -15,11 +15,11 @@ from rpcfw.auth import Login, StaticTokens
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http, get, post
 from rpcfw.transport import default_transports
-from tests.protocols.calls.place import assert_idle, limits
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.grpc.raw import codec_of, framed
 from tests.protocols.grpc.service import Setup
 from tests.protocols.grpc.test_browsers import ORIGIN, over_http1
+from tests.support.harness import assert_idle, limits
+from tests.support.virtual_time import virtual_time
 
 
 @rpcfw.service("t.Notes")

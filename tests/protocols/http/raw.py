@@ -8,7 +8,7 @@ import json
 import rpcfw
 from rpcfw.http import Http
 from rpcfw.transport import default_transports
-from tests.protocols.calls.place import assert_idle, limits
+from tests.support.harness import assert_idle, limits
 
 
 @dataclasses.dataclass

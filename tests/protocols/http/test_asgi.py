@@ -13,10 +13,10 @@ from prometheus_client import CollectorRegistry
 
 import rpcfw
 from rpcfw.telemetry import PrometheusMetrics
-from tests.protocols.calls.place import limits, until
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.http.raw import CHUNKED, Connection, chunk, request
 from tests.protocols.http.service import Service
+from tests.support.harness import limits, until
+from tests.support.virtual_time import now, virtual_time
 
 
 async def statuses_of(app, target, receive, *more_headers):

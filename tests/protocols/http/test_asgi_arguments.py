@@ -13,7 +13,7 @@ from rpcfw._core.interface.dependencies import warn_once
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
 from rpcfw.transport import default_transports
-from tests.protocols.calls.place import until
+from tests.support.harness import until
 
 
 @rpcfw.service

@@ -12,9 +12,9 @@ from rpcfw.auth import refused
 from rpcfw.grpc import Grpc
 from rpcfw.mcp import Mcp, tool
 from rpcfw.middleware import IdempotencyCache
-from tests.protocols.calls.place import until
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.mcp.raw import tool_call
+from tests.support.harness import until
 
 
 async def is_signed_in() -> None:

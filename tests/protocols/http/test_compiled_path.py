@@ -15,11 +15,11 @@ from rpcfw._protocols.dispatcher import connection_set
 from rpcfw.auth import Login
 from rpcfw.http import Http
 from rpcfw.telemetry import PrometheusMetrics
-from tests.protocols.calls.place import limits
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.http.conftest import IS_COMPILED
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.http.service import Service
+from tests.support.harness import limits
+from tests.support.virtual_time import virtual_time
 
 ECHO = request("/T/echo", b'{"text":"hi"}')
 ADD = request("/T/add")

@@ -12,10 +12,10 @@ import rpcfw
 from rpcfw._protocols.dispatcher import dispatcher
 from rpcfw.http import Http
 from rpcfw.transport import TlsTransport
-from tests.protocols.calls.place import limits, until
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.http.service import Service
+from tests.support.harness import limits, until
+from tests.support.virtual_time import now, virtual_time
 from tests.transport.issue import write_certificate
 
 TCP = "tcp://127.0.0.1:0"

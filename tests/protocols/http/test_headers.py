@@ -10,10 +10,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from rpcfw.http import Http
 from rpcfw.middleware import IdempotencyCache
 from rpcfw.telemetry import Tracing
-from tests.protocols.calls.place import limits
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.http.raw import request, serving
 from tests.protocols.http.service import Service
+from tests.support.harness import limits
+from tests.support.virtual_time import now, virtual_time
 
 SHOP = "https://shop.example"
 PREFLIGHT = {"access-control-request-method": "POST", "access-control-request-headers": "authorization,x-a"}

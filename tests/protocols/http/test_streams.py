@@ -7,10 +7,10 @@ import pytest
 
 import rpcfw
 from tests.auth.shop import ADA, static_login
-from tests.protocols.calls.place import limits
-from tests.protocols.calls.virtual import now, turns, virtual_time
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.http.service import Service
+from tests.support.harness import limits
+from tests.support.virtual_time import now, turns, virtual_time
 
 EVENTS = {"accept": "text/event-stream"}
 

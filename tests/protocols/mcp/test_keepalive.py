@@ -10,9 +10,9 @@ import rpcfw
 from examples.ports import free_port
 from rpcfw.mcp import Mcp, tool
 from tests.examples.http_clients.programs import nginx
-from tests.protocols.calls.virtual import now, virtual_time
 from tests.protocols.http.raw import request, serving
 from tests.protocols.mcp.raw import error_of, events, tool_call
+from tests.support.virtual_time import now, virtual_time
 
 PROGRESS = {"progressToken": 1}
 

@@ -18,9 +18,9 @@ from rpcfw._core.server_settings import ServerSettings
 from rpcfw.grpc import Grpc
 from rpcfw.http import Http
 from rpcfw.mcp import Mcp, tool
-from tests.protocols.calls.place import limits, until
 from tests.protocols.http.raw import CHUNKED, chunk, request, serving
 from tests.protocols.mcp.raw import CURRENT, EARLIER, PREFIX, error_of, events, message, tool_call
+from tests.support.harness import limits, until
 
 SMALL = limits(connection=rpcfw.ConnectionLimits(max_message_bytes=100_000))
 

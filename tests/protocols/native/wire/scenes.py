@@ -13,11 +13,11 @@ from unittest import mock
 import rpcfw
 from rpcfw._client.callbacks import Callbacks
 from rpcfw._core.limits import ConnectionLimits
-from tests.protocols.calls.virtual import VirtualLoop
 from tests.protocols.native.wire.ends import Ends, serve
 from tests.protocols.native.wire.links import split, turn
 from tests.protocols.native.wire.recordings import Said
 from tests.protocols.native.wire.shop import Order, Orders, OutOfStock
+from tests.support.virtual_time import VirtualLoop
 
 SMALL = ConnectionLimits(max_frame_bytes=16_384, max_message_bytes=50_000, window_bytes=300)
 Scene = Callable[[Ends, Orders], Awaitable[Any]]

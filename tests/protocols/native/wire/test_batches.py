@@ -15,8 +15,8 @@ from rpcfw._core.limits import ConnectionLimits
 from rpcfw._protocols.native.frame_writer import FrameWriter
 from rpcfw._protocols.native.streams import ItemSender
 from rpcfw._protocols.native.wire.frames import ITEMS
-from tests.protocols.calls.virtual import virtual_time
 from tests.protocols.native.wire.links import FakeLink, parse, split, turn
+from tests.support.virtual_time import virtual_time
 
 
 class Silent(asyncio.BufferedProtocol):

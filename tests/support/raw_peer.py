@@ -27,7 +27,7 @@ from rpcfw._protocols.native.wire.frames import (
 )
 from rpcfw._protocols.native.wire.handshake import Hello
 from rpcfw._protocols.native.wire.reader import SCRATCH_BYTES, FrameReader
-from tests.protocols.calls.contract import Contract
+from tests.support.contract import Contract
 
 SERVICE = spec_of(Contract).name
 PATIENCE_S = 120.0

@@ -25,7 +25,7 @@ QUIET = Limits(block_threshold_s=None)
 SETTLE_S = 30.0
 
 
-class Place:
+class Harness:
     """Servers and clients over one transport."""
 
     def __init__(self, scheme: str, folder: Path | None = None, tls: TlsConfig | None = None) -> None:
@@ -131,7 +131,7 @@ def assert_unused(client: Client) -> None:
                 assert connection.session.writer.is_empty()
 
 
-class Diary:
+class EventLog:
     """What handlers did, and a way to wait until they have done it."""
 
     def __init__(self) -> None:

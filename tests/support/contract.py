@@ -16,7 +16,7 @@ from typing import Any, Protocol, cast
 
 import rpcfw
 from rpcfw import CallKind, Code, RpcError, ServiceError
-from tests.protocols.calls.place import Diary
+from tests.support.harness import EventLog
 
 KINDS = list(CallKind)
 
@@ -117,7 +117,7 @@ class Service(Contract):
     """
 
     def __init__(self) -> None:
-        self.diary = Diary()
+        self.diary = EventLog()
         self.gate = asyncio.Event()
         self.mending = asyncio.Event()
         self.thread_gate = threading.Event()
