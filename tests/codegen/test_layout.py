@@ -1,4 +1,4 @@
-"""SourceLayout against the real `ruff format`: random trees, written flat, must come out of ruff as they come out of us."""
+"""Generated source is laid out exactly as `ruff format` would lay it out."""
 
 from __future__ import annotations
 
