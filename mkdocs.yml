@@ -137,6 +137,7 @@ nav:
       - reference/configuration-keys.md
       - reference/metrics.md
       - reference/wire-format.md
+      - reference/upgrading.md
       - reference/deprecated-names.md
       - known-limits.md
       - comparison.md
