@@ -55,14 +55,17 @@ nav:
       - guide/calls.md
       - guide/errors.md
       - guide/servers.md
-      - guide/testing.md
+      - guide/dependencies.md
+      - guide/http.md
       - guide/authentication.md
+      - guide/testing.md
       - tutorial.md
       - operations/deployment.md
   - Guide:
       - guide/streaming.md
       - guide/middleware.md
-      - guide/dependencies.md
+      - guide/threads-and-processes.md
+      - guide/service-authentication.md
       - guide/background-work.md
       - guide/references.md
       - guide/custom-types.md
@@ -72,7 +75,8 @@ nav:
       - guide/versioning.md
       - guide/code-generation.md
       - Other protocols:
-          - guide/http.md
+          - guide/http-streams.md
+          - guide/http-deployment.md
           - guide/openapi.md
           - guide/grpc.md
           - guide/grpc-clients.md
@@ -129,6 +133,17 @@ nav:
       - reference/api.md
       - reference/messages.md
       - reference/calls.md
+      - reference/interfaces.md
+      - reference/clients.md
+      - reference/servers.md
+      - reference/errors.md
+      - reference/authentication.md
+      - reference/remote-objects.md
+      - reference/testing.md
+      - reference/code-generation.md
+      - reference/http.md
+      - reference/grpc.md
+      - reference/protobuf.md
       - reference/servicers.md
       - reference/mcp.md
       - reference/discovery.md

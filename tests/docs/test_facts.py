@@ -212,7 +212,7 @@ def test_the_figures_of_the_page_of_benchmarks_are_those_of_the_committed_result
 
 
 def test_every_code_is_listed_with_its_number() -> None:
-    listed = {row[0].strip("`"): int(row[1]) for row in table("docs/guide/errors.md", "code")}
+    listed = {row[0].strip("`"): int(row[1]) for row in table("docs/reference/errors.md", "code")}
     assert listed == {code.name: code.value for code in rpcfw.Code}
 
 

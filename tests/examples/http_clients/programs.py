@@ -11,7 +11,7 @@ from tests.docs.pages import blocks_of
 from tests.examples.http_clients.conftest import HERE, TIMEOUT_S
 from tests.tools import program
 
-_GUIDE = HERE.parents[2] / "docs/guide/http.md"
+_GUIDE = HERE.parents[2] / "docs/guide/http-deployment.md"
 (GUIDE_LOCATION,) = [block.text for block in blocks_of(_GUIDE) if "proxy_pass" in block.text]
 NGINX_CONFIG = """
 daemon off;
