@@ -209,7 +209,8 @@ _SOURCES = {
 _keeper = _imports._keeper
 
 _aliases.install()
-# Python reports a deadlock if another thread is loading the core and waits for this module.
+# These three modules cannot wait for their first use. Importing one raises RuntimeError for a deadlock if another
+# thread is already loading it and waits for this module. That thread then completes the import.
 with _suppress(RuntimeError):
     _imports.import_module("rpcfw._core.speedups")  # reports an invalid RPCFW_CORE at once
 with _suppress(RuntimeError):

@@ -157,8 +157,10 @@ class _AliasImporter:
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """Return a complete module, because other threads can see it before `exec_module` runs."""
         import_module("rpcfw")._load()  # loads the internal packages in an order that cannot deadlock
-        module, current = ModuleType(spec.name), import_module(str(_current_path(spec.name)))
-        moved, is_package = NAMES.get(spec.name, {}), hasattr(current, "__path__")
+        module = ModuleType(spec.name)
+        current = import_module(str(_current_path(spec.name)))
+        moved = NAMES.get(spec.name, {})
+        is_package = hasattr(current, "__path__")
         exported = getattr(current, "__all__", [name for name in vars(current) if not name.startswith("_")])
         submodule = submodule_getter(module.__name__)
 
@@ -166,6 +168,7 @@ class _AliasImporter:
             if name in moved:
                 path, _, attribute = moved[name].partition(":")
                 return getattr(import_module(path), attribute)
+            # A missing name may be a submodule that is not imported yet, so it is treated like a submodule.
             if is_package and isinstance(getattr(current, name, current), ModuleType):
                 return submodule(name)
             return getattr(current, name)

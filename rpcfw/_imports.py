@@ -1,4 +1,8 @@
-"""Imports on first use that are safe in threads, and inside ``mock.patch.dict(sys.modules)``."""
+"""Imports on first use that are safe in threads, and inside ``mock.patch.dict(sys.modules)``.
+
+rpcfw imports most of its modules on first use. If that happens in a test that patches `sys.modules`, the end of the
+patch removes them again. A later import would then create a second copy of each class, and break `isinstance`.
+"""
 
 import importlib
 import sys
@@ -8,7 +12,8 @@ from typing import Any
 
 _KEPT_PACKAGES = sys.stdlib_module_names | {"rpcfw", "msgpack", "msgspec", "orjson", "httptools", "ngh2"}
 _KEPT_PREFIXES = ("google.protobuf", "google._upb")
-# These modules must be reloaded together with the libraries that they share with the application.
+# These modules use libraries that are not kept, such as pydantic. If the application imports such a library again, they
+# must be imported again too, so that both use the same copy.
 _RELOADED_PREFIXES = (
     "rpcfw._protocols.http.schemas.pydantic_schema",
     "rpcfw._protocols.http.failures.invalid_fields",
@@ -34,6 +39,13 @@ def import_module(path: str) -> ModuleType:
     return importlib.import_module(path)
 
 
+def _is_kept(name: str) -> bool:
+    """Return whether `ModuleKeeper` restores the module with this name."""
+    if name.startswith(_RELOADED_PREFIXES):
+        return False
+    return name.partition(".")[0] in _KEPT_PACKAGES or name == "google" or name.startswith(_KEPT_PREFIXES)
+
+
 class ModuleKeeper:
     """An import hook that puts lazily loaded modules back if `sys.modules` was reset to an earlier state.
 
@@ -54,16 +66,7 @@ class ModuleKeeper:
         """Keep imported modules and the libraries that they use. Public modules call this as their last statement."""
         if not self._paths.issuperset(paths):
             for name, module in sys.modules.copy().items():
-                if (
-                    (
-                        name.partition(".")[0] in _KEPT_PACKAGES
-                        or name == "google"
-                        or name.startswith(_KEPT_PREFIXES)
-                    )
-                    and not name.startswith(_RELOADED_PREFIXES)
-                    and type(module) is ModuleType
-                    and module.__spec__
-                ):
+                if _is_kept(name) and type(module) is ModuleType and module.__spec__:
                     self._modules[name] = module
             self._paths = self._paths.union(paths)
             if self not in sys.meta_path:
@@ -76,6 +79,7 @@ class ModuleKeeper:
         for other in self._modules.keys() - {name}:  # Python would run `name` again if it appeared now
             sys.modules.setdefault(other, self._modules[other])
         loader: Any = self
+        # `target` is only set by `importlib.reload`, which must really run the module.
         return ModuleSpec(name, loader) if name in self._modules and target is None else None
 
     def create_module(self, spec: ModuleSpec) -> None:

@@ -83,6 +83,7 @@ class BlockingClient:
         self._thread: threading.Thread | None = None
         self._closed = False
         self._has_used_start = False
+        # Give blocking methods to each remote reference that the client receives.
         client._callbacks.adapt = functools.partial(_blocking_proxy, weakref.ref(self))
 
     def __del__(self) -> None:
@@ -164,6 +165,7 @@ class BlockingClient:
         """Cancel an interrupted call, and wait until the event loop has stopped reading its arguments."""
         if future.cancel():
             with contextlib.suppress(RpcError, CancelledError, TimeoutError):  # the loop is closed or blocked
+                # The loop runs callbacks in order, so it has processed the cancellation once this coroutine has run.
                 self.start(lambda: asyncio.sleep(0)).result(_CANCEL_WAIT_S)
 
     def loop(self) -> asyncio.AbstractEventLoop:
@@ -293,7 +295,7 @@ class BlockingStub:
         )
         return stub
 
-    def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> T:  # type: ignore[type-var]  # from the context
+    def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> T:  # type: ignore[type-var]  # callers infer T
         """Make a call and wait for its result."""
 
         async def call() -> Any:
@@ -313,6 +315,7 @@ class BlockingStub:
             return await self._stub._call(method, arguments)
 
         calling = self._client.start(call)
+        # `is_callers` means that this thread must read the iterable, instead of a background thread.
         if feed is not None and feed.is_callers:
             calling.add_done_callback(lambda _: feed.end())
             try:
@@ -402,7 +405,9 @@ class _BlockingProxy(BlockingStub):
 
     async def __rpcfw_forward__(self, call: Call) -> Any:
         """Run a call from a third party that this reference was passed on to. The call may be on another event loop."""
-        method, handle, here = call.method, self.__rpcfw_handle__, asyncio.get_running_loop()
+        method = call.method
+        handle = self.__rpcfw_handle__
+        here = asyncio.get_running_loop()
         handle.check(method.path)
         arguments = tuple(
             _items_from(here, value) if parameter.is_stream else value
@@ -575,4 +580,4 @@ def serve(  # noqa: PLR0913  # mirrors the arguments of Server
     return BlockingServer(server)
 
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

@@ -44,4 +44,4 @@ def around_attempts(handler: Any, client: Any) -> Any:
     return handler if around is None else around(handler, client)
 
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

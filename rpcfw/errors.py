@@ -239,6 +239,7 @@ class ServiceError(CopiedError):
         if http_status is not None and not (isinstance(http_status, int) and 400 <= http_status <= 599):
             raise InterfaceError(f"{cls.__name__}: http_status must be from 400 to 599, got {http_status!r}")
         base = error_info(cls)
+        # A class with its own code does not inherit the HTTP status, which belongs to the code of its base.
         status = http_status or (None if code else base.http_status)
         info = ErrorInfo(reason or _default_reason(cls), code or base.code, status and int(status))
         setattr(cls, "__rpcfw_error__", info)  # noqa: B010  # an annotation would declare a dataclass field

@@ -76,4 +76,4 @@ async def write_file(
     return size
 
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

@@ -88,7 +88,7 @@ async def _reflect(
         try:
             return await native(with_options(make_stub(Reflection, client), metadata=metadata))
         except RpcError as error:
-            # A client with several servers has no channels before its first call.
+            # Check for gRPC again, because a client with several servers only knows their protocol after a call.
             if error.code is not Code.UNIMPLEMENTED or not _uses_grpc(client):
                 raise
     return await grpc(_grpc_reflection(client, metadata))
@@ -196,7 +196,8 @@ class GenericStub(Stub):
 class _UnnamedReplies:
     """Removes the member names of untagged unions from a method's results, stream items and declared errors."""
 
-    # Names are found by their shape, because a schema describes the inside of a recursive alias as `Any`.
+    # The whole value is searched for maps with "$member" and "$value". Following the schema would miss some, because it
+    # describes the inside of a recursive alias as `Any`.
     names: frozenset[str | None]
 
     async def result(self, reply: Awaitable[object]) -> object:
@@ -225,7 +226,7 @@ class _UnnamedReplies:
 
 @functools.lru_cache(maxsize=1024)
 def _unnamed_replies(method: MethodSpec) -> _UnnamedReplies | None:
-    """Return None if the replies of a method have no untagged unions."""
+    """Return the object that removes member names from a method's replies, or None if they have no untagged unions."""
     replies = [method.schema["result"], *(error["type"] for error in method.schema["raises"])]
     names = names_in(replies, method.definitions)
     return _UnnamedReplies(names) if names else None
@@ -345,4 +346,4 @@ def _error_again(name: str, fields: _Fields | None, args: tuple[Any, ...]) -> Ex
 
 __all__ = ["GenericError", "GenericStub", "generic_stub", "schema_from", "service_from_schema", "services_of"]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

@@ -38,4 +38,4 @@ __all__ = [
     "unpack",
 ]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

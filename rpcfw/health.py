@@ -27,6 +27,7 @@ WATCH = f"{HEALTH}/watch"
 _PROBES = ("liveness", "readiness", "startup")
 _MAX_NAME = 1024
 _RAFT_PEER = "raft.Peer"
+"""The service through which Raft members reach each other. It keeps serving while the server is not ready."""
 MAX_WATCHES = 1000
 """The lowest limit on open `Health.watch` streams. A server allows two for each connection that it can accept."""
 
@@ -90,8 +91,10 @@ class Health:
         self._watches += 1
         counts = None
         with contextlib.suppress(LookupError):
+            # A remote watch has its own limit and adds no load, so it does not count as one of the server's running
+            # calls. If the program calls this method directly, there is no such call to subtract.
             if current_call().method.path == WATCH and (counts := self._dispatcher):
-                counts.running -= 1  # a watch has its own limit, and adds no load
+                counts.running -= 1
         try:
             last_sent: Status | None = None
             while True:
@@ -189,7 +192,10 @@ class Health:
         return self.services() if self._failing else self.unhealthy()
 
     def _to_avoid(self) -> list[str]:
-        """Return the services that heartbeats report. Checks do not hide a Raft member, which may be the leader."""
+        """Return the services that heartbeats tell clients to avoid.
+
+        Failing readiness checks do not count on a Raft member, because clients must still reach it if it is the leader.
+        """
         return self.unhealthy() if _RAFT_PEER in self._statuses else self._not_ready()
 
     def _is_custom(self, name: str) -> bool:
@@ -203,4 +209,4 @@ class Health:
         return ", ".join(sorted(self._statuses)) or "none"
 
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

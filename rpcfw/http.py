@@ -43,4 +43,4 @@ __all__ = [
     "set_response",
 ]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

@@ -15,4 +15,4 @@ __all__ = ["Mcp", "Media", "tool"]
 
 Media.__module__ = __name__  # generated code imports a class from its module
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

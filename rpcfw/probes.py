@@ -220,4 +220,4 @@ def _response(name: str, checks: Sequence[Check], *, verbose: bool) -> tuple[int
 
 __all__ = ["Check", "Probes"]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # restores this module if a test resets `sys.modules`

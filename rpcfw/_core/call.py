@@ -39,6 +39,7 @@ from rpcfw.errors import RpcError
 
 T = TypeVar("T")
 Route = CallRoute  # for programs that import it from here
+_EMPTY_MSGPACK_MAP = b"\x80"
 MAX_TIMEOUT_S = 42_949.0
 """The longest timeout that the native wire format can represent, in seconds (11.9 hours)."""
 
@@ -188,7 +189,7 @@ class Candidates(Protocol):
     """The nodes of a service that traffic rules choose from.
 
     Attributes:
-        known: All nodes, and the registrations outside the subset.
+        known: All servers of the service, even if the client only connects to a subset of them.
         reachable: The nodes that can take the call, including ejected, stalled and standby ones.
     """
 
@@ -200,12 +201,19 @@ class Candidates(Protocol):
         ...
 
     def is_failing(self, nodes: Sequence[Any], among: Sequence[Any], call: Call) -> bool:
-        """Return whether each of `nodes` has failed this call, or is suspected while one of `among` is not."""
+        """Return whether all `nodes` should be avoided for this call.
+
+        That applies to a node that has already failed the call, or that is suspected of being down while a node in
+        `among` is not.
+        """
         ...
 
 
 class CallRouting(Protocol):
-    """One version of the routing rules of a service. `known` is `Candidates.known`."""
+    """One version of the routing rules of a service. `rpcfw.config.rules.routing` implements this interface.
+
+    A node is one server of the service. The parameter `known` is the same as `Candidates.known`.
+    """
 
     uses_versions: bool
     forces_canary: bool
@@ -213,7 +221,11 @@ class CallRouting(Protocol):
     def permitted(
         self, nodes: Sequence[Any], known: Sequence[Any], call: RuledCall
     ) -> tuple[Sequence[Any], int, bool]:
-        """Return the permitted ones of `nodes`, a penalty for the rules that leave none, and whether one is forced."""
+        """Apply the rules to `nodes`. A rule that would leave no node is ignored.
+
+        Returns:
+            The remaining nodes, a penalty that grows with each ignored rule, and whether an ignored rule has `force`.
+        """
         ...
 
     def can_move(self, nodes: Sequence[Any], known: Sequence[Any], call: RuledCall) -> bool:
@@ -221,7 +233,10 @@ class CallRouting(Protocol):
         ...
 
     def excludes(self, node: Any, *, always: bool = False) -> bool:
-        """Return whether a node is disabled, drained or part of a canary at 0%. `always` omits possible previews."""
+        """Return whether a node is disabled, has weight 0, or is part of a canary at 0%.
+
+        If `always` is true, a canary at 0% does not count if a route or a tag may still send calls to it.
+        """
         ...
 
     def choose(
@@ -264,7 +279,10 @@ Handler = Callable[[Call], Awaitable[Any]]
 
 
 attach_rules: ContextVar[Callable[[Handler], Handler] | None] = ContextVar("rpcfw_attach_rules", default=None)
-"""While a client builds its middleware: a wrapper that gives a call the current traffic rules, for sending it later."""
+"""Wraps a handler so that each call gets the current traffic rules.
+
+It is set while a client builds its middleware, for middleware that stores calls and sends them later.
+"""
 
 
 Recover = Callable[[Call, float, RpcError], Awaitable[Any]]
@@ -339,7 +357,8 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
     Raises TypeError if a middleware does not return a handler, or if its handler does not return a result.
     """
     for wrap in reversed(middleware):
-        below, handler = handler, wrap(handler)
+        below = handler
+        handler = wrap(below)
         name = getattr(wrap, "__qualname__", type(wrap).__qualname__)
         if not callable(handler):
             raise TypeError(
@@ -385,7 +404,8 @@ _current: ContextVar[Call | None] = ContextVar("rpcfw_call", default=None)
 
 def current_principals() -> tuple[Principal, ...]:
     """Return the callers for whom the current code runs. Outside a call, there are none."""
-    return acting_for.get() if (call := serving()) is None else (call.principal,)
+    call = serving()
+    return acting_for.get() if call is None else (call.principal,)
 
 
 def current_call() -> Call:
@@ -396,6 +416,7 @@ def current_call() -> Call:
     """
     call = serving()
     if call is None:
+        # A replicated command runs from the Raft log, outside of any handler.
         if (machine := replicating.get(None)) is not None:
             command: Call = machine.current_call()
             return command
@@ -408,6 +429,7 @@ def current_call() -> Call:
 serving: Callable[[], Call | None] = _current.get if choice.compiled is None else choice.compiled.serving
 """Return the call being handled, or None outside a handler. Outgoing calls inherit its deadline."""
 
+# The C extension creates and reads `Call` objects, so it needs these classes and the descriptors of their slots.
 if choice.compiled is not None:
     choice.compiled.set_up(call=Call, current_call=_current, make_carrier=make_carrier)
     list_current_task()
@@ -440,8 +462,9 @@ def detached() -> Iterator[None]:
 
 @contextlib.contextmanager
 def outside_call(principals: tuple[Principal, ...] = ()) -> Iterator[None]:
-    """Run a block without a current call, on behalf of `principals`. Work that calls share has none."""
-    token, callers = _current.set(None), acting_for.set(principals)
+    """Run a block without a current call, on behalf of `principals`. Omit them for work that several calls share."""
+    token = _current.set(None)
+    callers = acting_for.set(principals)
     try:
         yield
     finally:
@@ -471,13 +494,15 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
     if metadata is None:
         call = current_call()
         context: Any = call.server_context
-        metadata, exchange = call.metadata, getattr(context, "exchange", None)
+        metadata = call.metadata
+        # Over HTTP and gRPC, repeated text values are only separate in the headers of the request, the `exchange`.
+        exchange = getattr(context, "exchange", None)
         is_header = exchange is not None and name in exchange.headers and not name.endswith("-bin")
-        # Middleware may have replaced or removed the caller's header.
+        # Only use the header if no middleware has replaced or removed its entry in the metadata.
         if (
             exchange
             and is_header
-            and metadata.get(name) == unpack_metadata(context.metadata or b"\x80").get(name)
+            and metadata.get(name) == unpack_metadata(context.metadata or _EMPTY_MSGPACK_MAP).get(name)
             and metadata.get(name) in (None, exchange.headers[name])
         ):
             raw = getattr(exchange, "raw_headers", ())
@@ -495,7 +520,8 @@ def set_reply_metadata(metadata: Metadata | MetadataPairs) -> None:
     """
     call = current_call()
     assert call.server_context is not None
-    pack_metadata(entries := as_mapping(metadata))  # validate now, so that the traceback points at the caller
+    entries = as_mapping(metadata)
+    pack_metadata(entries)  # validate now, so that the traceback points at the caller
     call.server_context.set_reply_metadata(entries)
 
 

@@ -1,4 +1,8 @@
-"""Keeps context managers open for a whole call, including its stream. Dependencies and `around` use it."""
+"""Keeps context managers open for a whole call, including its stream.
+
+`rpcfw.Depends` and the `around` middleware use it. Their *exit code* is what runs after the handler: an `__aexit__`
+method, or the rest of a generator after its `yield`. It typically commits or rolls back a transaction.
+"""
 
 from __future__ import annotations
 
@@ -78,13 +82,16 @@ class CallScope:
                 raise
         can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
         if can_shield:
-            context.shielded += 1  # scopes overlap if the handler outlives its call
+            # The server does not cancel the call while `shielded` is positive. It is a count, because the exit code of
+            # several scopes can run at once if the handler outlives its call.
+            context.shielded += 1
         try:
             while exits:
                 last = exits.pop()
                 if callable(last):
                     await last(None, None, None)
                     continue
+                # Resume the generator after its `yield`. The body of the loop only runs if it yields again.
                 async for _ in last:
                     await last.aclose()
                     raise RuntimeError("generator didn't stop")

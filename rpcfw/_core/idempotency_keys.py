@@ -31,7 +31,10 @@ REPLICATED: Final = "replicated"
 
 
 class KeyedMetadata(bytes):
-    """Encoded metadata that has an idempotency key. The type saves the dispatcher a search in every other call."""
+    """Encoded metadata that has an idempotency key.
+
+    The dispatcher tests for this class, which is faster than searching the metadata of every call for the key.
+    """
 
 
 def is_replicated_method(method: MethodSpec) -> bool:

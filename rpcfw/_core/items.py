@@ -73,7 +73,10 @@ class StreamStart:
 
 
 stream_start: ContextVar[StreamStart | None] = ContextVar("rpcfw_stream_start", default=None)
-"""The `StreamStart` of the call that is being made. It bypasses middleware, which may wrap the stream in any way."""
+"""The `StreamStart` of the call that is being made.
+
+It is not an attribute of the stream, because middleware may replace the stream with a wrapper.
+"""
 
 
 def is_cancel_safe(items: object) -> bool:

@@ -26,6 +26,7 @@ NO_METADATA: Metadata = types.MappingProxyType({})
 
 _FIXMAP, _BIN8 = 0x80, 0xC4  # msgpack's type bytes. A fixmap adds its size, which is at most 15.
 _LARGER_FIXMAP = {_FIXMAP + size: bytes([_FIXMAP + size + 1]) for size in range(1, 15)}
+"""Maps the first byte of a small map to that of a map with one more entry."""
 _decode_text = msgspec.msgpack.Decoder(dict[str, str]).decode
 _encode = msgspec.msgpack.encode
 
@@ -118,7 +119,9 @@ def pack_metadata(metadata: Metadata) -> bytes:
             )
     if is_built_in:  # msgspec is faster, but rejects subclasses
         return _encode(metadata) if metadata else b""
-    if parts:  # older releases only keep the last entry of each key
+    # A repeated key is written once for each value, and then once more with the combined value, because older releases
+    # only keep the last entry of each key.
+    if parts:
         return bytes(msgpack.Packer().pack_map_pairs([*parts, *metadata.items()]))
     return bytes(msgpack.packb(dict(metadata))) if metadata else b""
 
@@ -148,6 +151,7 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
     if type(data) is bytes and _BIN8 not in data:
         try:
             text: dict[str, Any] = _decode_text(data)
+            # No key is repeated if the size in the fixmap's first byte equals that of the dict.
             if data[0] == _FIXMAP + len(text) < _FIXMAP + 16:
                 return text
         except (msgspec.DecodeError, ValueError):
@@ -162,7 +166,9 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
             if not isinstance(name, str) or not isinstance(value, str | bytes):
                 raise ValueError(f"expected a str key and a str or bytes value, got {name!r}: {value!r}")
         # The map is shorter than its encoded length if a key is repeated.
-        if len(metadata) != (data[0] - 0x80 if data[0] < 0x90 else data[1] << 8 | data[2]):
+        # A fixmap has that length in its first byte, and a map 16 in the next two.
+        encoded_length = data[0] - _FIXMAP if data[0] < _FIXMAP + 16 else data[1] << 8 | data[2]
+        if len(metadata) != encoded_length:
             for name, (*parts, value) in grouped(msgpack.unpackb(data, object_pairs_hook=list)).items():
                 if len(parts) > 1:
                     metadata[name] = repeated(parts, value)

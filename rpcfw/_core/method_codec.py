@@ -1,7 +1,8 @@
-"""Serialization of a remote method's arguments, result, stream items and declared errors."""
+"""Serialization of a remote method's arguments, result, stream items and declared errors.
 
-# It combines the plans of `rpcfw._core.codec`, each of which encodes and decodes one type. Frames and metadata are not
-# handled here, but in `rpcfw._protocols.native.wire` and `rpcfw._protocols.native`.
+It combines the plans of `rpcfw._core.codec`, each of which encodes and decodes one type. Frames and metadata are not
+handled here, but in `rpcfw._protocols.native.wire` and `rpcfw._protocols.native`.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +66,8 @@ class MethodCodec:
         _check_references(spec)
         self.is_unary = spec.kind is CallKind.UNARY
         self.is_plain = self.is_unary and not spec.oneway
+        # A stored copy uses the interface's parameters if the implementation declares others, so that the
+        # implementation's validators only run once.
         parameters = (stored and spec.inherited.parameters) or spec.parameters
         fields = [(p.name, p.type, p.default) for p in parameters if not p.is_stream]
         self.arguments: ArgumentsPlan = plan_of_arguments(
@@ -78,7 +81,7 @@ class MethodCodec:
         )
         has_arrays = any(node_of(declared).holds(is_array) for _, declared, _ in fields)
         if has_arrays and (spec.oneway or not self.is_unary):
-            # The caller continues while the request is sent.
+            # Copy the arrays, because the caller continues while the request is sent, and could change them.
             self.encode_call = in_one_buffer(self.encode_call)
         streamed = spec.stream_parameter
         self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
@@ -195,7 +198,7 @@ class ErrorCodec:
 
 
 def _hides_values(node: Node) -> bool:
-    """Return whether a type has a serializer, or a secret field in which plain text could be raised."""
+    """Return whether a type has a serializer or a secret, whose original value `str(error)` could reveal."""
     return node.holds(has_serializers) or holds_secrets(node)
 
 

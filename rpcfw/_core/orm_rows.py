@@ -1,4 +1,8 @@
-"""Questions about the SQLAlchemy rows in a result, which a commit changes. SQLAlchemy is never imported here."""
+"""Finds the SQLAlchemy rows in a result, and checks their state. SQLAlchemy is never imported here.
+
+A dependency may commit a session after the method has returned its rows. The commit can assign their IDs, or expire
+them so that they can no longer be read. `results` uses these functions to decide when to encode such a result.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ def _is_row_or_any(node: Node) -> bool:
 
 
 def mapped_rows(found: Found) -> list[Any]:
-    """Return the SQLAlchemy rows that a copy has found, and those that are attributes of the other objects."""
+    """Return the SQLAlchemy rows among the objects that `snapshot` has found, and among their attributes."""
     if "sqlalchemy.orm" not in sys.modules:
         return []
     objects = [each for each, kind in found if kind is ROW]

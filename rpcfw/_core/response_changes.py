@@ -1,4 +1,9 @@
-"""A handler's changes to the status and headers of its response, in a form that a replay can apply again."""
+"""Applies and records a handler's changes to the status and headers of its response.
+
+The idempotency cache answers a repeated call without running its handler. Such a *replay* must have the same status and
+headers, so the changes are stored with the result. A `context` is the `ServerContext` of a call, whose methods depend
+on the protocol.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from rpcfw.errors import Code, RpcError
 
 Part = Literal["headers", "trailers"]
 ResponseChange = tuple[int | Part | None, Sequence[tuple[str, Any]]]
-"""The status and headers from `rpcfw.http.set_response`, or the headers or trailers of a grpcio servicer."""
+"""A status or None with the headers from `rpcfw.http.set_response`, or a `Part` with a grpcio servicer's metadata."""
 response_log: ContextVar[tuple[object, list[ResponseChange]]] = ContextVar("rpcfw_response_log")
 """The `ServerContext` of a call that may be replayed, and the changes to its response."""
 replay_guards: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_replay_guards", default=(None, None))
@@ -29,8 +34,9 @@ replay_guards: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_replay_guards"
 def record_change(context: Any, change: ResponseChange) -> None:
     """Change a call's response, and record the change if the call may be replayed."""
     change_response(context, *change)
-    if (log := response_log.get(None)) and log[0] is context:
-        log[1].append(change)
+    logged_context, changes = response_log.get((None, None))
+    if changes is not None and logged_context is context:
+        changes.append(change)
 
 
 def change_response(context: Any, status: int | Part | None, headers: Sequence[tuple[str, Any]]) -> None:
@@ -42,6 +48,7 @@ def change_response(context: Any, status: int | Part | None, headers: Sequence[t
         context._set_response(status, headers)
         return
     earlier = getattr(context, "reply_metadata", None) or {}
+    # This protocol has no status or headers, so the headers become reply metadata.
     joined: dict[str, str] = {}
     for name, value in merge_headers(
         [(name, earlier[name]) for name in dict(headers) if name in earlier], headers
@@ -59,13 +66,15 @@ def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
     if hasattr(context, "add_trailers"):
         (context.send_headers if part == "headers" else context.add_trailers)(pairs)
         return
-    added, earlier = as_mapping(pairs), getattr(context, "reply_metadata", None) or {}
+    added = as_mapping(pairs)
+    earlier = getattr(context, "reply_metadata", None) or {}
     for name in added.keys() & earlier.keys():
         added[name] = repeated([*parts_of(earlier[name]), *parts_of(added[name])], added[name])
     before = {name: getattr(context, name, ()) for name in ("reply_headers", "error_headers")}
     pack_metadata(added)  # validates the keys and values
     context.set_reply_metadata(added)
-    for name, headers in before.items():  # HTTP has replaced the headers of the same names
+    # Over HTTP, `set_reply_metadata` has replaced earlier headers of the same names, so put those back.
+    for name, headers in before.items():
         if lost := [
             pair for pair in headers if pair not in getattr(context, name) and pair[0] != "content-type"
         ]:

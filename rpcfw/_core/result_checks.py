@@ -3,6 +3,9 @@
 The encoders trust an instance of a declared class, so they send None in a `str` field, and only the caller rejects it.
 That is too late if exit code commits the call. Decoding the reply would find such a value, but takes longer than
 encoding it. The tests in this module mostly run in C, so a result is only decoded if it fails them.
+
+*Exit code* runs after the method, like the part of a dependency after its `yield`. A *stand-in* is a dict or an ORM row
+that is returned in place of a message. `codec.send.exact` explains policies and rules.
 """
 
 from __future__ import annotations
@@ -151,7 +154,8 @@ class _Declared(Policy):
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         match node:
-            case Anything():  # built-in data cannot hide a row
+            # `Any` only passes with built-in data, because another object could be a database row.
+            case Anything():
                 rules |= dict.fromkeys(SCALARS)
                 rules |= {list: (ITEMS, rules), tuple: (ITEMS, rules), dict: (VALUES, rules)}
             case Union():
@@ -164,7 +168,7 @@ class _Declared(Policy):
                 choices = (*(node.arguments if node.is_literal else node.cls), *node.values)
                 allows_others = node.is_literal and not self.checks_choices
                 rules |= dict.fromkeys(map(type, choices), None if allows_others else choices.__contains__)
-            case Foreign():  # a `Path` is an instance of a subclass
+            case Foreign():  # subclasses must pass, because a `Path` is really a `PosixPath`, for example
                 cls = constrained_class(node) or node.cls
                 rules[OTHER_CLASSES] = lambda value: isinstance(value, cls)
             case Entries() if self.checks_scalars:

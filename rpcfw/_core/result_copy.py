@@ -1,4 +1,8 @@
-"""Encodes a result that rpcfw decodes again before sending it, for `in_process` and `IdempotencyCache`."""
+"""Encodes a result that rpcfw decodes again before sending it, for `in_process` and `IdempotencyCache`.
+
+The caller must get the same reply from the copy as from the original. Secrets make that difficult: they are normally
+replaced with a *mask* of asterisks, but a validator or a computed field may need their values.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ from rpcfw._core.tree.traits import has_encoding, holds_secrets, is_encoded, rea
 
 logger = get_logger("rpcfw")
 
+_COMPARED_COPIES = 100
 _MAX_COMPARED_BYTES = 16 * 1024
 _Leaves = Counter[tuple[tuple[Any, ...], Any]]
 """The scalars of a message, each with the keys that lead to it. List positions are omitted, as sets have no order."""
@@ -43,7 +48,9 @@ def encode_copy(declared: Any, result: Any) -> bytes:
         reveal = functools.partial(in_one_buffer(plan_of(declared, reveal=True, stored=True).encode), result)
         if _needs_secrets(declared, result, masked, reveal):
             copy = reveal()
-            if (_unpacked(encode(plan.decode_stored(copy))) & _unpacked(copy)) - _unpacked(masked):
+            # A secret leaks if the reply from the copy has a revealed value that the original's reply lacks.
+            sent_from_copy = _unpacked(encode(plan.decode_stored(copy)))
+            if (sent_from_copy & _unpacked(copy)) - _unpacked(masked):
                 raise MessageError(
                     "a copy would reveal a secret in a field of another type; declare that field as a secret"
                 )
@@ -62,10 +69,11 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
         with contextlib.suppress(Exception):  # the reply reports a value that cannot be encoded
             if changed := _unpacked(copy) - _unpacked(in_one_buffer(plan.encode)(result)):
                 remaining.clear()
+                path, _ = next(iter(changed))
                 logger.warning(
                     "in_process and IdempotencyCache validate a result again, which changed %s of %r; make the "
                     "validator leave its own output unchanged",
-                    ".".join(map(str, next(iter(changed))[0])),
+                    ".".join(map(str, path)),
                     declared,
                 )
     return result
@@ -73,8 +81,8 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
 
 @per_node
 def _comparisons(node: Node) -> list[bool]:
-    """Return a list with one item for each copy of a type that is still to be compared."""
-    return [True] * 100 if node.holds(PydanticClass) and not holds_secrets(node) else []
+    """Return the countdown of the copies of a type that are still to be compared. Each comparison pops one item."""
+    return [True] * _COMPARED_COPIES if node.holds(PydanticClass) and not holds_secrets(node) else []
 
 
 @per_node
@@ -103,7 +111,8 @@ def _needs_secrets(declared: Any, result: Any, masked: bytes, reveal: Callable[[
     first, original = written(copy), written(result)
     if first == original:
         return False
-    # A field that reads a clock or a random number differs in every copy, with or without masks.
+    # A field that reads a clock or a random number differs in every copy, with or without masks. So the masks only
+    # matter if both unmasked versions agree on a value that neither masked version has, or the reverse.
     revealed, second = written(decode(reveal())), written(decode(masked))
     return bool((original & revealed) - (first | second) or (first & second) - (original | revealed))
 

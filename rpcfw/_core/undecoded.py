@@ -26,6 +26,7 @@ class _Pending:
 PENDING: Final[Any] = _Pending()
 """The `arguments` with which an `UndecodedCall` is created."""
 _ARGUMENTS_SLOT: Final[Any] = vars(Call)["arguments"]
+"""The descriptor of the stored arguments. It bypasses the property at the end of this module, and `frozen=True`."""
 
 
 class UnreadableArgumentsError(RpcError):
@@ -55,7 +56,8 @@ class DeferredArguments(msgspec.Struct, eq=False):
         if (read := self.read) is not None:
             self.read = None
             try:
-                self._values = call_without_current(read)  # as for a request that is decoded at once
+                # Validators must not see a current call, because there is none if a request is decoded on arrival.
+                self._values = call_without_current(read)
             except RpcError as error:
                 error.executed = False
                 self._error = error

@@ -22,10 +22,10 @@ def resolve_aliases(options: Any, **names: str) -> None:
     # Raises TypeError if both were changed to different values.
     fields = options.__dataclass_fields__
     before = options.alias_values or [None] * len(names)
-    for (older, name), was in zip(names.items(), before, strict=True):
+    for (older, name), previous in zip(names.items(), before, strict=True):
         value, older_value = getattr(options, name), getattr(options, older)
-        if older_value not in (None, was):
-            if value not in (fields[name].default if was is None else was, older_value):
+        if older_value not in (None, previous):
+            if value not in (fields[name].default if previous is None else previous, older_value):
                 raise TypeError(
                     f"{type(options).__name__}() got both {name} and its deprecated alias "
                     f"{older}={older_value!r}; pass only {name}"

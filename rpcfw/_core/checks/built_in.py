@@ -9,5 +9,5 @@ def is_built_in_class(middleware: object) -> bool:
 
 
 def is_built_in(middleware: object) -> bool:
-    """Return whether a middleware is built in, as well as any that it applies through `only_for`."""
+    """Return whether a middleware is built in. For `only_for`, so must be those that it wraps, which are `scoped`."""
     return is_built_in_class(middleware) and all(map(is_built_in, getattr(middleware, "scoped", ())))

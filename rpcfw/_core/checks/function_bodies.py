@@ -1,5 +1,7 @@
 """Reads the body of a function, so that three mistakes are reported at startup instead of during a call.
 
+The checks find a body that is empty, one that awaits, and one that never returns a value.
+
 This is the only module that reads bytecode instructions. Python has no other API for a function's body, and the source
 is missing in frozen applications and may have changed since the import. Unknown instructions make each check return
 False, so a new version of Python can lose an error message, but does not reject a correct program.

@@ -41,4 +41,6 @@ def _checked(name: str, value: Any, most: int | None) -> Any:
         check_number(value, name)
     if not value >= 0:
         raise ValueError(f"{name} must be non-negative, got {value!r}")
-    return value if most is None else most if value == math.inf else int(value)
+    if most is None:
+        return value
+    return most if value == math.inf else int(value)

@@ -1,4 +1,8 @@
-"""`ArgumentsPlan`, the codec for the arguments of a call. They are a tuple in Python, and a map on the wire."""
+"""`ArgumentsPlan`, the codec for the arguments of a call. They are a tuple in Python, and a map on the wire.
+
+A `Node` is a parsed type annotation; see `rpcfw._core.tree`. A value is *exact* if all objects in it have exactly their
+declared classes. Any other value is *reduced* to its declared fields before it is encoded; see `codec.send`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ from rpcfw._core.codec.plan import (
 )
 from rpcfw._core.codec.receive.json import json_reader
 from rpcfw._core.codec.receive.msgpack import decoders_of
-from rpcfw._core.codec.receive.targets import Dialect, converter_of
+from rpcfw._core.codec.receive.targets import DataDialect, converter_of
 from rpcfw._core.codec.send.conform import narrower
 from rpcfw._core.codec.send.exact import POSITIONS, if_exact
 from rpcfw._core.codec.send.json import check_representable
@@ -38,7 +42,8 @@ from rpcfw._core.tree.traits import is_array
 
 Arguments = tuple[Any, ...]
 
-_EMPTY_BINARY = b"\xc4\x00"
+_EMPTY_BINARY = b"\xc4\x00"  # b"" in msgpack
+_MAP16 = b"\xde"  # starts a msgpack map whose size follows in two bytes
 _IMMUTABLE = (str, bytes, int, float, type(None), enum.Enum)
 
 
@@ -67,7 +72,7 @@ class ArgumentsPlan(Plan):
         """Return a function that turns the dicts, rows and subclasses in the arguments into their declared classes."""
         return _each_argument(self.names, [narrower(node) for node in self.nodes], reveal)
 
-    def converter(self, dialect: Dialect) -> Convert:
+    def converter(self, dialect: DataDialect) -> Convert:
         """Return a function that validates the built-in data of arguments by name, and returns a tuple."""
         return then(converter_of(self.node, dialect), msgspec.structs.astuple)
 
@@ -86,6 +91,7 @@ class ArgumentsPlan(Plan):
         before = head[:-BINARY_HEAD_BYTES]
         for name, place in self.binaries:
             if before.endswith(name):
+                # Decode with an empty value in place of the large one, which is then inserted without a copy.
                 values: Arguments = self.decode(before + _EMPTY_BINARY)
                 return (*values[:place], binary.obj, *values[place + 1 :])
         return tuple(self.decode(head + binary))
@@ -130,6 +136,7 @@ def plan_of_arguments(
         _Parameter(field, node_of(declared), default, type(default))
         for (field, declared, _), default in zip(fields, defaults, strict=True)
     )
+    # The defaults are part of the cache key, so a plan is only shared if they are immutable.
     if all(default is msgspec.NODEFAULT or isinstance(default, _IMMUTABLE) for default in defaults):
         return _shared_plan("arguments", parameters, reveal, reducer)
     return _plan(name, parameters, reveal, reducer)
@@ -139,6 +146,7 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
     names = tuple(each.name for each in parameters)
     nodes = tuple(each.node for each in parameters)
     are_optional = [each.default is not msgspec.NODEFAULT for each in parameters]
+    # A Struct can only be created by position if no required field follows an optional one.
     is_positional = are_optional == sorted(are_optional)
     fields = [(each.name, each.node.declared, _field(each.default)) for each in parameters]
     record = msgspec.defstruct(name, fields, frozen=True, kw_only=not is_positional)
@@ -234,7 +242,7 @@ def _without_copying(names: Sequence[str], encode: Convert, write: Callable[[obj
             encoded: Encoded = encode(values)
             return encoded
         large: list[Buffer] = []
-        small = b"\xde" + len(values).to_bytes(2, "big")
+        small = _MAP16 + len(values).to_bytes(2, "big")
         for key, value in zip(keys, values, strict=True):
             if isinstance(value, bytes) and len(value) >= LARGE_BYTES:
                 large += [key + binary_head(len(value)), value]

@@ -2,6 +2,9 @@
 
 The functions for classes take long to build, and a server calls few of its methods in each format, so they are built on
 first use. Types that a library may turn out to reject are built at once, so that the error appears at startup.
+
+A `Node` is a parsed type annotation; see `rpcfw._core.tree`. A value is *exact* if all objects in it have exactly their
+declared classes. Any other value is *reduced* to its declared fields before it is encoded; see `codec.send`.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from rpcfw._core.codec.common.packing import encode_revealing, encode_value
 from rpcfw._core.codec.receive.explanations import explain_decoding
 from rpcfw._core.codec.receive.json import json_reader
 from rpcfw._core.codec.receive.msgpack import Decoders, decoders_of
-from rpcfw._core.codec.receive.targets import Dialect, converter_of
+from rpcfw._core.codec.receive.targets import DataDialect, converter_of
 from rpcfw._core.codec.send.conform import narrower
 from rpcfw._core.codec.send.exact import if_exact
 from rpcfw._core.codec.send.explanations import explain_encoding
@@ -45,6 +48,7 @@ from rpcfw._core.tree.traits import holds_secrets, is_array
 LARGE_BYTES = 64 * 1024
 """A bytes value of at least this size is sent without being copied into the message."""
 BINARY_HEAD_BYTES = 5
+"""The size of the result of `binary_head`: the type byte of msgpack's bin 32, and a four-byte length."""
 _decodable = weakref.WeakSet[Node]()
 """The types for which a decoder has been built."""
 
@@ -106,7 +110,7 @@ class Plan:
         conform = then(Reducer().checker(self.node), narrower(self.node))
         return revealing(conform) if reveal else conform
 
-    def converter(self, dialect: Dialect) -> Convert:
+    def converter(self, dialect: DataDialect) -> Convert:
         """Return a function that validates the built-in data of another format. It raises ValueError."""
         if isinstance(self.node, Model) and not self.node.wrapped:
             return functools.partial(dialect.hook, self.type)
@@ -131,7 +135,10 @@ class Plan:
 
 
 def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
-    """Return the result of `build`, which is delayed if some types have classes and none of them may be rejected."""
+    """Return the function that `build` creates for some types.
+
+    Building is delayed until the first use if the types contain classes, unless it could raise an error.
+    """
     can_wait = not any(map(_may_be_rejected, nodes)) and any(node.holds(Record) for node in nodes)
     return on_first_use(build) if can_wait else build()
 
@@ -153,14 +160,15 @@ def lazy_decoders(build: Callable[[], Decoders], *nodes: Node) -> Decoders:
 
 
 def _may_be_rejected(node: Node) -> bool:
-    # This call raises TypeError for a secret inside `Json[...]`, which must not wait either.
+    # This is only called for its TypeError, so that a secret inside `Json[...]` is reported at startup.
     holds_secrets(node)
     return not all(map(_is_always_accepted, node.walk(Reach.OUTSIDE_MODELS)))
 
 
 def _is_always_accepted(node: Node) -> bool:
     """Return whether msgspec and pydantic accept a type if they accept its parts."""
-    if node.wrapped:  # its constraints may not suit it
+    # An `Annotated` type may have a constraint that does not apply to it, such as a length for a number.
+    if node.wrapped:
         return False
     match node:
         case Union():
@@ -254,7 +262,8 @@ def _json_encoder(node: Node) -> Convert:
 def plan_of_items(item: Any, *, reveal: bool = False) -> Plan:
     """Return the codec for a stream's item type. It encodes one item at a time, and decodes arrays of items."""
     batch = plan_of(list[item])
-    encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode  # as one buffer
+    # An item must be one buffer, but the plan of `bytes` returns a list of buffers for a large value.
+    encode = encode_value if item is bytes else plan_of(item, reveal=reveal).encode
     if node_of(item).holds(is_array):
         encode = in_one_buffer(encode)
     return Plan(

@@ -21,7 +21,7 @@ _DTYPE = re.compile(
 """The dtypes that have the same memory layout on every platform and contain no pointers."""
 _COMMON = ("int64", "float64", "bool", "str", "uint64", "complex128", "datetime64", "timedelta64", "bytes")
 _JSON_ITEMS: dict[str, Any] = {"b": bool, "i": int, "u": int, "f": float, "U": str, "M": str}
-"""The Python type of an item in JSON, by the kind of the dtype."""
+"""The Python type of an item in JSON, by the kind of the dtype. "U" is text in UTF-32, and "M" is `datetime64`."""
 _MAX_DIMENSIONS = 64
 _MAX_BYTES = 2**32 - 1
 _MAX_TEXT_BYTES = 2**26
@@ -61,7 +61,11 @@ class ArrayType:
     @property
     def name(self) -> str:
         """A description such as ``ndarray[float32, (*, 3)]``."""
-        parts = [self._scalar_names] * bool(self.scalars) + [self._shape_text] * (self.shape is not None)
+        parts = []
+        if self.scalars:
+            parts.append(self._scalar_names)
+        if self.shape is not None:
+            parts.append(self._shape_text)
         return f"ndarray[{', '.join(parts)}]" if parts else "ndarray"
 
     @property
@@ -149,7 +153,8 @@ class ArrayType:
 
     def _dtypes(self) -> list[Any]:
         """Return dtypes that the annotation allows, starting with the preferred one."""
-        numpy, common = _numpy(), [_numpy().dtype(name) for name in _COMMON]
+        numpy = _numpy()
+        common = [numpy.dtype(name) for name in _COMMON]
         exact = [numpy.dtype(scalar) for scalar in self.scalars if scalar in numpy.sctypeDict.values()]
         return [dtype for dtype in common if self._allows(dtype)] + exact
 
@@ -185,7 +190,8 @@ class ArrayType:
 
 def to_lists(array: Any) -> Any:
     """Return an array as nested lists for JSON. Raises ValueError if JSON cannot represent its items."""
-    numpy, kind = _numpy(), array.dtype.kind
+    numpy = _numpy()
+    kind = array.dtype.kind
     if kind not in _JSON_ITEMS:
         raise ValueError(f"JSON cannot represent an array of {array.dtype}; request msgpack")
     if kind == "f" and not numpy.isfinite(array).all():
@@ -221,6 +227,7 @@ def _lengths_of(shape: object) -> tuple[int | None, ...] | None:
     if shape is tuple or class_of(shape) is not tuple:
         return None
     lengths = arguments_of(shape)
+    # A dimension is a plain type such as `int`, or a Literal. Anything else, such as `Unpack[...]`, may be several.
     if any(each is Ellipsis or class_of(each) not in (each, Literal) for each in lengths):
         return None
     return tuple(map(_length_of, lengths))
@@ -260,7 +267,8 @@ def _flattened(value: Any) -> tuple[tuple[int, ...], list[Any]]:
             raise ValueError(f"the array has more than {_MAX_DIMENSIONS} dimensions")
         if not all(isinstance(row, list | tuple) and len(row) == length for row in items):
             raise ValueError("the rows of the array have different lengths")
-        shape, items = (*shape, length), list(itertools.chain.from_iterable(items))
+        shape = (*shape, length)
+        items = list(itertools.chain.from_iterable(items))
     return shape, items
 
 

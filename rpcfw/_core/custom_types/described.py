@@ -1,4 +1,7 @@
-"""Recognizes types that describe themselves to pydantic, and derives their wire type from their JSON Schema."""
+"""Recognizes types that describe themselves to pydantic, and derives their wire type from their JSON Schema.
+
+Such a type has a `__get_pydantic_core_schema__` method, either on its class or in its `Annotated` metadata.
+"""
 
 from __future__ import annotations
 
@@ -64,9 +67,10 @@ def _describe(declared: Any) -> Described | None:
     try:
         adapter = pydantic.TypeAdapter(declared)
     except pydantic.PydanticUserError:
-        # The schema depends on one for the class, which pydantic does not have.
+        # The metadata builds on the schema of the class itself, but pydantic does not support that class.
         return None
-    if adapter.core_schema["type"] == "is-instance":  # it cannot create an instance
+    # Such a schema only checks existing objects, so a receiver could not create one from data.
+    if adapter.core_schema["type"] == "is-instance":
         return None
     try:
         wire_type = _type_of(adapter.json_schema(mode="serialization"))

@@ -39,6 +39,7 @@ Read = Callable[[Any], Any]
 _SMALL_DOCUMENT: Final = 10_000
 """`json_format` parses an invalid document of up to this many values again, because its error has the full path."""
 _SMALL_PART: Final = 100
+"""An invalid part of up to this many values is passed to `json_format` for its error message."""
 _CHARACTERS_PER_VALUE: Final = 16
 _MAX_FLOAT: Final = 2.0**128 - 2.0**104
 _ROUNDS_TO_INFINITY: Final = 2.0**128 - 2.0**103
@@ -49,6 +50,7 @@ _TIMESTAMP: Final = re.compile(
 )
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _TIMESTAMP_SECONDS: Final = range(-62_135_596_800, 253_402_300_800)
+"""The years 1 to 9999, which are the range of a protobuf `Timestamp`."""
 _NULLS: Final = {"google.protobuf.Value": {"null_value": 0}, "google.protobuf.NullValue": 0}
 """The types for which null is a value. In other fields, it means that the field is absent."""
 
@@ -80,7 +82,8 @@ def parsed(descriptor: Any, data: Any, is_strict: bool) -> Any:
 @functools.lru_cache(maxsize=4096)
 def reader_of(descriptor: Any, is_strict: bool) -> Read:
     """Return the function that converts the JSON of a message. Unless `is_strict`, unknown enum names are ignored."""
-    name, cls = descriptor.full_name.removeprefix("google.protobuf."), _class_of(descriptor)
+    name = descriptor.full_name.removeprefix("google.protobuf.")
+    cls = _class_of(descriptor)
     if descriptor.full_name not in JSON_TYPES:
         return _object_reader(descriptor, is_strict)
     if descriptor.file.name == "google/protobuf/wrappers.proto":
@@ -92,6 +95,7 @@ def reader_of(descriptor: Any, is_strict: bool) -> Read:
             read_item(value).list_value if type(value) is list else _mistyped(value, "a list")
         )
     if name == "Value":
+        # Protobuf has no converter for a single `Value`, so convert a `Struct` with one entry, and take that out.
         read_parent = reader_of(descriptor.fields_by_name["struct_value"].message_type, is_strict)
         return lambda value: read_parent({"": value}).fields[""]
     if name == "Any":
@@ -114,6 +118,7 @@ def _message(descriptor: Any, value: Any) -> Any:
 def _object_reader(descriptor: Any, is_strict: bool) -> Read:
     declared = all_fields(descriptor)
     extensions = {json_name(field): field for field in declared if field.is_extension}
+    # For each key in JSON, the name of the field and the function that converts its value.
     steps = {_key_of(field): (_key_of(field), _field_reader(field, is_strict)) for field in declared}
     steps |= {field.json_name: steps[field.name] for field in descriptor.fields}
     oneofs = oneofs_of(descriptor.fields)
@@ -131,9 +136,11 @@ def _object_reader(descriptor: Any, is_strict: bool) -> Read:
         for key, value in entries.items():
             if not (step := steps.get(key)):
                 continue
+            name, read_field = step
             try:
-                if (value := nulls.get(step[0]) if value is None else step[1](value)) is not None:
-                    fields[step[0]] = value
+                converted = nulls.get(name) if value is None else read_field(value)
+                if converted is not None:
+                    fields[name] = converted
             except UncommonError:
                 others[key] = value
             except Exception as error:
@@ -228,6 +235,7 @@ def _is_vector(field: Any, items: list[Any]) -> bool:
     if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
         with contextlib.suppress(OverflowError):
             return {*map(type, items)} <= {int, float} and sum(map(abs, items)) <= _MAX_FLOAT
+    # The four integer types have the lowest numbers, up to `CPPTYPE_UINT64`.
     return field.cpp_type <= field.CPPTYPE_UINT64 and {*map(type, items)} == {int}
 
 
@@ -236,7 +244,7 @@ def _value_reader(field: Any, is_strict: bool) -> Read:
         return lambda value: reader_of(inner, is_strict)(value)  # noqa: PLW0108  # it may be recursive
     if field.enum_type:
         return _enum_reader(field, is_strict)
-    if field.cpp_type <= field.CPPTYPE_UINT64:
+    if field.cpp_type <= field.CPPTYPE_UINT64:  # any integer type
         return _integer
     if field.type in (field.TYPE_DOUBLE, field.TYPE_FLOAT):
         return _float_reader(field)
@@ -249,6 +257,7 @@ def _value_reader(field: Any, is_strict: bool) -> Read:
 def _enum_reader(field: Any, is_strict: bool) -> Read:
     """Return a function that converts a name or a number. It returns None for an unknown name that is ignored."""
     members, is_closed = field.enum_type.values, field.enum_type.is_closed
+    # An option in the .proto file can give an enum value another name in JSON.
     numbers = {
         option.string: each.number
         for each in members
@@ -256,6 +265,7 @@ def _enum_reader(field: Any, is_strict: bool) -> Read:
         if extension.full_name == "pb.enumvalue.json" and option.HasField("string")
     }
     numbers |= {key: each.number for each in members for key in (each.name, each.number)}
+    # An open enum also accepts any 32-bit number that it does not declare.
     others = range(0) if is_closed else range(-(2**31), 2**31)
 
     def read(value: Any) -> Any:
@@ -291,6 +301,7 @@ def _float_reader(field: Any) -> Read:
             return number
         if abs(number) < _ROUNDS_TO_INFINITY:
             return math.copysign(largest, number)
+        # `json_format` rejects the spelling "nan", and NaN or Infinity without quotes.
         if value == "nan" or (type(value) is float and not math.isfinite(value)):
             raise UncommonError
         if type(value) is str and value.rstrip()[-1].isalpha():  # a spelling of NaN or Infinity
@@ -317,6 +328,10 @@ def _checked(field: Any, value: Any) -> Any:
 
 
 def _integer(value: Any, *, may_round: bool = False) -> Any:
+    """Convert a number or its text to an integer.
+
+    From 2**53 on, a float is not exact. Text such as "1e18" is then only accepted if `may_round` is true.
+    """
     if type(value) is int:
         return value
     if type(value) is str and value.removeprefix("-").isdecimal():
@@ -372,14 +387,16 @@ def _any_reader(descriptor: Any, is_strict: bool) -> Read:
 
 
 def _struct(cls: Any, value: Any) -> Any:
-    (message := cls()).update(value if type(value) is dict else _uncommon())
+    message = cls()
+    message.update(value if type(value) is dict else _uncommon())
     return message
 
 
 def _time(cls: Any, value: Any) -> Any:
     if type(value) is not str or not TEXTS[cls.DESCRIPTOR.full_name][0].fullmatch(value):
         raise UncommonError
-    (message := cls()).FromJsonString(value)
+    message = cls()
+    message.FromJsonString(value)
     return message
 
 
@@ -394,7 +411,8 @@ def _timestamp(cls: Any, value: Any) -> Any:
     except ValueError:
         return _time(cls, value)
     offset = int(sign + hours) * 3600 + int(sign + minutes) * 60 if sign else 0
-    if (seconds := int((moment - _EPOCH).total_seconds()) - offset) not in _TIMESTAMP_SECONDS:
+    seconds = int((moment - _EPOCH).total_seconds()) - offset
+    if seconds not in _TIMESTAMP_SECONDS:
         return _time(cls, value)
     return {"seconds": seconds, "nanos": int(fraction.ljust(9, "0")) if fraction else 0}
 
@@ -431,8 +449,10 @@ def _is_small(data: Any, most_values: int) -> bool:
         value = pending.pop()
         if type(value) is str:
             most_values -= len(value) // _CHARACTERS_PER_VALUE
-        elif type(value) in (list, dict) and (most_values := most_values - len(value)) >= 0:
-            pending += value.values() if type(value) is dict else value
+        elif type(value) in (list, dict):
+            most_values -= len(value)
+            if most_values >= 0:
+                pending += value.values() if type(value) is dict else value
         if most_values < 0:
             return False
     return True

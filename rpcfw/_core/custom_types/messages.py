@@ -40,7 +40,8 @@ TEXTS: Final = {
         "a timestamp with a time zone, such as 2030-01-02T03:04:05Z",
     ),
 }
-"""The patterns of the values that `json_format` misreads if they are invalid."""
+"""The types whose invalid text `json_format` would misread, each with a pattern and a description of valid text."""
+_NEAR_MAX_FLOAT32: Final = 3e38
 FLOAT_TEXT: Final = re.compile(r"-?\d++[.eE][-+.eE\d]*")
 _ENUM_NUMBER: Final = re.compile(r"\s*+[-+]?\d++(_\d++)*+(\.0)?\s*")
 
@@ -219,17 +220,19 @@ def _in_range(field: Any, value: Any) -> Any:
     if type(value) not in (str, float) or not re.search(r"\d", str(value)):
         return value
     number = float(value)
-    if field.cpp_type == field.CPPTYPE_FLOAT and abs(number) > 3e38:
+    if field.cpp_type == field.CPPTYPE_FLOAT and abs(number) > _NEAR_MAX_FLOAT32:
+        # Round to 32 bits, which results in infinity if the number is too large.
         (number,) = array.array("f", [number])
     if math.isinf(number):
         raise ValueError(f"{field.name}: {value!s:.40} is out of range")
-    return number if abs(number) > 3e38 else value
+    return number if abs(number) > _NEAR_MAX_FLOAT32 else value
 
 
 def known_value(field: Any, value: Any) -> Any:
     """Return the JSON of a field's value without unknown fields. Raises ValueError if it would be misread."""
     if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
         return _in_range(field, value)
+    # The four integer types have the lowest numbers, up to `CPPTYPE_UINT64`.
     is_integer = field.cpp_type <= field.CPPTYPE_UINT64 or field.enum_type
     is_float = is_integer and (type(value) is float or (type(value) is str and FLOAT_TEXT.fullmatch(value)))
     if is_float and not (float(value).is_integer() and abs(float(value)) < 2**53):
@@ -269,8 +272,13 @@ def _sort_packed(message: Any) -> None:
         )
         _sort_packed(content)
         message.value = content.SerializePartialToString(deterministic=True)
-    for field, value in message.ListFields() if _holds_any(message.DESCRIPTOR) else ():
+    if not _holds_any(message.DESCRIPTOR):
+        return
+    for field, value in message.ListFields():
         if field.message_type and _holds_any(field.message_type):
-            is_map = field.message_type.GetOptions().map_entry
-            for item in value.values() if is_map else value if field.is_repeated else [value]:
+            if field.message_type.GetOptions().map_entry:
+                items = value.values()
+            else:
+                items = value if field.is_repeated else [value]
+            for item in items:
                 _sort_packed(item)

@@ -123,6 +123,7 @@ def custom_of(declared: Any) -> Conversion | None:
     cls = class_of(inner)
     if not isinstance(cls, type) or not (cls in _registered or _is_array(cls) or is_message(cls)):
         return None
+    # A pydantic schema in the `Annotated` metadata takes precedence.
     if notes and described_of(declared):
         return None
     return _registered.get(cls) or (array_type(inner) if _is_array(cls) else message_type(cls))

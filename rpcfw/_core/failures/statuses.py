@@ -56,7 +56,7 @@ def _is_http_exception(error: BaseException) -> bool:
     bases = {(cls.__module__, cls.__name__) for cls in type(error).__mro__}
     if ("starlette.exceptions", "HTTPException") not in bases:
         return False
-    # An invalid one is reported like any other bug.
+    # An HTTPException with an invalid status or headers is not translated, so it is reported as a bug in the handler.
     has_status = getattr(error, "status_code", None) in range(200, 600)
     return has_status and isinstance(getattr(error, "headers", None), Mapping | None)
 
@@ -72,7 +72,7 @@ def _status_error(
 ) -> RpcError:
     code = _CODE_OF.get(status, Code.FAILED_PRECONDITION if status < 500 else Code.INTERNAL)
     pairs = [(str(name).lower(), str(value)) for name, value in headers.items()]
-    return with_view(RpcError(code, message, details), PublicView(message, 0, status, pairs))
+    return with_view(RpcError(code, message, details), PublicView(message, status=status, headers=pairs))
 
 
 def _phrase(status: int) -> str:

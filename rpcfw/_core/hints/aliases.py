@@ -36,6 +36,8 @@ def _written(alias: Any, names: dict[str, Any]) -> Any:
         try:
             return alias.__value__
         except NameError as error:
+            # Python evaluates the value in the module's globals, which are `names`. Add the name there if the module
+            # imports it under `if TYPE_CHECKING:`, and try again.
             missing = error.name or ""
             try:
                 names[missing] = import_deferred(alias.__module__, missing)

@@ -1,7 +1,8 @@
-"""Resolves the annotations of functions and classes, like `typing.get_type_hints`."""
+"""Resolves the annotations of functions and classes, like `typing.get_type_hints`.
 
-# Unlike `typing.get_type_hints`, this module sees function locals, binds type variables, finds imports under `if
-# TYPE_CHECKING:`, and reports which annotation failed. `interface` decides whether a type can be serialized.
+Unlike `typing.get_type_hints`, this module sees function locals, binds type variables, finds imports under `if
+TYPE_CHECKING:`, and reports which annotation failed. `interface` decides whether a type can be serialized.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +27,7 @@ def namespace_of(frame: FrameType | None) -> Namespace:
     names: dict[str, Any] = {}
     while frame is not None and frame.f_locals is not frame.f_globals:
         names = {**frame.f_locals, **names}
+        # This flag distinguishes a function from a class body. The frames above a function are only its callers.
         if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
             break
         frame = frame.f_back
@@ -73,6 +75,7 @@ def is_as_written(cls: type) -> bool:
 
 
 _resolved: MutableMapping[type, dict[str, Any]] = weakref.WeakKeyDictionary()
+"""The field types of the classes whose annotations other libraries would resolve differently, or not at all."""
 
 
 def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace) -> dict[str, Any]:
@@ -82,6 +85,7 @@ def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace
     found = dict(scope.resolve(written))
     variables = getattr(definer, "__parameters__", ())
     resolved = {name: completed(hint, variables) for name, hint in found.items()}
+    # Remember the result if it needed names from outside the module, or if `completed` has changed it.
     if resolved != (written if scope.is_wider else found):
         _resolved[definer] = resolved
     return resolved

@@ -73,6 +73,7 @@ class Scope:
             found = eval(annotation, self._names) if isinstance(annotation, str) else annotation
             if is_settled(found):
                 return found
+        # `get_type_hints` also resolves nested forward references, but it needs an object with annotations.
         holder = type("Annotations", (), {"__annotations__": {"it": annotation}})
         while True:
             try:

@@ -1,7 +1,8 @@
-"""Reads the fields and wire layout of a class, for schemas, the codecs of all formats and OpenAPI."""
+"""Reads the fields and wire layout of a class, for schemas, the codecs of all formats and OpenAPI.
 
-# Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by their attributes, so that
-# neither msgspec nor pydantic is imported. `interface` checks whether the types of the fields can be sent.
+Dataclasses, msgspec Structs, pydantic models, TypedDicts and NamedTuples are recognised by their attributes, so that
+neither msgspec nor pydantic is imported. `interface` checks whether the types of the fields can be sent.
+"""
 
 from __future__ import annotations
 
@@ -268,7 +269,7 @@ def _deferred(modules: list[str], name: str) -> Any:
 def _typed_dict(cls: Any, hints: dict[str, Any]) -> Shape:
     fields = []
     for name, hint in hints.items():
-        # wrong if annotations are postponed, so the qualifiers below override it
+        # `__required_keys__` ignores `Required` and `NotRequired` in postponed annotations, so they are read below.
         required = name in cls.__required_keys__
         metadata: list[Any] = []
         while get_origin(hint) is Annotated or get_origin(hint) in QUALIFIERS:
@@ -282,6 +283,7 @@ def _typed_dict(cls: Any, hints: dict[str, Any]) -> Shape:
 
 
 PLAIN_FACTORIES = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool)
+"""The default factories that have no side effects, and always return an equal value."""
 
 
 def _field(name: str, hint: Any, default: Any, factory: Any = None) -> Field:
@@ -296,7 +298,8 @@ def _field(name: str, hint: Any, default: Any, factory: Any = None) -> Field:
         hint = get_args(hint)[0]
     if get_origin(hint) in (typing.Union, types.UnionType) and any(map(_is_unset, get_args(hint))):
         rest = tuple(member for member in get_args(hint) if not _is_unset(member))
-        hint, may_be_absent = typing.Union[rest], True  # noqa: UP007  # `|` cannot join a tuple of members
+        hint = typing.Union[rest]  # noqa: UP007  # `|` cannot join a tuple of members
+        may_be_absent = True
         default = UNKNOWN if _is_unset(type(default)) else default
     return Field(name, hint, default, may_be_absent, name, factory)
 

@@ -39,8 +39,10 @@ def substitute(hint: Any, bindings: Bindings) -> Any:
     if isinstance(hint, TypeVar):
         return bindings.get(hint, hint)
     parameters = getattr(hint, "__parameters__", ())
+    # A bare generic class has nothing to substitute. A pydantic model is the exception, because `Page[T]` is the class
+    # `Page` itself.
     if not parameters or (isinstance(hint, type) and not hasattr(hint, "__pydantic_generic_metadata__")):
-        return hint  # in pydantic, a model with arguments is a class too: `Page[T]` is `Page`
+        return hint
     generic: Any = hint
     return generic[tuple(bindings.get(parameter, parameter) for parameter in parameters)]
 
@@ -150,7 +152,7 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
     bindings: dict[Any, Any] = {}
     for index, parameter in enumerate(parameters):
         argument = given[index] if index < len(given) else _fallback_type(parameter)
-        # Python inserts a default without binding it.
+        # Python fills in a default such as `list[T]` as it is written, without substituting `T`.
         if argument is getattr(parameter, "__default__", parameter):
             argument = substitute(argument, bindings)
         if argument is not parameter:
@@ -160,12 +162,13 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
 
 def _fallback_type(variable: Any) -> Any:
     """Return the default, constraints or upper bound of a `TypeVar`, or the `TypeVar` itself if it has none."""
-    if getattr(variable, "has_default", bool)():
+    if hasattr(variable, "has_default") and variable.has_default():
         found = variable.__default__
     elif getattr(variable, "__constraints__", ()):
         found = Union[variable.__constraints__]  # noqa: UP007  # `|` cannot join a tuple of members
     else:
         found = getattr(variable, "__bound__", None) or variable
+    # The type may be a quoted name. `get_type_hints` resolves that, but it needs an object with annotations.
     holder = type("Holder", (), {"__annotations__": {"meaning": found}})
     names = dict(vars(sys.modules.get(variable.__module__, typing)))
     try:

@@ -14,7 +14,11 @@ _SKIPPED = object()
 
 
 class OutcomeCounter(Observer, abc.ABC):
-    """A built-in observer that only counts finished calls, so it can be served beside another observer's counter."""
+    """A built-in observer that only needs the outcome and duration of each call.
+
+    Only one observer can have its `CallCounter` updated directly. An `OutcomeCounter` can be used in addition to that
+    one, without the cost of `begin` and `end`.
+    """
 
     @abc.abstractmethod
     def outcomes(self, method: MethodSpec) -> CallCounter:
@@ -22,10 +26,12 @@ class OutcomeCounter(Observer, abc.ABC):
 
 
 class Forwarder(Observer, abc.ABC):
-    """A built-in observer that only adds one metadata entry to most outgoing calls, as tracing does if it samples.
+    """A built-in observer that only adds one metadata entry to most outgoing calls.
 
-    If it is the only observer of a client that needs notifications, it is not notified of such a call or of its first
-    attempt. An entry is an encoded map with one key. `skip` only applies to incoming calls.
+    For example, tracing only adds `traceparent` to a call that is not sampled. If a client has no other observer that
+    needs `begin` and `end`, those are skipped for such a call and for its first attempt.
+
+    An entry is a msgpack map with one key. The observer's `skip` method only applies to incoming calls.
     """
 
     @abc.abstractmethod
@@ -55,6 +61,7 @@ def counting_of(
     observers: Sequence[Observer],
 ) -> tuple[Observer | None, list[OutcomeCounter], list[Observer]]:
     """Return the observer whose counters are updated, those that are only given outcomes, and all others."""
+    # Prefer an observer that needs a full counter, because an `OutcomeCounter` also works without one.
     able = sorted(filter(counts, observers), key=lambda observer: isinstance(observer, OutcomeCounter))
     counting = able[0] if able else None
     rest = [observer for observer in observers if observer is not counting]

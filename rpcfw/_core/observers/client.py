@@ -1,6 +1,11 @@
-"""Client-side handlers that notify observers of each call and of each attempt."""
+"""Client-side handlers that notify observers of each call and of each attempt.
 
-# The handlers used depend on whether the observers count calls, skip calls, or need to see every call.
+The handlers used depend on whether the observers count calls, skip calls, or need to see every call.
+
+Calling `begin` and `end` is slow, so there are three shortcuts: an observer can provide a counter, skip a call, or be a
+`Forwarder`, which only adds a metadata entry. See `abilities`. In an observed call, `Call.traffic` is the `MadeCall`
+that tracks the whole call, through which each attempt finds it.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +93,7 @@ class ClientObservers:
         counting = _Counting(self._counting, self._timing, observed_calls(handler, everyone))
         top = counting.around(observed)
         if calls is not None:
+            # The C extension, `calls`, counts most unary calls itself, and then bypasses the Python handler.
             top = calls.bypassable(top, observed, counted=counting.unary)
         return top
 
@@ -131,7 +137,7 @@ class _Attempts(RetryableHandler):
 
 
 def _with_skipping(observers: Sequence[Observer]) -> list[Observer]:
-    """Return `with_skipping` for a client. A `Forwarder` would mistake a call that a server passes on for its own."""
+    """Apply `with_skipping` to a client's observers, except for a `Forwarder`, whose `skip` is for incoming calls."""
     return [each if isinstance(each, Forwarder) else with_skipping([each])[0] for each in observers]
 
 
@@ -146,7 +152,8 @@ def _unless_forwarded(handler: Handler, observed: Handler, forwarder: Forwarder)
         if not entry:
             return await observed(call)
         whole = MadeCall(call, _CLIENT, 0.0)
-        whole.context, whole.entry = contextvars.copy_context(), entry
+        whole.context = contextvars.copy_context()
+        whole.entry = entry
         try:
             return await handler(replace(call, exchange=None, traffic=whole))
         finally:
@@ -172,6 +179,7 @@ class _ForwardedAttempts(RetryableHandler):
             whole.attempts = 1
             sent = replace(call, metadata_bytes=metadata, exchange=None, traffic=None)
             return self._unobserved(sent, recover and functools.partial(_recover_original, recover, call))
+        # This attempt must be reported, so catch up on the `begin` that was skipped for the call.
         entry, whole.entry = whole.entry, b""
         whole.context.run(self._forwarder.resume, entry)
         return self._observed(call, recover)
@@ -238,6 +246,7 @@ class CountedCalls:
             self.failed(self.clock() - began, error)
             raise
         took_s = self.clock() - began
+        # `replied` only records quick calls, and returns False for a slow one. A client does not count bytes here.
         if not self.counter.replied(took_s, 0):
             self.succeeded(took_s)
         return result

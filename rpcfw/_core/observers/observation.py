@@ -1,7 +1,8 @@
-"""Notifies observers of calls. Exceptions raised by observers are logged and do not affect the call."""
+"""Notifies observers of calls. Exceptions raised by observers are logged and do not affect the call.
 
-# A client uses two handlers for this: the outermost one for whole calls, and one below all middleware for attempts. On
-# a server, the dispatcher notifies the observers. The interface is defined in `observer`.
+A client uses two handlers for this: the outermost one for whole calls, and one below all middleware for attempts. On
+a server, the dispatcher notifies the observers. The interface is defined in `observer`.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +72,7 @@ class Observers:
             logger.error("the observer %s failed; the call is not affected", shown(observer), exc_info=error)
 
     def _find_clock(self) -> float:
+        """Replace `clock` on its first use, because no event loop may be running when this object is created."""
         self.clock = exact_clock(asyncio.get_running_loop())
         return self.clock()
 
@@ -165,6 +167,7 @@ class Observation(ObservedCall):
             self.items_sent += count
         else:
             self.items_received += count
+        # Items belong to the reply if a server sends them, or if a client receives them.
         if is_sent is (self.side is Side.SERVER):
             self.reply_bytes += size
         else:
@@ -202,7 +205,8 @@ class MadeCall(Observation):
         if context is not None:
             context.run(self.end, error)
             self.whole = None
-            # The traceback may hold a copy of the call, which refers to this. That cycle would keep proxies alive.
+            # The error's traceback may lead back to this object. That cycle would delay the release of the call's
+            # remote references, so keep a copy of the error without a traceback.
             if self.error is not None and _uses_references(self.call):
                 self.error = copy_error(self.error)
 
@@ -275,17 +279,20 @@ class ObservedHandler(RetryableHandler):
             del failure  # break the reference cycle through its traceback
 
     def _begin(self, call: Call) -> MadeCall:
-        whole, observers, number = call.traffic, self._observers, 0
+        whole = call.traffic
+        observers = self._observers
+        number = 0
         if observers.side is Side.ATTEMPT and isinstance(whole, MadeCall) and whole.context is not None:
             number = whole.attempts = whole.attempts + 1
-            context = whole.context.copy()  # a hedge may run in a shared timer's context
+            # Use the context of the whole call. A hedged attempt may be started by a timer that other calls share.
+            context = whole.context.copy()
         else:
             whole, context = None, contextvars.copy_context()
         seen = MadeCall(
             call,
             observers.side,
             observers.clock(),
-            0.0,
+            0.0,  # ended_at
             self._peer,
             number,
             observers=observers,

@@ -1,8 +1,9 @@
-"""Reports a server's calls to its observers."""
+"""Reports a server's calls to its observers.
 
-# If one observer only counts calls and all others can skip them, such a call costs a few additions instead of a `begin`
-# and an `end` for each observer. `CountedCall` implements this logic for both the Python dispatcher and the C
-# extension.
+If one observer only counts calls and all others can skip them, such a call costs a few additions instead of a `begin`
+and an `end` for each observer. `CountedCall` implements this logic for both the Python dispatcher and the C
+extension.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +28,20 @@ class _ServedMethod(Hashable, Protocol):
 
 
 class ServerObservers(Observers):
-    """The observers that are attached to a server."""
+    """The observers that are attached to a server.
 
-    # has_fast_path: whether `counted` uses counters: at most one other observer needs `begin`, or all can skip calls.
-    # counting: the observer that counts calls, if there is one.
-    # timing: the observers that are also given the outcome of each counted call.
-    # counters: the counter for each method that has been called, or None if the method needs `begin` and `end`.
-    # skipping: the observers that can skip calls.
-    # skips_served: a function that decides from a call's metadata whether to skip it. Used by the C extension.
-    # _notified: the observers that the C extension notifies of a call that `skips_served` does not skip.
-    # reports_failures: whether a skipped call that fails is still reported to the observers in `skipping`.
-    # creates_spans: whether an observer creates OpenTelemetry server spans.
+    Attributes:
+        has_fast_path: Whether `counted` uses counters. That requires that at most one other observer needs `begin`, or
+            that all of them can skip calls.
+        counting: The observer that counts calls, if there is one.
+        timing: The observers that are also given the outcome of each counted call.
+        counters: The counter for each method that has been called, or None if the method needs `begin` and `end`.
+        skipping: The observers that can skip calls.
+        skips_served: A function that decides from a call's metadata whether to skip it. The C extension uses it, and
+            reports the other calls to `_notified`.
+        reports_failures: Whether a skipped call that fails is still reported to the observers in `skipping`.
+        creates_spans: Whether an observer creates OpenTelemetry server spans.
+    """
 
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if Side.SERVER in observer.sides]
@@ -45,6 +49,7 @@ class ServerObservers(Observers):
         self.creates_spans = any(hasattr(type(observer), "_creates_spans") for observer in subscribed)
         self.counting, self.timing, others = counting_of(subscribed)
         self.counters: dict[Hashable, CallCounter | None] = {}
+        # An access log that only samples successful calls offers `sampled`, a variant of itself that can skip calls.
         sampled = getattr(others[0], "sampled", None) if len(others) == 1 else None
         self.reports_failures = isinstance(sampled, Observer)
         if isinstance(sampled, Observer):
@@ -69,6 +74,7 @@ class ServerObservers(Observers):
             if counter is None:
                 observers = self
         # All fields are passed by position, because keywords and assignments are much slower on a Struct.
+        # They are those of `ObservedCall`, followed by `observers`, `begun`, `server` and `counter`.
         return CountedCall(
             call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
         )  # fmt: skip
@@ -126,6 +132,7 @@ class CountedCall(Observation):
 
         The recorded duration therefore does not include the time spent sending the reply.
         """
+        # Hide `begun`, so that this `end` only updates the counter. The final `end` then only notifies the observers.
         begun, self.begun = self.begun, ()
         self.end()
         self.begun, self.counter = begun, None

@@ -1,7 +1,8 @@
-"""Enforces the deadlines of all calls on a connection with a single timer."""
+"""Enforces the deadlines of all calls on a connection with a single timer.
 
-# The timer is set to the earliest deadline. When it fires, all calls are checked. With many calls, checks are spaced
-# out, so that they take a small share of the time.
+The timer is set to the earliest deadline. When it fires, all calls are checked. With many calls, checks are spaced
+out, so that they take a small share of the time.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +46,7 @@ class Deadlines:
         """The connection's context. Otherwise the timer would keep the context of the call that set it."""
         self._is_reading = False
         self.next_look = math.inf
+        """The time at which the timer fires."""
 
     def watch(self, deadline: float) -> None:
         """Make sure that the timer fires no later than the given deadline.
@@ -68,6 +70,8 @@ class Deadlines:
         now = self._loop.time()
         is_late = now - self.next_look > LATE_S
         self._timer, self.next_look = None, math.inf
+        # If this process was stalled, replies may be waiting in the socket, so allow time to read them. Never do that
+        # twice in a row, or calls would not expire on a loop that is always late.
         self._is_reading = is_late and not self._is_reading
         if self._is_reading:
             self.watch(now + _READING_S)

@@ -1,7 +1,8 @@
-"""Checks whether code is running on a given event loop, without a system call."""
+"""Checks whether code is running on a given event loop, without a system call.
 
-# On Python 3.11, `asyncio.get_running_loop` calls `getpid` every time to detect a fork. It is cheaper to check that the
-# loop is running and that the current thread is the one in which the loop was last seen.
+On Python 3.11, `asyncio.get_running_loop` calls `getpid` every time to detect a fork. It is cheaper to check that the
+loop is running and that the current thread is the one in which the loop was last seen.
+"""
 
 from __future__ import annotations
 
@@ -79,5 +80,5 @@ def running_loop_check(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEvent
     """Return an object that can be used to check whether `loop` is the running event loop."""
     # Call the object's `is_running` method.
     # asyncio and uvloop loops are returned unchanged, so the check is only valid in the loop's thread. Other loops are
-    # wrapped in an `RunningLoopCheck`.
+    # wrapped in a `RunningLoopCheck`.
     return loop if type(loop).__module__.partition(".")[0] in _PLAIN else RunningLoopCheck(loop)

@@ -1,6 +1,8 @@
-"""Reusable asyncio tasks for running request handlers from the C extension."""
+"""Reusable asyncio tasks for running request handlers from the C extension.
 
-# A task is reused if its handler never suspended.
+Creating a task costs more than a small call, so a task is reused if its handler never suspended. Such a task is a
+*carrier*. Its coroutine is a *relay*, an object from carriers.h that runs one handler after another.
+"""
 
 from __future__ import annotations
 

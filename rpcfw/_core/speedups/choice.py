@@ -79,12 +79,12 @@ futures = None if compiled is None else _compiled("futures")
 FORM = "plain" if compiled is None else "compiled"
 
 if not TYPE_CHECKING:
-    _form, _of_calls = compiled or plain, calls or plain
-    Caller, Counts, WriteBatcher, Splitter = _form.Caller, _form.Counts, _form.WriteBatcher, _form.Splitter
-    CallCounts, PollPause, Receiver = _form.CallCounts, _form.PollPause, _form.Receiver
-    Pool, Stub, PendingDeposits = _of_calls.Pool, _of_calls.Stub, _of_calls.PendingDeposits
-    NodeLoad, better_of, record_success = _of_calls.NodeLoad, _of_calls.better_of, _of_calls.record_success
-    load_of, pair_of = _of_calls.load_of, _of_calls.pair_of
+    _main, _client = compiled or plain, calls or plain
+    Caller, Counts, WriteBatcher, Splitter = _main.Caller, _main.Counts, _main.WriteBatcher, _main.Splitter
+    CallCounts, PollPause, Receiver = _main.CallCounts, _main.PollPause, _main.Receiver
+    Pool, Stub, PendingDeposits = _client.Pool, _client.Stub, _client.PendingDeposits
+    NodeLoad, better_of, record_success = _client.NodeLoad, _client.better_of, _client.record_success
+    load_of, pair_of = _client.load_of, _client.pair_of
     append_pair = (records or plain).append_pair
 
 __all__ = [

@@ -100,8 +100,8 @@ static int prune_container(Pruning *self, PyObject *layout, int depth) {
     return 1;
 }
 
-/* Return a message without its unset fields, or None unless all have their default. Takes a `Layout` of
-   rpcfw/_core/codec/model_inputs.py and the message. */
+/* Return a message without its unset fields, or None unless all have their default. Takes a `DefaultsMap` of
+   rpcfw/_core/codec/receive/defaults.py and the message. */
 static PyObject *without_defaults(PyObject *module, PyObject *const *given, Py_ssize_t count) {
     if (count != 2 || !PyTuple_Check(given[0]) || !PyBytes_Check(given[1]))
         return PyErr_Format(PyExc_TypeError, "expected a layout and bytes");

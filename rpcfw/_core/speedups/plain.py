@@ -1,7 +1,8 @@
-"""Pure Python versions of the performance-critical classes that the C extension implements."""
+"""Pure Python versions of the performance-critical classes that the C extension implements.
 
-# Most classes here are base classes: `Splitter` of `FrameReader`, `WriteBatcher` of `FrameWriter`, `Counts` of
-# `Dispatcher`, `Receiver` of `Session`, and `PollPause` of `BusyPoller`. The subclass handles all other cases.
+Most classes here are base classes: `Splitter` of `FrameReader`, `WriteBatcher` of `FrameWriter`, `Counts` of
+`Dispatcher`, `Receiver` of `Session`, and `PollPause` of `BusyPoller`. The subclass handles all other cases.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +31,7 @@ pack_reply = struct.Struct("<IIQ").pack
 PLAIN_REPLY = REPLY | END << 8
 
 Header = tuple[int, int, int, int, int, int]
+"""The length, type, flags, method ID, stream ID and extra field of a frame."""
 OnFrame = Callable[[int, int, int, int, bytes | memoryview], None]
 """A frame handler. Takes the flags, method ID, stream ID, extra field and body."""
 
@@ -84,8 +86,11 @@ class Splitter:
     """Splits received bytes into frames."""
 
     _rest: bytes
+    """The start of a frame that the last read did not complete."""
     _assemblies: dict[int, Any]
+    """The chunked messages that are being received, by stream ID."""
     _scratch: memoryview
+    """The buffer that the transport normally reads into."""
     _peek: memoryview
     """The beginning of `_scratch`."""
     _body: memoryview | None
@@ -335,8 +340,9 @@ class NodeLoad:
 
 
 def pair_of(nodes: Any, drawn: int) -> tuple[Any, Any, Any, Any]:
-    """Choose two different nodes with 15 bits of `drawn` each, and return them followed by their statistics."""
+    """Choose two different nodes, and return them followed by their statistics. `drawn` is 30 random bits."""
     count = len(nodes)
+    # Each half of `drawn` is a fraction of 2**15, which is scaled to an index.
     first = (drawn >> 15) * count >> 15
     # Pick one of the remaining nodes. A negative index counts from the end.
     second = first - 1 - ((drawn & 0x7FFF) * (count - 1) >> 15)
@@ -349,17 +355,17 @@ def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
     # `pair` holds the two nodes followed by their statistics. This covers the common case under load, in which the
     # nodes differ only in latency and calls in progress. Latencies measured within `same_s` seconds of each other are
     # compared without decay.
-    better, worse, one, two = pair
+    first, second, one, two = pair
     load, other = one.peak_s, two.peak_s
     if (
         load
         and other
-        and better.weight == worse.weight > 0
+        and first.weight == second.weight > 0
         and not one.consecutive_failures
         and not two.consecutive_failures
         and -same_s < two.seen_at - one.seen_at < same_s
     ):
-        return worse if other * (two.in_flight + 1) < load * (one.in_flight + 1) else better
+        return second if other * (two.in_flight + 1) < load * (one.in_flight + 1) else first
     return None
 
 
@@ -372,6 +378,7 @@ def load_of(node: Any, now: float, unknown_s: float) -> float:
     if weight <= 0:
         return math.inf
     statistics, in_flight = node.statistics, node.in_flight
+    # Each consecutive failure doubles the load.
     load: int = (in_flight + 1) << min(statistics.consecutive_failures, _MAX_DOUBLINGS)
     latency_s: float = statistics.latency_s(now)
     if in_flight and latency_s and statistics.picked_at > statistics.seen_at:
@@ -379,6 +386,7 @@ def load_of(node: Any, now: float, unknown_s: float) -> float:
         latency_s = max(statistics.peak_s, now - statistics.picked_at)
     if latency_s:
         return latency_s * load / weight
+    # An idle server without failures is preferred, so that its latency gets measured.
     return 0.0 if load == 1 else unknown_s * load / weight
 
 
@@ -442,5 +450,5 @@ def slots_of(cls: type, plain: type) -> tuple[str, ...]:
 
 
 def append_pair(pairs: list[Any], *pair: object) -> None:
-    """Append the two other arguments to a list, as a tuple."""
+    """Append the two other arguments to a list, as a tuple. The HTTP parser calls this for each header."""
     pairs.append(pair)

@@ -48,7 +48,7 @@ def find_method(name: str, paths: Iterable[str]) -> str | None:
 
 
 def declared_name(service: str, name: str, methods: Collection[str]) -> str:
-    """Return the one of a service's methods that a short or full name refers to, or else `name`."""
+    """Return the method in `methods` that a short or full name refers to, or `name` if there is not exactly one."""
     if name in methods:
         return name
     typed = {name, f"{service}/{name}"}

@@ -1,8 +1,9 @@
-"""Maps a file path to its dotted module name and the directory that must be on `sys.path` to import it."""
+"""Maps a file path to its dotted module name and the directory that must be on `sys.path` to import it.
 
-# A directory without ``__init__.py`` can be a namespace package (PEP 420) or a directory of scripts. The imports in its
-# files decide which: `from corp.team.models import Order` names the enclosing packages, whereas `from models import
-# Order` names a sibling module.
+A directory without ``__init__.py`` can be a namespace package (PEP 420) or a directory of scripts. The imports in its
+files decide which: `from corp.team.models import Order` names the enclosing packages, whereas `from models import
+Order` names a sibling module.
+"""
 
 from __future__ import annotations
 
@@ -78,8 +79,10 @@ def root_of(name: str, directory: Path) -> Path:
     """
     top = name.partition(".")[0]
     source = directory / "src"
-    is_in = [(root / top).is_dir() or (root / f"{top}.py").is_file() for root in (directory, source)]
-    return source if is_in == [False, True] else directory
+    in_directory, in_source = [
+        (root / top).is_dir() or (root / f"{top}.py").is_file() for root in (directory, source)
+    ]
+    return source if in_source and not in_directory else directory
 
 
 def _root_around(folder: Path, path: Path) -> Path:
@@ -89,9 +92,11 @@ def _root_around(folder: Path, path: Path) -> Path:
     itself.
     """
     names, is_in_package = _imports_beside(path)
+    # If the files import their siblings by bare names, the folder holds scripts.
     if any((folder / name).is_dir() or (folder / f"{name}.py").is_file() for name in names):
         return folder
     around = list(_importable_from(folder))
+    # If they import an enclosing directory by name, that directory is a namespace package.
     for inner, root in itertools.pairwise(around):
         if inner.name in names and not _is_found_elsewhere(inner.name):
             return root
@@ -100,7 +105,7 @@ def _root_around(folder: Path, path: Path) -> Path:
     for root in around:
         if root in on_path or (root.name == "src" and _is_of_project(root, here)):
             return root
-    # Relative imports cannot leave a package.
+    # Relative imports only work inside a package, so a folder that uses them is one even without `__init__.py`.
     is_outermost = folder == (path if path.is_dir() else path.parent)
     if is_in_package and is_outermost and len(around) > 1:
         return next(

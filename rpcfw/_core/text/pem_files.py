@@ -30,6 +30,7 @@ def for_openssl(path: Path | str) -> Iterator[str]:
     data = Path(path).read_bytes() if os.path.isfile(path) else b""  # a pipe can be read only once
     decoded = pem_text(data).encode()
     unchanged = data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
+    # No copy is needed for UTF-8 or a legacy encoding, in which the PEM blocks are already ASCII.
     if decoded == unchanged or decoded == data.decode("latin-1").encode():
         yield os.fspath(path)
     elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):

@@ -1,7 +1,8 @@
-"""Escapes control characters in untrusted text, so that it cannot move the cursor or forge a line in a terminal."""
+"""Escapes control characters in untrusted text, so that it cannot move the cursor or forge a line in a terminal.
 
-# `rpcfw._cli.output` applies it to everything the commands print, and the access log to its lines. Letters, spaces and
-# symbols of all scripts stay unchanged.
+`rpcfw._cli.output` applies it to everything the commands print, and the access log to its lines. Letters, spaces and
+symbols of all scripts stay unchanged.
+"""
 
 from __future__ import annotations
 

@@ -121,8 +121,8 @@ def _fingerprint(error: BaseException | None) -> Hashable:
     found: set[Hashable] = set()
     for each in related_errors(error):
         code = getattr(each, "code", None) if isinstance(each, RpcError) else None
-        # A set, because the traceback of a shared exception grows each time that it is raised.
+        # Ignore duplicate lines, because the traceback of a shared exception grows each time that it is raised.
         lines = {(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(each.__traceback__)}
-        # The name, because each exception from another process has a new class.
+        # Compare classes by name, because each exception from another process has a new class.
         found.add((type(each).__qualname__, code, frozenset(lines)))
     return frozenset(found)

@@ -93,6 +93,7 @@ def json_of(text: str, *, parse_float: Callable[[str], Any] = float) -> Any:
     except json.JSONDecodeError as error:
         raise TextError(error.msg + hint_at(text, error.pos), error.lineno) from None
     except _DuplicateKeyError as error:
+        # The parser does not report the position. It is only certain if the key appears exactly twice in the text.
         places = [*re.finditer(rf"{re.escape(json.dumps(error.name, ensure_ascii=False))}\s*:", text)]
         line = text.count("\n", 0, places[1].start()) + 1 if len(places) == 2 else 0
         raise RepeatedNameError(f"the key {error.name!r} appears twice; remove the duplicate", line) from None
@@ -113,7 +114,8 @@ def hint_at(text: str, at: int) -> str:
     first = rest[:1]
     if first.isspace() and not first.isascii():
         return f"; replace the whitespace character U+{ord(first):04X} with a regular space"
-    if first == ",":  # Python 3.13 reports this position
+    # For a trailing comma, Python 3.13 reports the position of the comma, and earlier versions that of the bracket.
+    if first == ",":
         before, first = ",", text[at + 1 :].lstrip()[:1]
     if first in ("}", "]") and before.endswith(","):
         return f"; remove the trailing comma before {first}"

@@ -50,7 +50,9 @@ def _timedelta(value: datetime.timedelta) -> object:
 
 
 def _from_array_library(value: Any) -> object:
-    if value.dtype.kind in "mM":  # tolist() would return an int for nanosecond precision
+    # Convert `timedelta64` and `datetime64` to microseconds, because `tolist` returns an int for nanoseconds. The first
+    # three characters of the dtype, such as "<M8", are the type without its unit.
+    if value.dtype.kind in "mM":
         value = value.astype(value.dtype.str[:3] + "[us]")
     return value.tolist()
 
@@ -77,11 +79,11 @@ _CONVERTERS: tuple[tuple[type, Callable[[Any], object]], ...] = (
 @functools.lru_cache(maxsize=4096)
 def built_in_converter(cls: type) -> Callable[[Any], object] | None:
     """Return the function that converts instances of a class to a built-in type, or None."""
-    # before float, which may be the base of a numpy scalar
+    # Test for numpy first, because `numpy.float64` is also a subclass of `float`.
     if hasattr(cls, "dtype") and hasattr(cls, "tolist"):
         return _from_array_library
     if hasattr(cls, "casefold") and hasattr(cls, "encode") and not issubclass(cls, str):
-        return str  # lazy strings have the methods of str
+        return str  # a lazy string, such as a translation, has the methods of `str` without being one
     for base, convert in _CONVERTERS:
         if issubclass(cls, base):
             return convert

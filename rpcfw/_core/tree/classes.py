@@ -115,5 +115,6 @@ def changes_writers(subclass: type, model: type) -> bool:
     if subclass is model or not issubclass(subclass, model) or not has_writers(model):
         return False
     added = {name for base in subclass.__mro__ if base not in model.__mro__ for name in vars(base)}
+    # Ignore the attributes that Python, `abc`, SQLAlchemy and pydantic add to every subclass.
     own = [name for name in added if not name.startswith(("__", "_abc_", "_sa_", "model_"))]
     return any(hasattr(model, name) for name in own)

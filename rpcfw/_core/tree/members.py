@@ -1,4 +1,8 @@
-"""Selects the member of a union that a value, or its decoded data, belongs to."""
+"""Selects the member of a union that a value, or its decoded data, belongs to.
+
+A *place* is an index in `Node.members`. A *tag* is a field with a fixed set of values, which can identify a class. See
+`unions` for how members differ on the wire, and for untagged unions.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ from rpcfw._core.tree.unions import is_untagged, own_fields, tags_of
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Data:
+class _AcceptedData:
     """The built-in data that a member of a union accepts.
 
     Attributes:
@@ -42,7 +46,11 @@ class _Data:
     tags: tuple[tuple[tuple[str, ...], Sequence[object]], ...] = ()
 
     def score(self, fields: Mapping[str, object]) -> tuple[bool, int, int, int]:
-        """Return how well the fields of a value match. The best match has the highest score."""
+        """Return how well the fields of a value match. The best match has the highest score.
+
+        Scores are compared in this order: no tag is wrong, more tags are present, more fields are present, and the
+        class has fewer fields.
+        """
         matches = []
         for keys, allowed in self.tags:
             if given := [fields[key] for key in keys if key in fields]:
@@ -50,27 +58,33 @@ class _Data:
         return all(matches), len(matches), len(self.names & fields.keys()), -len(self.names)
 
 
-def _data_of(member: Node, prefix: str = "") -> _Data:
+def _data_of(member: Node, prefix: str = "") -> _AcceptedData:
     match member:
         case Entries():
-            return _Data((dict,))
+            return _AcceptedData((dict,))
         case Items() | Positions():
-            return _Data((list,))
+            return _AcceptedData((list,))
         case Choice():
-            return _Data(tuple(map(type, member.values)))
+            return _AcceptedData(tuple(map(type, member.values)))
         case Record() if member.shape.is_wrapper:
-            return _Data(tuple(kind for each in member.children[0].members for kind in _data_of(each).kinds))
+            return _AcceptedData(
+                tuple(kind for each in member.children[0].members for kind in _data_of(each).kinds)
+            )
         case Record():
             kind = dict if member.shape.layout == "map" else list
             names = frozenset(name for field in member.fields for name in (field.name, *field.aliases))
-            if tag := member.shape.tag:
-                return _Data((kind,), names, (((tag[0],), [tag[1]]),))
+            if member.shape.tag:
+                tag_field, tag_value = member.shape.tag
+                only_tag = ((tag_field,), [tag_value])
+                return _AcceptedData((kind,), names, (only_tag,))
             keys = {field.name: (prefix + field.name, field.name, *field.aliases) for field in member.fields}
-            return _Data((kind,), names, tuple((keys[name], tags) for name, tags in tags_of(member).items()))
-    return _Data((member.cls if member.cls in (bool, int, float) else str,))
+            return _AcceptedData(
+                (kind,), names, tuple((keys[name], tags) for name, tags in tags_of(member).items())
+            )
+    return _AcceptedData((member.cls if member.cls in (bool, int, float) else str,))
 
 
-class Selector:
+class MemberSelector:
     """Finds the member of a union for an instance, for another object with its fields, or for built-in data.
 
     Args:
@@ -138,9 +152,9 @@ def _attributes(value: object, tag_keys: set[str]) -> dict[str, object]:
 
 
 @per_node
-def selector_of(union: Node, prefix: str = "") -> Selector:
+def selector_of(union: Node, prefix: str = "") -> MemberSelector:
     """Return the cached selector of a union."""
-    return Selector(union, prefix)
+    return MemberSelector(union, prefix)
 
 
 def _kind_of(value: object) -> type:
@@ -224,7 +238,7 @@ def _is_typed_dict(node: Record, value: dict[object, object], exactly: bool) -> 
 
 
 class DataclassChooser:
-    """Finds the member for a decoded map in a union of dataclasses. Unlike a `Selector`, it accepts no near match."""
+    """Finds the member for a decoded map in a union of dataclasses. It accepts no near match."""
 
     def __init__(self, union: Node) -> None:
         self._classes = {
@@ -242,6 +256,7 @@ class DataclassChooser:
         }
 
     def _common_tag(self) -> tuple[str | None, dict[object, int]]:
+        """Return the field whose value identifies each class, or None, and the place of the class for each value."""
         tags = {place: tags_of(record) for place, record in self._classes.items()}
         for name in next(iter(tags.values())):
             pairs = [(value, place) for place, own in tags.items() for value in own.get(name, ())]

@@ -67,7 +67,7 @@ def _names_members(model: Model, field: TypedField) -> bool:
     if not field.node.holds(is_untagged) or serializer_mode(model, field) or is_conditional(model, field):
         return False
     parts = field.node.walk(Reach.OUTSIDE_CLASSES)
-    # Only pydantic can write these two.
+    # Only pydantic can serialize a pattern or a fraction.
     return not any(part.cls in (re.Pattern, fractions.Fraction) for part in parts)
 
 

@@ -1,7 +1,8 @@
-"""The kinds of node. `reader.node_of` creates them, and they never change afterwards.
+"""The classes of the nodes that represent parsed type annotations, such as `Items` for ``list[int]``.
 
-A node reads its children on first use, so a type can be recursive. Equal annotations share one node, so nodes are
-compared by identity, and can be the keys of a cache even if an annotation is not hashable.
+`reader.node_of` creates the nodes, and they never change afterwards. A node reads its children on first use, so a type
+can be recursive. Equal annotations share one node, so nodes are compared by identity, and can be the keys of a cache
+even if an annotation is not hashable.
 """
 
 from __future__ import annotations
@@ -80,6 +81,7 @@ class Node:
     cls: Any
     arguments: tuple[Any, ...]
     is_alias: bool
+    # These are `node_of` and `_peel` of `reader`. They are passed in, because that module imports this one.
     _read: Callable[[object], Node]
     _peel: Callable[[object], tuple[object, tuple[object, ...]]]
     cache: dict[object, Any] = dataclasses.field(default_factory=dict, init=False)
@@ -131,12 +133,15 @@ class Node:
         while pending:
             node = pending.pop()
             yield node
-            for child in node.children if node._is_within(reach) else ():
+            if not node._is_within(reach):
+                continue
+            for child in node.children:
                 if child not in seen:
                     seen.add(child)
                     pending.append(child)
 
     def _is_within(self, reach: Reach) -> bool:
+        """Return whether a walk with this reach visits the children of this node."""
         return True
 
     def holds(self, trait: type[Node] | Callable[[Node], object], reach: Reach = Reach.EVERYWHERE) -> bool:
@@ -148,7 +153,8 @@ class Node:
         if key not in self.cache:
             visited = []
             for node in self.walk(reach):
-                if isinstance(node, trait) if isinstance(trait, type) else trait(node):
+                matches = isinstance(node, trait) if isinstance(trait, type) else trait(node)
+                if matches:
                     self.cache[key] = True
                     return True
                 visited.append(node)
@@ -278,7 +284,8 @@ class Record(Node):
         Raises UnresolvedAnnotation if the type of a field cannot be resolved.
         """
         shape: Shape = self.__dict__.get("_shape") or read_shape(self.inner, namespace)
-        if not shape.problem:  # otherwise, the program may still complete the class
+        # A shape with a problem is not cached, because the program may still define a missing name.
+        if not shape.problem:
             self.__dict__["_shape"] = shape
         return shape
 

@@ -9,7 +9,10 @@ from rpcfw._core.tree.unions import is_untagged
 
 
 def nodes_at(node: Node, path: Sequence[object] = ()) -> Iterator[Node]:
-    """Yield the type at a path. If it is a union that is not untagged, yield each of its members instead."""
+    """Yield the possible types at a path.
+
+    A union is replaced with its members, unless it is untagged, which means that its data names the member.
+    """
     if isinstance(node, Union) and not is_untagged(node):
         for member in node.children:
             yield from nodes_at(member, path)
@@ -31,4 +34,5 @@ def _children_at(node: Node, step: object) -> Sequence[Node]:
             return [child for place, child in enumerate(node.children) if place == step]
         case Union():
             return []
+    # The last child is the item type of a list, or the value type of a dict. A scalar has none.
     return node.children[-1:]

@@ -56,7 +56,8 @@ def node_of(annotation: object) -> Node:
     declared = _unqualified(annotation)
     key = _key_of(declared)
     node = _shared.get(key) or _read(declared)
-    if isinstance(node, nodes.Unsupported) and node.problem:  # the program may still define a missing name
+    # Do not cache a failure, because the program may still define a missing name.
+    if isinstance(node, nodes.Unsupported) and node.problem:
         return node
     if len(_recent) >= _MAX_RECENT:
         _recent.clear()
@@ -98,7 +99,7 @@ def _key_of(annotation: object) -> object:
         hash(annotation)
     except TypeError:
         return id(annotation)  # the node keeps the object alive
-    return type(annotation), annotation  # 1 equals True
+    return type(annotation), annotation  # the type distinguishes `Literal[1]` from `Literal[True]`
 
 
 def _unqualified(annotation: object) -> object:
@@ -126,6 +127,7 @@ def _read(declared: object) -> Node:
     origin = get_origin(inner) or inner
     is_class = isinstance(origin, type) and origin not in (Any, types.UnionType, typing.Union)
     cls: Any = origin if is_class else object
+    # These are the fields that all kinds of `Node` have, in order.
     parts = (declared, inner, notes, cls, get_args(inner), is_alias(declared), node_of, _peel)
     if problem:
         return nodes.Unsupported(*parts, problem)
@@ -138,9 +140,8 @@ def _read(declared: object) -> Node:
         return nodes.Unsupported(*parts, str(error))
     if cls in SCALAR_KINDS:
         return nodes.Scalar(*parts, SCALAR_KINDS[cls])
-    if (class_kind := class_kind_of(cls)) and not issubclass(
-        cls, enum.Enum
-    ):  # an enum can inherit from a dataclass
+    class_kind = class_kind_of(cls)
+    if class_kind and not issubclass(cls, enum.Enum):  # an enum can inherit from a dataclass
         return _record_kind(cls)(*parts, class_kind)
     return _other_kind(inner, cls)(*parts)
 

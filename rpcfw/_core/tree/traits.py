@@ -1,5 +1,8 @@
 """Questions about a node's metadata, mostly about pydantic's validators, serializers and special types.
 
+A node is a parsed type annotation, and its *notes* are the items of its `Annotated` metadata. pydantic is optional, so
+its classes are recognized by their names or attributes. For example, only a serializer has `when_used`.
+
 Most functions look at one node. Pass one to `Node.holds` to ask about everything below a node too:
 
     node.holds(is_array)
@@ -93,7 +96,7 @@ def is_table(node: Node) -> bool:
     return isinstance(node, Model) and node.is_table
 
 
-def is_pydantics(node: Node) -> bool:
+def is_pydantic_class_or_list(node: Node) -> bool:
     """Return whether one call of pydantic handles the JSON of a type: one of its classes, or a list of one."""
     if isinstance(node, Items) and node.cls is list:
         return isinstance(node.item, PydanticClass) and not node.item.wrapped

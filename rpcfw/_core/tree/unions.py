@@ -87,7 +87,7 @@ def named_member(data: object) -> tuple[str, object] | None:
 
 
 def without_names(data: object, names: Container[str | None]) -> object:
-    """Return a copy of built-in data in which each value that has one of some member names stands alone."""
+    """Return a copy of built-in data in which each map that names a member in `names` is replaced with its value."""
     if (named := named_member(data)) and named[0] in names:
         return without_names(named[1], names)
     if type(data) is dict:
@@ -126,9 +126,11 @@ def _name_of(node: Node, depth: int) -> str:
         case Union():  # adding a member to it must not rename the collection around it
             return "union"
         case Items() | Positions() | Entries() if depth < _MAX_NAME_DEPTH:
-            container = (
-                node.container if isinstance(node, Items) else dict if isinstance(node, Entries) else tuple
-            )
+            container: type = tuple
+            if isinstance(node, Items):
+                container = node.container
+            elif isinstance(node, Entries):
+                container = dict
             parts = ",".join(_name_of(child, depth + 1) for child in node.children)
             return f"{container.__name__}[{parts}]"
     return str(node.cls.__name__)
@@ -245,6 +247,7 @@ def _discriminator(rivals: Sequence[Node]) -> str | None:
 
 
 def _values_of_field(record: Record, name: str) -> list[object]:
+    """Return the fixed set of values of a field, or an empty list if the field cannot be a discriminator."""
     if record.shape.tag and record.shape.tag[0] == name:
         return [record.shape.tag[1]]
     forms = [form for field in record.fields if field.name == name for form in _wire_forms(field.node)]
@@ -256,6 +259,7 @@ def _values_of_field(record: Record, name: str) -> list[object]:
 
 
 def _are_distinct(values: Sequence[Sequence[object]]) -> bool:
+    """Return whether each class has tag values, all values have one type, and no two are equal."""
     every = [value for some in values for value in some]
     return all(values) and len({type(value) for value in every}) == 1 and len(set(every)) == len(every)
 

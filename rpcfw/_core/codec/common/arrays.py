@@ -30,8 +30,10 @@ _BYTES_PER_STEP: Final = 256
 """The search for arrays visits one value for this many bytes of a message. The remaining arrays are copied."""
 
 _PREFIX: Final = secrets.token_bytes(16)
+"""The start of every token. It is random, so that no other value is mistaken for a token."""
 _REUSED_SIZES: Final = range(1 << 20, (32 << 20) + 1)
 _spare = collections.deque[bytearray](maxlen=1)
+"""The buffer that `_copied` reuses. It returns here when the last copy in it is freed."""
 _numbers = itertools.count()
 _sending: ContextVar[dict[bytes, Buffer] | None] = ContextVar("rpcfw_arrays_out", default=None)
 _receiving: ContextVar[dict[bytes, Buffer] | None] = ContextVar("rpcfw_arrays_in", default=None)
@@ -42,7 +44,8 @@ def pack_array(array: ArrayType, value: object) -> dict[str, object]:
     wire, held = array.encode(value), _sending.get()
     if held is None or len(wire.data) < _LARGE_BYTES:
         return {"data": wire.data, "dtype": wire.dtype, "shape": wire.shape}
-    # The data is not the last value, because that would be received as `bytes`, which is read-only.
+    # The data must not come last. A large binary value at the end of a message is received into a read-only `bytes`
+    # object, and the array must be writable.
     return {"_pad": b"", "data": _hold(held, wire.data), "dtype": wire.dtype, "shape": wire.shape}
 
 
@@ -136,23 +139,28 @@ def _short_binary(value: bytes) -> bytes:
 def _with_data(message: bytes, held: dict[bytes, Buffer]) -> list[Buffer]:
     """Split a message at its tokens, and insert the data that they represent."""
     token_bytes = len(next(iter(held)))
+    # The separator reaches from the empty value of "_pad" to the token's prefix, so each piece starts with the number
+    # of its token.
     before, *pieces = message.split(_short_binary(b"") + _DATA_KEY + _BIN8 + bytes([token_bytes]) + _PREFIX)
     parts: list[Buffer] = []
-    size, number_bytes = 0, token_bytes - len(_PREFIX)
+    size = 0
+    number_bytes = token_bytes - len(_PREFIX)
     for piece in pieces:
         data = held[_PREFIX + piece[:number_bytes]]
         head = _DATA_KEY + _BIN32 + len(data).to_bytes(4, "big")
         padding = -(size + len(before) + len(_short_binary(b"") + head)) % _ALIGNMENT
         before += _short_binary(bytes(padding)) + head
         parts += before, data
-        size, before = size + len(before) + len(data), piece[number_bytes:]
+        size += len(before) + len(data)
+        before = piece[number_bytes:]
     return [*parts, before]
 
 
 def _without_data(message: memoryview, held: dict[bytes, Buffer]) -> Buffer:
     """Replace the data of large arrays with tokens. A malformed message is left for the decoder to reject."""
     pieces: list[Buffer] = []
-    starts = (0, 0, 0)  # of the previous three values
+    # The offsets of the previous three values. Before an array's data, they are "_pad", the padding and "data".
+    starts = (0, 0, 0)
     at = copied = 0
     for _ in range(len(message) // _BYTES_PER_STEP):
         if len(message) - at < _LARGE_BYTES:
@@ -161,6 +169,7 @@ def _without_data(message: memoryview, held: dict[bytes, Buffer]) -> Buffer:
         width, size, values = LAYOUTS[message[start]]
         content = start + 1 + width
         size += int.from_bytes(message[start + 1 : content], "big")
+        # Step into a list or a map, and over any other value.
         at = content if values else content + size
         if (
             _LARGE_BYTES <= size <= len(message) - content

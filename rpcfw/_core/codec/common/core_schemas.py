@@ -1,4 +1,8 @@
-"""Access to pydantic's adapters and core schemas. pydantic is imported only when a type needs it."""
+"""Access to pydantic's adapters and core schemas. pydantic is imported only when a type needs it.
+
+A core schema is the nested dict from which pydantic builds a validator and a serializer. A `Node` is a parsed type
+annotation; see `rpcfw._core.tree`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ Schema = dict[str, Any]
 """A pydantic core schema."""
 
 _NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
+"""The keys of a core schema that `nested_schemas` does not search."""
 
 
 @per_node
@@ -54,7 +59,8 @@ def is_known_to_pydantic(node: Node) -> bool:
 def serializing_type(node: Node, *, is_json: bool) -> Node:
     """Return a type with which pydantic applies the serializers in a node's own metadata."""
     inner = node.inner if is_known_to_pydantic(node.bare) else Any
-    always = {"json": "always", "json-unless-none": "unless-none"}  # the caller has selected the format
+    # `serializers_of` only returns the serializers for this format, so they must run in either mode of pydantic.
+    always = {"json": "always", "json-unless-none": "unless-none"}
     notes = [
         dataclasses.replace(note, when_used=always.get(note.when_used, note.when_used))
         for note in serializers_of(node, is_json=is_json)

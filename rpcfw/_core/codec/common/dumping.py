@@ -1,5 +1,8 @@
 """Lets pydantic serialize a value, and then puts back the two things that it loses: secrets and unset fields.
 
+pydantic may replace a secret with a *mask* of asterisks. A field is *unset* if it is not in `model_fields_set`, and its
+key then gets a *mark* for the receiver; see `marks`.
+
 To do so, each part of pydantic's output must be paired with the object that it came from, although a program's
 serializer may have sorted or filtered a list.
 """
@@ -64,6 +67,7 @@ def _restore_items(originals: list[object], dumped: Sequence[object]) -> list[ob
     sources = sources_of(originals, dumped)
     if len(sources) == len(dumped):
         return list(map(restore, sources, dumped))
+    # A serializer has changed the length of the list, so it is unknown which secret each mask stands for.
     masks = {mask_of(each) for each in sources if _is_secret(each)} - {""}
     return [lost_secret() if type(item) is str and item in masks else item for item in dumped]
 
@@ -80,7 +84,7 @@ def _restore_entries(original: Mapping[object, object], dumped: dict[object, obj
 
 
 def _restore_key(original: object, text: object) -> object:
-    """Return a number or a boolean that pydantic's JSON mode has converted to text, and any other key as it is."""
+    """Undo the conversion of a numeric or boolean key to text in pydantic's JSON mode. Other keys remain `text`."""
     number = getattr(original, "value", original)
     return number if type(number) in (bool, int, float) and str(number).lower() == text else text
 
@@ -92,7 +96,8 @@ def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object
     columns = list(_unchanged_columns(originals, dumped, is_deep=False))
     if not _identifies(columns, originals) or not _is_in_order(columns):
         columns = list(_unchanged_columns(originals, dumped, is_deep=True))
-    # A serializer that numbers the items again looks like one that sorts them, so prefer the other fields.
+    # If a field counts up from 0 or 1 in the output, a serializer may have renumbered the items without moving them. So
+    # such a field is only used for matching if the others are not enough.
     numberings = [[str(number) for number in range(first, first + len(dumped))] for first in (0, 1)]
     others = [(before, after) for before, after in columns if after not in numberings]
     if _identifies(others, originals):
@@ -106,11 +111,13 @@ def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object
         by_key[key].append(original)
     try:
         return [by_key[key].popleft() for key in keys_after]
-    except IndexError:  # a column was changed after all
+    # No original has this combination of values, so a serializer has changed one of the fields.
+    except IndexError:
         return originals
 
 
 def _identifies(columns: list[_Column], originals: list[object]) -> bool:
+    """Return whether no two objects have the same values in all of these fields."""
     return len(set(zip(*(before for before, _ in columns), strict=True))) == len(originals)
 
 

@@ -12,7 +12,7 @@ class MessageError(ValueError):
 
     Attributes:
         summary: The error message without the value, for recipients that must not see it.
-        failure: The exception of a validator, if it is not of a kind that reports invalid input.
+        failure: The exception of a validator that has crashed, for example with KeyError, instead of rejecting input.
     """
 
     failure: Exception | None = None
@@ -46,7 +46,7 @@ class PlacedError(MessageError):
         return PlacedError(problem, found, step + path)
 
     def after(self, count: int) -> PlacedError:
-        """Return a copy of this error about an item of a list, for a list with `count` more items at its start."""
+        """Return a copy of this error with `count` added to the first index of its path, for a slice of a list."""
         problem, found, path = self._parts
         return PlacedError(problem, found, re.sub(r"^\[(\d+)", lambda at: f"[{int(at[1]) + count}", path))
 
@@ -58,7 +58,8 @@ class PlacedError(MessageError):
 
 def mismatch(expected: str, value: object) -> PlacedError:
     """Return the error for a value that does not match its declared type."""
-    if value is None or type(value) in (bool, int, float, str):  # in the words of the receiver's validation
+    # For a scalar, use msgspec's wording, so that the error is the same whether the sender or the receiver finds it.
+    if value is None or type(value) in (bool, int, float, str):
         wire = {"a list": "array", "a dict": "object"}.get(expected, expected)
         return PlacedError(f"expected `{wire}`, got `{'null' if value is None else type(value).__name__}`")
     return PlacedError(f"expected {expected}, got {type(value).__name__}")

@@ -21,7 +21,7 @@ def same(value: T) -> T:
 
 
 def then(first: Convert, second: Convert, *more: Convert) -> Convert:
-    """Return a function that passes the result of each of some functions to the next."""
+    """Compose functions from left to right: ``then(f, g)(value)`` is ``g(f(value))``."""
     if more:
         return then(first, then(second, *more))
     if first is same or second is same:
@@ -52,7 +52,8 @@ def on_first_use(build: Callable[[], Convert]) -> Convert:
             return target(value)
         finally:
             # A wrapper in Python would slow down every later call, so the partial is pointed at the new function.
-            # That function may have been such a partial too, until it was called.
+            # `__setstate__` is the only way to change a partial. This happens after the call, because `target` may
+            # itself come from `on_first_use`, and only has its final function by then.
             parts = target if type(target) is functools.partial else functools.partial(target)
             lazy.__setstate__((parts.func, parts.args, parts.keywords, None))  # type: ignore[attr-defined]
 

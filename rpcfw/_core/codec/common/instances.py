@@ -14,6 +14,7 @@ from rpcfw._core.tree import Record
 
 def blank(cls: type) -> Any:
     """Return an instance of a dataclass without any attributes."""
+    # A declared error is a dataclass too, and Python rejects `object.__new__` for exceptions.
     if issubclass(cls, OSError):
         return OSError.__new__(cls)
     return BaseException.__new__(cls) if issubclass(cls, BaseException) else object.__new__(cls)
@@ -33,7 +34,9 @@ def construct(node: Record, values: Mapping[str, object]) -> object:
                 value = values[field.name]
             else:
                 value = field.factory() if field.factory else field.default
-            if value is not REQUIRED:  # otherwise, `__post_init__` sets it
+            # `REQUIRED` means that the field has no default, so `__post_init__` must set it. Without a factory,
+            # `UNKNOWN` stands for the default `msgspec.UNSET`.
+            if value is not REQUIRED:
                 object.__setattr__(instance, field.name, msgspec.UNSET if value is UNKNOWN else value)
         if hasattr(node.cls, "__post_init__"):
             instance.__post_init__()

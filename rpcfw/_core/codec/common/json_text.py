@@ -1,4 +1,8 @@
-"""Omits the unset fields of a model in `pydantic.Json[...]`. Such a model is sent as text, which cannot mark them."""
+"""Preserves `model_fields_set` for a model inside `pydantic.Json[...]`.
+
+A field that the sender did not set is normally sent with a mark on its name; see `marks`. `Json[...]` sends a model as
+JSON text, which has no such marks, so its unset fields are left out of the text instead.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ class UnsetRemover:
         self._tags = {member.cls: tags_of(member) for member in members if isinstance(member, Record)}
 
     def remove(self, value: Any, data: object, in_text: bool = False) -> object:
-        """Return `data`, which is the serialized form of `value`, without unset fields in its texts."""
+        """Return `data`, which is the serialized form of `value`, without unset fields in its JSON texts.
+
+        `in_text` is true once the recursion has entered such a text.
+        """
         if isinstance(data, str):
             has_parts = class_kind_of(type(value)) or isinstance(value, (*_COLLECTIONS, dict))
             if in_text or not has_parts or not data.startswith(("[", "{")):

@@ -23,6 +23,7 @@ from rpcfw._core.tree.paths import nodes_at
 from rpcfw._core.tree.unions import is_untagged
 
 _MARK = b"\xdb\0\0\0"
+"""The type byte of str 32, and the first three bytes of a length below 256."""
 find_mark = re.compile(re.escape(_MARK)).search
 """Searches a message for the byte sequence that flags an unset field. A match inside a value is a false positive."""
 PREFIX = secrets.token_hex(8)
@@ -47,13 +48,16 @@ def marked_name(name: str) -> object:
 
 
 class _SetName(str):
-    """A key while a user's serializer can read and move it. Its class says that it needs no mark."""
+    """A key that must not be marked, in a dict that is passed to a user's serializer."""
 
     __slots__ = ()
 
 
 class _UnsetName(str):
-    """The name of an unset field while a user's serializer can read and move it."""
+    """The name of an unset field, in a dict that is passed to a user's serializer.
+
+    The serializer expects ordinary strings, so the class of the string carries the mark until the serializer returns.
+    """
 
     __slots__ = ()
 
@@ -105,13 +109,14 @@ def _layout(head: int) -> tuple[int, int, int]:
     """Return how the size of a msgpack value is encoded, given the value's first byte."""
     # The result is a tuple of three numbers: the size of the length field in bytes, the fixed part of the length, and
     # the number of nested values per element (1 for arrays, 2 for maps and 0 otherwise).
-    if 0xA0 <= head <= 0xBF:
+    if 0xA0 <= head <= 0xBF:  # fixstr
         return 0, head & 0x1F, 0
-    if 0x80 <= head <= 0x9F:
+    if 0x80 <= head <= 0x9F:  # fixmap and fixarray
         return 0, head & 0x0F, 2 if head <= 0x8F else 1
-    with_length = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+    with_length = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # bin and str
     extensions = {0xC7: 1, 0xC8: 2, 0xC9: 4}
     containers = {0xDC: (2, 0, 1), 0xDD: (4, 0, 1), 0xDE: (2, 0, 2), 0xDF: (4, 0, 2)}
+    # The sizes of the floats, the unsigned and signed integers, and the fixext types.
     fixed = dict(zip(range(0xCA, 0xD9), (4, 8, 1, 2, 4, 8, 1, 2, 4, 8, 2, 3, 5, 9, 17), strict=True))
     if head in extensions:
         return extensions[head], 1, 0
@@ -129,6 +134,7 @@ def expose_marks(data: bytes) -> bytes | None:
     pieces: list[bytes] = []
     outer: list[tuple[int, bool]] = []
     at = copied = 0
+    # `left` counts the values that remain in the current container. `outer` has the state of the enclosing ones.
     left, in_map = 1, False
     try:
         while left or outer:
@@ -145,6 +151,8 @@ def expose_marks(data: bytes) -> bytes | None:
                 outer.append((left, in_map))
                 left, in_map = size * values, values == 2
                 continue
+            # Keys and values alternate in a map, so an odd number remains after a key. A marked key is rewritten as a
+            # str 16 (0xDA) that starts with the prefix.
             if head == _MARK[0] and size < 256 and in_map and left & 1:
                 longer = (size + len(_PREFIX_BYTES)).to_bytes(2, "big")
                 pieces += (data[copied:start], b"\xda", longer, _PREFIX_BYTES)
@@ -166,7 +174,10 @@ def unmarked(key: object) -> object:
 
 
 def without_marks(value: object, nodes: Sequence[Node] = ()) -> object:
-    """Return decoded data with its original keys. If you pass its possible types, pydantic's parts keep their marks."""
+    """Return decoded data without `PREFIX` in its keys.
+
+    If you pass the possible types of the data as `nodes`, the parts that pydantic will validate keep their prefixes.
+    """
     if type(value) not in (dict, list, tuple):
         return value
     if any(isinstance(node, PydanticClass) or is_untagged(node) for node in nodes):

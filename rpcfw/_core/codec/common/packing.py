@@ -1,6 +1,10 @@
 """The msgspec encoders, and their hooks for the objects that msgspec does not know, such as pydantic models.
 
 These encoders write every field of an object's own class. `send` decides what may be passed to them.
+
+A *packer* converts one such object to data that msgspec can encode. Most fields of a model are read directly. The
+*written* fields are those that pydantic must serialize; see `tree.model_fields`. Fields that are not in
+`model_fields_set` get a *mark* on their name; see `marks`.
 """
 
 from __future__ import annotations
@@ -49,7 +53,7 @@ class _DirectModel(NamedTuple):
     is_nested: bool = False
 
 
-# The C extension borrows the entries, so they must never be replaced.
+# The C extension uses the entries without holding a reference, so they must never be replaced.
 _direct: dict[type, _DirectModel] = {}
 _direct_with_prefixes: dict[type, _DirectModel] = {}
 
@@ -107,7 +111,8 @@ class _Packer:
             if field is not _MISSING:
                 packed[name] = field
         for mode, names in self._by_mode.items():
-            # pydantic does not validate defaults, so the serializer of the field's type may not accept them.
+            # pydantic does not validate defaults, so an unset field may not have its declared type. A default of None
+            # therefore bypasses the serializer, and other defaults must not cause a warning.
             unset = names - getattr(value, "__pydantic_fields_set__", names) - self._customized
             empty = {name: None for name in unset if state.get(name, _MISSING) is None}
             packed |= empty | self._serialize(
@@ -128,7 +133,7 @@ def _direct_model(model: Model) -> _DirectModel:
 
 
 def _is_simple(node: Node, models: set[type]) -> bool:
-    """Return whether a type consists only of numbers, strings, lists and models. It adds those to `models`."""
+    """Return whether a type consists only of numbers, strings, lists and models. Each model is added to `models`."""
     if node.is_alias or node.cls in models:  # it may be recursive
         return False
     if node.wrapped:
@@ -150,7 +155,9 @@ def _marking_packer(model: Model) -> Convert:
 
 
 def _prefixing_packer(model: Model) -> Convert:
-    pack, pack_marked, mark = packer_of(model), _marking_packer(model), PREFIX.__add__
+    pack = packer_of(model)
+    pack_marked = _marking_packer(model)
+    mark = PREFIX.__add__  # prepends the prefix to a name
     if model.cls not in _direct:
         return lambda value: with_prefixes(pack_marked(value))
     names = _direct[model.cls].names

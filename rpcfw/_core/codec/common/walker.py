@@ -1,4 +1,8 @@
-"""`Walker`, the base of every conversion that follows a value's declared type."""
+"""`Walker`, the base of every conversion that follows a value's declared type.
+
+A type is given as a `Node`; see `rpcfw._core.tree`. A walker visits the type once, and returns a function that is then
+applied to many values. `same` is the identity function, which means that there is nothing to convert.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ class Walker:
     """
 
     rejects_objects: ClassVar[bool] = False
-    """Whether an object in place of a collection or of a union's members is an error, because it cannot be filtered."""
+    """Whether `unfit` rejects all values except scalars. Passing an unknown object on could leak its fields."""
 
     def of(self, node: Node) -> Convert:
         """Return the function for a type: `same`, a conversion, or the result of `inside`."""
@@ -62,7 +66,10 @@ class Walker:
         return self.of(field.node)
 
     def unfit(self, expected: str, value: object) -> object:
-        """Return a part that does not have the declared structure, or raise PlacedError."""
+        """Handle a value that lacks the declared structure, such as a number for a list.
+
+        Return it or raise an error.
+        """
         if self.rejects_objects and type(value) not in SCALARS:
             raise mismatch(expected, value)
         return value
@@ -70,6 +77,7 @@ class Walker:
     def record(self, node: Record) -> Convert:
         """Return the function for a class, whose data is a dict or a list."""
         converters = [self.field(node, field) for field in node.fields]
+        # A pydantic `RootModel` is sent as its only field.
         if node.shape.is_wrapper:
             return converters[0]
         if node.shape.layout == "array":
@@ -118,6 +126,7 @@ class Walker:
             try:
                 converted.extend(map(convert, items))
             except PlacedError as error:
+                # `extend` keeps the items before the error, so their number is the index of the invalid one.
                 raise error.within(f"[{len(converted)}]") from None
             return converted if container is list else container(converted)
 

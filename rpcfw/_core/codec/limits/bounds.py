@@ -1,5 +1,8 @@
 """The limits on decoded messages, and the checks that all formats share.
 
+A small message can need a lot of memory: an empty map takes one byte, but may become a model with many defaults. The
+*price* of a message is an estimate of that memory, in bytes.
+
 Each format checks a message in up to three steps, and stops when one proves it harmless: its size, the number of its
 containers and values, and its price according to `costs`.
 """
@@ -25,13 +28,15 @@ _FREE_VALUES = 500_000
 """The prices in `costs` leave out what every container and value needs. That is negligible up to these counts."""
 _FURTHER_CONTAINER_BYTES = 384
 _FURTHER_VALUE_BYTES = 128
+"""The prices of each container and each value beyond the free counts."""
 _PARSED_CONTAINER_BYTES = 640
 _PARSED_VALUE_BYTES = 64
 """The prices of pydantic's own copy of a JSON document, which reserves room for eight values in every container."""
 _UNTYPED_VALUE_BYTES = 40
+"""The price of a value that `check_price` decodes without a type."""
 
 
-class Counts(NamedTuple):
+class MessageCounts(NamedTuple):
     """The number of lists and maps in a message, and of the items and entries in them."""
 
     containers: int
@@ -120,7 +125,7 @@ def unchecked_bytes(model: CostModel) -> int:
     return size
 
 
-def price_of_counts(model: CostModel, counts: Counts, *, is_json: bool = False) -> int:
+def price_of_counts(model: CostModel, counts: MessageCounts, *, is_json: bool = False) -> int:
     """Return the price of the containers and values of a message that has more than the free ones."""
     containers = max(0, counts.containers - LIMITS.free_containers)
     price = containers * _FURTHER_CONTAINER_BYTES
@@ -133,9 +138,13 @@ def price_of_counts(model: CostModel, counts: Counts, *, is_json: bool = False) 
 
 
 def may_exceed(
-    model: CostModel, counts: Counts, unknown: int | None = None, *, is_json: bool = False
+    model: CostModel, counts: MessageCounts, unknown: int | None = None, *, is_json: bool = False
 ) -> bool:
-    """Return whether a message with at most these counts, and `unknown` unknown enum numbers, may exceed a limit."""
+    """Return whether a message with at most these counts may exceed a limit.
+
+    `unknown` is an upper bound on the numbers for which an enum creates a new member. None means that any value may be
+    one.
+    """
     if LIMITS.max_containers and counts.containers > LIMITS.max_containers:
         return True
     if _limits_values(model) and counts.values > LIMITS.free_values:
@@ -153,7 +162,7 @@ def is_too_expensive(price: int) -> bool:
     return price > MIN_DECODED_BYTES and (price > LIMITS.decoded_bytes or price > free_bytes())
 
 
-def check_counts(model: CostModel, counts: Counts, containers: str) -> None:
+def check_counts(model: CostModel, counts: MessageCounts, containers: str) -> None:
     """Raise LimitError if a count exceeds its limit. `containers` is the format's name for them."""
     if LIMITS.max_containers and counts.containers > LIMITS.max_containers:
         raise LimitError(
@@ -191,9 +200,9 @@ def check_free_memory(price: int) -> None:
 
 def check_price(
     model: CostModel,
-    counts: Counts,
+    counts: MessageCounts,
     decode: Callable[[], object],
-    recount: Callable[[object], Counts],
+    recount: Callable[[object], MessageCounts],
     *,
     is_json: bool,
 ) -> None:
@@ -218,7 +227,9 @@ def check_price(
         # If a map repeats a key, only the last value is left. The typed decoder would create all of them.
         left = recount(message)
         yield model.at_most(counts.containers - left.containers, counts.values - left.values)
-        if model.branches > 1 and counts.containers > left.containers:  # each enclosing union retries them
+        # The position of the hidden containers is unknown, and each union around them may validate them once for each
+        # of its members. So assume the worst case for the whole message.
+        if model.branches > 1 and counts.containers > left.containers:
             yield model.at_most(*counts)
 
     check_prices(prices())

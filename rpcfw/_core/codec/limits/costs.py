@@ -1,5 +1,8 @@
 """Assigns a price to each part of a type: the memory that one of its values needs once it is decoded.
 
+A small message can need a lot of memory, for example if it is a list of empty maps that each become a model with many
+defaults. Its price lets a receiver reject it before decoding it. Types are given as the nodes of `rpcfw._core.tree`.
+
 The prices cover what the size of a message does not limit: fields that the sender omits, and scalars that become larger
 objects. Integers, strings and dates are free. They are in bytes, measured on CPython 3.11, and rounded up where
 creating the object is slow. `prices` adds them up for a message.
@@ -51,7 +54,9 @@ HOOK_BYTES = 256
 """The least price of a value that passes through a Python function, which is slow."""
 _SCALAR_BYTES = {float: 32, decimal.Decimal: 128, memoryview: _OBJECT_BYTES}
 _MAX_DEFAULT_DEPTH = 8
+_NUMBERS_PER_STEP = 1 << 16
 _UNKNOWN_MEMBER_BYTES = 1024
+"""The price of the member that a Flag, or an enum with a `_missing_` method, creates for an unknown number."""
 _ERROR_BYTES = 480
 """The price of a forbidden field, and of a missing field if the validator cannot stop early."""
 _TYPED_EXTRA_BYTES = 4096
@@ -70,7 +75,7 @@ class Cost:
         items: The cost of the items of a list.
         entries: The costs of the keys and values of a dict, or of the unknown fields of a model.
         shape: The fields of a record.
-        fields: The cost of each field by name and by alias, and the part of `defaults` that giving it saves.
+        fields: The cost of each field by name and by alias, and how much of `defaults` is saved if it is present.
         defaults: The price of omitting all fields.
         required: For each required field, the keys that provide it in JSON.
         tags: The allowed values of a record's Literal and enum fields, by name and by alias.
@@ -95,7 +100,8 @@ class Cost:
     plain: tuple[type, ...] = ()
     branches: int = 1
     per_comma: int = 0
-    is_recursive: bool = True  # until its parts are known
+    # This is true while the cost is being built, so a part that refers back to it becomes recursive too.
+    is_recursive: bool = True
 
     def parts(self) -> tuple[Cost, ...]:
         """Return the members of a union, or the costs of the contents of a collection."""
@@ -107,8 +113,8 @@ class Cost:
             return
         known = {0, *self.enum._value2member_map_}
         paid = 0
-        for start in range(0, len(values), 1 << 16):
-            new = [n for n in values[start : start + (1 << 16)] if type(n) is int and n not in known]
+        for start in range(0, len(values), _NUMBERS_PER_STEP):
+            new = [n for n in values[start : start + _NUMBERS_PER_STEP] if type(n) is int and n not in known]
             # A Flag keeps its members forever, so those of earlier messages count too.
             if new and issubclass(self.enum, enum.Flag):
                 known.update(new)
@@ -130,7 +136,7 @@ class CostModel:
         has_ints: Whether a message can repeat integers.
         enums: The enums that a message can repeat, and that create a member for an unknown number.
         branches: The highest `Cost.branches`.
-        splits_strings: Whether any cost has a `Cost.per_comma`. It must not exceed `per_value`.
+        splits_strings: Whether any cost has a `Cost.per_comma`. That price must not exceed `per_value`.
     """
 
     def __init__(self, node: Node) -> None:
@@ -144,16 +150,20 @@ class CostModel:
         self.branches = 1
         self.splits_strings = False
         self._known: dict[object, Cost] = {}
-        self._open: list[object] = []
+        self._open: list[object] = []  # the keys of the enclosing types, to detect recursion
         self.root = self._cost(node, repeats=False)
 
     def at_most(self, containers: int, values: int, unknown: int | None = None) -> int:
-        """Return the highest possible price of a message, given its counts and at most how many unknown numbers."""
+        """Return the highest possible price of a message with these counts.
+
+        `unknown` is an upper bound on its unknown enum numbers. None means that every value may be one.
+        """
         price = containers * self.per_container + values * self.per_value
         if self.enums and values:
             cached = sum(len(cls._value2member_map_) for cls in self.enums if issubclass(cls, enum.Flag))
             price += (cached + (values if unknown is None else unknown)) * _UNKNOWN_MEMBER_BYTES
         if self.branches > 1 and containers:
+            # Each level of nesting multiplies the attempts. At 64 levels, the price exceeds any limit.
             price = (price + RETRY_BYTES) * self.branches ** min(containers, 64)
         return price
 
@@ -243,22 +253,25 @@ class CostModel:
             self.per_container = max(self.per_container, HOOK_BYTES)
         if not self.has_models or is_tagged:
             return
-        # pydantic tries every member that can accept the value.
+        # pydantic tries every member that can accept the value: all lists for a list, and all others for a map.
         are_lists = [bool(member.items) for member in cost.members if member.is_recursive]
         cost.branches = max(1, are_lists.count(True), are_lists.count(False))
         self.branches = max(self.branches, cost.branches)
+        # For a class, `entries[1]` is the cost of an unknown field. Each member reports its own error for such a field.
         forbidden = [member.entries[1] for member in cost.members if member.shape and member.entries]
-        for each in forbidden:  # every member reports the field
+        for each in forbidden:
             each.size = max(each.size, len(forbidden) * _ERROR_BYTES)
             self.per_value = max(self.per_value, each.size)
 
     def _fill_record(self, cost: Cost, node: Record, repeats: bool) -> None:
         is_pydantic = isinstance(node, PydanticClass)
-        cost.shape = node.shape  # before its fields, whose unions look for the classes among their members
+        # Set the shape first. A union among the fields may refer back to this cost, and must see that it is a class.
+        cost.shape = node.shape
         costs = [
             self._cost(field.node, repeats, _has_discriminator(node, field.name)) for field in node.fields
         ]
-        # Validation does not stop between fields, so the nodes of a tree all keep their errors.
+        # pydantic can stop at the first invalid item of a list, but not at the first invalid field. So a model that
+        # contains itself collects the errors of all levels.
         is_tree = is_pydantic and any(node.bare in child.walk() for child in node.children)
         _fill_fields(cost, node.shape, costs, keeps_errors=is_tree or not self.fails_fast, copies=is_pydantic)
         by_name = isinstance(node, Model) and node.cls.model_config.get("validate_by_name")

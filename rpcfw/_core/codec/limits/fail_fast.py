@@ -2,6 +2,8 @@
 
 pydantic normally keeps an error for every invalid item, and tries every member of a union at every level of a recursive
 value. The copies stop at the first invalid item of a collection, and select such members by their Literal field.
+
+A copy is built from the validator's *core schema*, the nested dict with which pydantic describes a type.
 """
 
 from __future__ import annotations
@@ -36,11 +38,13 @@ _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "m
 _WRAPPERS = ("definitions", "default", "function-after")
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
 _ANY_MEMBER = "any"
+"""The label of the fallback for a value without a known tag, which tries all members of the union."""
 _RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
 """The types that have fields."""
 _CHECKED = (*_COLLECTIONS, *_NOT_MAPS, *_RECORDS, "date", "time", "datetime", "timedelta", "uuid", "decimal")
 """The types that reject a `_Missing` without running the user's code."""
 _PRESENT = "<present>"
+"""The only tag of the union with which `_fill` rejects a `_Missing`. It is removed from the paths of errors."""
 _SMALL_JSON_BYTES = 16 * 1024
 _MAX_COPIED_BYTES = 1 << 20
 """The amount of JSON text that errors may copy."""
@@ -63,7 +67,7 @@ def fails_fast(node: Node) -> bool:
 
 
 def copies_json(node: Node) -> bool:
-    """Return whether `json_validator` cannot prevent that each missing field's error has a copy of the JSON object."""
+    """Return whether the error for each missing field holds a copy of its JSON object, even with `json_validator`."""
     try:
         return not _copy_of(node).is_possible
     except (RuntimeError, TypeError):  # pydantic cannot build the model yet
@@ -71,8 +75,8 @@ def copies_json(node: Node) -> bool:
 
 
 @per_node
-def _copy_of(node: Node) -> _Copy:
-    return _Copy(adapter_of(node))
+def _copy_of(node: Node) -> _SchemaCopy:
+    return _SchemaCopy(adapter_of(node))
 
 
 def python_validator(node: Node) -> Callable[..., Any]:
@@ -82,14 +86,14 @@ def python_validator(node: Node) -> Callable[..., Any]:
 
 def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Callable[..., Any] | None:
     """Return a `python_validator` that first passes the input of each list, tuple and set to `guard`, if possible."""
-    copy = _Copy(adapter_of(node), guard=guard)
+    copy = _SchemaCopy(adapter_of(node), guard=guard)
     # pydantic passes a dict to a model's own `__init__`, which calls the original validator.
     return copy.build().validate_python if (copy.is_complete if reads_dicts else copy.is_possible) else None
 
 
 def adapter_validator(adapter: TypeAdapter[Any]) -> Convert:
     """Return a replacement for the `validate_python` method of an adapter that has its own configuration."""
-    return _Copy(adapter).build().validate_python
+    return _SchemaCopy(adapter).build().validate_python
 
 
 @per_node
@@ -108,7 +112,7 @@ def json_validator(node: Node) -> Convert:
 
     @functools.cache
     def large(merges_errors: bool) -> SchemaValidator:
-        return _Copy(adapter_of(node), is_large_json=True, merges_errors=merges_errors).build()
+        return _SchemaCopy(adapter_of(node), is_large_json=True, merges_errors=merges_errors).build()
 
     def validate(data: bytes) -> object:
         if len(data) <= small_bytes:
@@ -163,7 +167,7 @@ def _reported_path(name: str, field: Schema, config: Schema) -> tuple[str | int,
     return tuple(first_path(path))
 
 
-class _Copy:
+class _SchemaCopy:
     """A copy of a validator's core schema. The original schema and its classes are not modified.
 
     Attributes:
@@ -193,10 +197,12 @@ class _Copy:
         built = getattr(self._validator.validate_python, "__self__", None)  # a plugin wraps the method
         if not isinstance(built, SchemaValidator):
             return
+        # A validator only reveals the schema and the config that it was built from through its pickle support.
         arguments: Any = built.__reduce__()[1]
         schema, self._config = arguments[:2]
         self._definitions = definitions_in(schema)
-        # A definition without a config gets that of the outermost model, unless the nested validators are reused.
+        # The copy is built as one validator, in which a shared definition without a config would get that of the
+        # outermost model. So a copy is only equivalent if each definition has a config, or all configs are equal.
         configs = [{**part["config"], "title": ""} for part in nested_schemas(schema) if "config" in part]
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
@@ -222,7 +228,9 @@ class _Copy:
             return schema
         if not isinstance(kind := schema.get("type"), str):  # it maps names or tags to schemas
             return {key: self._copied(part, config) for key, part in schema.items()}
-        if kind == "function-wrap" and not _is_pydantics(schema):  # the function may need all errors
+        if kind == "function-wrap" and not _is_built_into_pydantic(
+            schema
+        ):  # the function may need all errors
             self.is_complete = False
             return schema
         if schema.get("custom_init"):  # for a dict, the model's own validator runs instead of the copy
@@ -299,10 +307,9 @@ class _Copy:
         return depth < _MAX_WRAPPERS and all(self._rejects_missing(part, depth + 1) for part in parts)
 
     def _tagged(self, union: Schema) -> Schema:
-        """Return a union that tries only one member if several may be recursive, and the value has a tag."""
+        """Return a union that selects its model by a Literal field, if trying each member could be exponential."""
         choices = member_schemas(union)
-        nested = [self._resolved(each) for each in choices if _may_be_recursive(each)]
-        if sum("cls" in each or "function" in each for each in nested) < 2:
+        if not self._has_recursive_alternatives(choices):
             return union
         models = [each for each in choices if self._resolved(each)["type"] == "model"]
         others = [each for each in choices if self._resolved(each)["type"] != "model"]
@@ -313,19 +320,28 @@ class _Copy:
         self._is_changed = True
         outer = {"ref": union.pop("ref")} if "ref" in union else {}
         if self._is_large_json and not others and all(self._requires_text(each, tag.name) for each in models):
-            # A function would receive the rest of the document as Python objects, again at every level.
+            # Let pydantic read the tag itself. A discriminator function would receive the rest of the document as
+            # Python objects, again at every level.
             by_value = {value: models[place] for value, place in tag.places.items()}
             paths = [[tag.alias], [tag.name]]
             return {"type": "tagged-union", "choices": by_value, "discriminator": paths, **outer}
         titles = [self._resolved(each)["cls"].__name__ for each in models]
+        # Labels appear in the paths of errors, so use the class names if they are unique.
         labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
         members = {**dict(zip(labels, models, strict=True)), _ANY_MEMBER: union}
         return {"type": "tagged-union", "choices": members, "discriminator": tag.reader(labels), **outer}
 
+    def _has_recursive_alternatives(self, members: list[Schema]) -> bool:
+        """Return whether several members of a union are classes or validator functions that may be recursive."""
+        nested = [self._resolved(each) for each in members if _may_be_recursive(each)]
+        return sum("cls" in each or "function" in each for each in nested) > 1
+
     def _common_tag(self, models: list[Schema]) -> _Tag | None:
         """Return the Literal field whose values identify each of some models, or None."""
         literals = [self._literals(each) for each in models]
-        for names in literals[0] if literals else ():
+        if not literals:
+            return None
+        for names in literals[0]:
             pairs = [(value, place) for place, own in enumerate(literals) for value in own.get(names, ())]
             if all(names in own for own in literals) and len(dict(pairs)) == len(pairs):
                 return _Tag(*names, dict(pairs))
@@ -379,6 +395,6 @@ def _may_be_recursive(schema: object) -> bool:
     return any(part["type"] == "definition-ref" for part in nested_schemas(schema))
 
 
-def _is_pydantics(schema: Schema) -> bool:
+def _is_built_into_pydantic(schema: Schema) -> bool:
     function = schema["function"]["function"]
     return str(getattr(getattr(function, "func", function), "__module__", "")).startswith("pydantic.")

@@ -40,4 +40,7 @@ def _read_bytes(file: pathlib.Path, pattern: bytes) -> int:
         found = re.search(pattern, file.read_bytes())
     except OSError:
         return 0
-    return int(found[1]) * (1024 if found.lastindex == 2 else 1) if found else 0
+    if not found:
+        return 0
+    unit = 1024 if found.lastindex == 2 else 1
+    return int(found[1]) * unit

@@ -1,4 +1,8 @@
-"""Checks a JSON document against the limits before it is parsed."""
+"""Checks a JSON document against the limits before it is parsed.
+
+A short document can need a lot of memory once it is decoded. Its *price* is an estimate of that memory in bytes.
+`bounds` has the limits, and `costs` has the prices for each type.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,8 @@ from rpcfw._core.codec.common.functions import Convert
 from rpcfw._core.codec.limits.bounds import (
     GUARDED_BYTES,
     MIN_DECODED_BYTES,
-    Counts,
     LimitError,
+    MessageCounts,
     check_counts,
     check_price,
     check_prices,
@@ -39,6 +43,7 @@ _COPIED_VALUE_BYTES, _COPIED_CONTAINER_BYTES = 48, 128
 _SLICE_BYTES = 256 * 1024
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
 _STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+"""Translates each opening bracket to 1 and each closing one to -1, as signed bytes. Their running sum is the depth."""
 
 
 def check_json(data: bytes, model: CostModel | None = None) -> None:
@@ -50,18 +55,21 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
     """
     model = model or cost_model(node_of(Any))
     if len(data) <= GUARDED_BYTES:
+        # This is an upper bound on the containers, because it includes the brackets inside strings.
         suspects = data.count(b"[") + data.count(b"{")
-        if suspects <= MAX_DEPTH and not may_exceed(model, Counts(suspects, len(data))):
+        if suspects <= MAX_DEPTH and not may_exceed(model, MessageCounts(suspects, len(data))):
             return
     containers, commas, depth = _measure(data)
-    counts = at_most = Counts(containers, containers + commas)
-    if model.splits_strings:  # a comma in a string can also start a value, even if it is escaped
-        at_most = Counts(containers, containers + data.count(b",") + data.count(b"\\u002"))
+    counts = at_most = MessageCounts(containers, containers + commas)
+    # A protobuf `FieldMask` is a string that is split at its commas, which may be escaped as \u002c or \u002C.
+    if model.splits_strings:
+        at_most = MessageCounts(containers, containers + data.count(b",") + data.count(b"\\u002"))
     with _reporting_limits():
-        check_counts(model, Counts(containers, commas), "arrays and objects")
+        check_counts(model, MessageCounts(containers, commas), "arrays and objects")
         check_prices([price_of_counts(model, counts, is_json=True)])
         if depth <= MAX_DEPTH and may_exceed(model, at_most, is_json=True):
-            check_price(model, counts, lambda: json.loads(data), _recount, is_json=True)  # it accepts NaN too
+            # Unlike msgspec, `json.loads` accepts NaN, as pydantic does.
+            check_price(model, counts, lambda: json.loads(data), _recount, is_json=True)
     if depth > MAX_DEPTH:
         raise MessageError(f"the JSON document is nested more than {MAX_DEPTH} levels deep; flatten it")
 
@@ -88,12 +96,13 @@ def checking_copies(node: Node, parse: Convert) -> Convert:
     copies = sum(field.default is REQUIRED for field in fields) * (
         MAX_DEPTH if model.root.is_recursive else 1
     )
+    # No byte costs more than "[", so a document of up to this size is always within the limit.
     unchecked = MIN_DECODED_BYTES // max(1, copies * _copy_price(b"["))
 
     def prices(data: bytes) -> Iterator[int]:
         message = json.loads(data)
         yield from prices_of(model, message, is_json=True, copy_price=_copy_price_of)
-        # pydantic validates the values that a repeated key hides.
+        # If an object repeats a key, `json.loads` only keeps the last value, but pydantic validates the others too.
         if _recount(message) != _counts(data):
             yield copies * max(0, _copy_price(data) - _copy_price(msgspec.json.encode(message)))
 
@@ -115,12 +124,12 @@ def _copy_price_of(row: object) -> int:
     return _copy_price(json.dumps(row).encode())
 
 
-def _counts(data: bytes) -> Counts:
+def _counts(data: bytes) -> MessageCounts:
     containers, commas, _ = _measure(data)
-    return Counts(containers, containers + commas)
+    return MessageCounts(containers, containers + commas)
 
 
-def _recount(value: object) -> Counts:
+def _recount(value: object) -> MessageCounts:
     return _counts(msgspec.json.encode(value))
 
 
@@ -144,6 +153,7 @@ def _structure(data: bytes) -> bytes:
     outside, in_string = [], 0
     for start in range(0, len(marks), _SLICE_BYTES):  # in slices, to bound the size of the list
         parts = marks[start : start + _SLICE_BYTES].split(b'"')
+        # The parts alternate between outside and inside a string. `in_string` is 1 if the slice starts inside one.
         outside.append(b"".join(parts[in_string::2]))
         in_string ^= (len(parts) - 1) % 2
     return b"".join(outside)

@@ -1,4 +1,8 @@
-"""Checks a msgpack message against the limits before it is decoded."""
+"""Checks a msgpack message against the limits before it is decoded.
+
+A short message can need a lot of memory once it is decoded. Its *price* is an estimate of that memory in bytes.
+`bounds` has the limits, and the `CostModel` of a type has its prices.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from rpcfw._core.codec.limits.bounds import (
     GUARDED_BYTES,
     LIMITS,
     MIN_DECODED_BYTES,
-    Counts,
+    MessageCounts,
     check_counts,
     check_free_memory,
     check_price,
@@ -25,10 +29,11 @@ from rpcfw._core.speedups.choice import records
 
 _INT_BYTES = 48
 _NEW_INTS = bytes(range(0xE0, 0xFB))
-"""The integers from -32 to -6. Each takes one byte in msgpack and becomes a new object, which no other value does."""
+"""The integers from -32 to -6. They are the only one-byte scalars that need memory, as CPython caches -5 to 256."""
 _UINT8 = 0xCC
 """The first byte of the integers from 128 to 255, whose second byte may look like one of `_NEW_INTS`."""
 _CONTAINER_HEADS = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
+"""The first bytes of fixmap and fixarray, and of array 16, array 32, map 16 and map 32."""
 
 decode_untyped: Convert = msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode
 
@@ -65,10 +70,11 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
         new_ints = _occurrences(data, _NEW_INTS) - data.count(_UINT8)
         if new_ints * _INT_BYTES > MIN_DECODED_BYTES:
             check_free_memory(min(new_ints, count_msgpack(data).values) * _INT_BYTES)
+    # Some enums create a new member for each unknown number. This is an upper bound on those numbers.
     unknown = size - _occurrences(data, _known_numbers(model)) if model.enums else 0
     # Counting the bytes that could start a container is much faster than parsing the message.
     suspects = container_heads(data) if model.per_container else 0
-    if not may_exceed(model, Counts(suspects, size), unknown):
+    if not may_exceed(model, MessageCounts(suspects, size), unknown):
         return
     counts = count_msgpack(data)
     check_counts(model, counts, "lists and maps")
@@ -86,7 +92,7 @@ container_heads = (
 """Returns the number of bytes in a message that could start a list or a map."""
 
 
-def _recount(value: object) -> Counts:
+def _recount(value: object) -> MessageCounts:
     return count_msgpack(msgspec.msgpack.encode(value))
 
 
@@ -101,6 +107,7 @@ def _runs() -> re.Pattern[bytes]:
     """Return a regular expression that matches consecutive msgpack scalars, so that they can be skipped quickly."""
     # The regex does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller must skip them.
     one_of = "[{}]".format
+    # The alternatives are one-byte values, values of a fixed size, fixstr, and short values with a length field.
     kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
     kinds += [one_of(_escaped(heads)) + f".{{{size}}}" for heads, size in _FIXED.items()]
     kinds += [_escaped(bytes((0xA0 | size,))) + f".{{{size}}}" for size in range(32)]
@@ -126,7 +133,7 @@ _COUNTED = {
 _SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
 
 
-def count_msgpack(data: bytes, max_containers: int | None = None) -> Counts:
+def count_msgpack(data: bytes, max_containers: int | None = None) -> MessageCounts:
     """Return the counts of a msgpack message. Counting stops once the containers exceed a limit.
 
     Malformed messages are left for the decoder to reject.
@@ -145,10 +152,15 @@ def count_msgpack(data: bytes, max_containers: int | None = None) -> Counts:
             length = int.from_bytes(data[position + 1 : position + 1 + width], "big")
             position += 1 + width + extra + length
         elif head in _CONTAINER_HEADS:
-            width = 0 if head < 0xA0 else 2 if head in (0xDC, 0xDE) else 4
+            if head < 0xA0:  # fixmap and fixarray have their size in the low four bits
+                width = 0
+            elif head in (0xDC, 0xDE):  # array 16 and map 16
+                width = 2
+            else:
+                width = 4
             position += 1 + width
             values += int.from_bytes(data[position - width : position], "big") if width else head & 0x0F
             containers += 1
         else:
             break
-    return Counts(containers, values)
+    return MessageCounts(containers, values)

@@ -1,4 +1,9 @@
-"""Adds up the price of a msgpack or JSON message, after it has been decoded without a type."""
+"""Adds up the price of a msgpack or JSON message, after it has been decoded without a type.
+
+The *price* is an estimate of the bytes of memory that decoding the message as its declared type would need. A `Cost`
+describes one part of that type; see `costs`. The message is visited level by level, and each `_pass_...` function adds
+the contents of some values to the level below.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,8 @@ from rpcfw._core.tree.unions import named_member
 _Level = collections.defaultdict[Cost, list[object]]
 """The values at one depth of a message. Those with the same cost are priced together."""
 _Row = dict[object, object]
+_TAGGED_RETRY_FACTOR = 4
+"""If a validator selects members by their tags, ordinary values need no retry, so retries can have a higher price."""
 
 
 def prices_of(
@@ -71,14 +78,16 @@ def _pass_to_members(union: Cost, values: list[object], below: _Level, reads_tag
         below[member] += some
         if union.branches > 1 and member.is_recursive:
             attempts += list(map(type, some)).count(list if member.items else dict)
-    # If the validator selects members by their tags, ordinary values need no retry, so one can cost more.
-    return max(0, attempts - len(values)) * RETRY_BYTES * (4 if reads_tags else 1)
+    # A retry is an attempt to validate the same value as a further member.
+    retries = max(0, attempts - len(values))
+    return retries * RETRY_BYTES * (_TAGGED_RETRY_FACTOR if reads_tags else 1)
 
 
 def _by_member(union: Cost, values: list[object], reads_tags: bool) -> Iterator[tuple[Cost, list[object]]]:
     """Yield each member of a union with the values that it may validate."""
     records = [member for member in union.members if member.shape]
     tries_all = union.named or (union.branches > 1 and not reads_tags)
+    # The members in `records` only get the values that match them. All other members get every value.
     if tries_all or len(records) < 2:
         records = []
     taken: set[int] = set()
@@ -89,12 +98,14 @@ def _by_member(union: Cost, values: list[object], reads_tags: bool) -> Iterator[
         some = [each for each in values if _may_match(member, each, needs_fields=union.branches == 1)]
         taken.update(map(id, some))
         yield member, some
+    # A value that matches no class is priced for all of them.
     unmatched = [each for each in values if id(each) not in taken] if records else []
     for member in records:
         yield member, unmatched
 
 
 def _may_match(record: Cost, value: object, *, needs_fields: bool) -> bool:
+    """Return whether a value has the tags of a class, and with `needs_fields` also its required fields."""
     shape = record.shape
     assert shape is not None
     row = _as_row(shape, value)
@@ -118,10 +129,12 @@ def _pass_fields(cost: Cost, values: list[object], below: _Level) -> int:
     """Add the contents of some records or dicts to the level below, and return the price of their absent fields."""
     price = 0
     columns = collections.defaultdict[object, list[object]](list)
+    # `entries` holds the cost of the keys, followed by that of the values.
     has_priced_keys = cost.entries and not cost.shape and (cost.entries[0].size or cost.entries[0].enum)
     for value in values:
         if (row := _as_row(cost.shape, value)) is None:
             continue
+        # Charge for all defaults here, and subtract those of the present fields below.
         price += cost.defaults
         for key, part in row.items():
             if key in cost.fields:
@@ -140,5 +153,9 @@ def _pass_fields(cost: Cost, values: list[object], below: _Level) -> int:
 def _copies(cost: Cost, values: list[object], copy_price: Callable[[object], int]) -> Iterator[int]:
     """Yield the price of copying each JSON object once for every required field that it lacks."""
     for row in values:
-        if type(row) is dict and (missing := sum(map(row.keys().isdisjoint, cost.required))):
+        if type(row) is not dict:
+            continue
+        # Each item of `required` has the alternative keys of one field.
+        missing = sum(map(row.keys().isdisjoint, cost.required))
+        if missing:
             yield missing * copy_price(row)

@@ -3,6 +3,8 @@
 Before such a message is parsed, its fields are counted and priced. To do so without creating them, protobuf splits the
 message one level at a time, with a descriptor that declares the nested messages as `bytes`. Protobuf is optional, so
 the functions import it.
+
+A *price* is an estimate of decoded memory in bytes, and a `Cost` has the prices of one type; see `costs`.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from rpcfw._core.codec.common.errors import MessageTooLarge
 from rpcfw._core.codec.common.functions import Buffer, Convert
 from rpcfw._core.codec.limits.bounds import (
     LIMITS,
-    Counts,
     LimitError,
+    MessageCounts,
     check_counts,
     check_prices,
     may_exceed,
@@ -109,7 +111,12 @@ def size_guard(descriptor: Descriptor, declared: object = Any) -> SizeGuard:
 
 @dataclasses.dataclass(slots=True)
 class _Totals:
-    """The counts for all protobuf messages in one request or reply. The suspects are those of `_Guard.check`."""
+    """The running totals for all protobuf messages in one request or reply.
+
+    Attributes:
+        suspects: The number of bytes that could start a nested message. Only counted for types with proto2 groups.
+        problem: The text of the LimitError, once a limit is exceeded.
+    """
 
     messages: int = 0
     price: int = 0
@@ -122,7 +129,7 @@ class _Totals:
             self.price += price
             if self.price > LIMITS.decoded_bytes:
                 break
-        # Reading the free memory is too slow to repeat for each of many small messages.
+        # Reading the free memory is slow, so it is only checked when the total reaches another MiB.
         if self.price > LIMITS.decoded_bytes or self.price >> 20 > before >> 20:
             check_prices([self.price])
 
@@ -135,6 +142,7 @@ class _Guard:
         level = {descriptor}
         for _ in range(_SHALLOW_DEPTH):
             level = {inner for each in level for inner in _nested(each).values()}
+        # A deep or recursive type can hold many messages too, so it is treated like one with lists.
         self.has_lists = bool(level) or any(field.is_repeated for field in fields)
         self.model = _widened(cost_model(node or node_of(Any)), fields, FIELD_BYTES)
         self._descriptor = descriptor
@@ -148,12 +156,12 @@ class _Guard:
         containers = size // _MIN_MESSAGE_BYTES
         if not self.has_lists:  # it can only have a few messages, however large its strings are
             containers = min(containers, LIMITS.free_containers)
-        return may_exceed(self.model, Counts(containers, size))
+        return may_exceed(self.model, MessageCounts(containers, size))
 
     def check(self, data: bytes, totals: _Totals) -> None:
         if self._tags:  # groups cannot be split, so the bytes that could start one are counted instead
             totals.suspects += len(data) - len(bytes(data).translate(None, self._tags))
-            counts = Counts(totals.suspects, 0)
+            counts = MessageCounts(totals.suspects, 0)
             check_counts(self.model, counts, "nested messages")
             check_prices([totals.suspects * self.model.per_container, price_of_counts(self.model, counts)])
         totals.add(self._prices(data, totals))
@@ -161,7 +169,7 @@ class _Guard:
     def _prices(self, data: bytes, totals: _Totals) -> Iterator[int]:
         """Yield the price of a message in parts. Raises LimitError if it has too many messages or values."""
         values = 0
-        paid = price_of_counts(self.model, Counts(totals.messages, 0))
+        paid = price_of_counts(self.model, MessageCounts(totals.messages, 0))
         # Messages with the same cost and depth are priced together. Each is validated `tries` times.
         level = {(self._descriptor, self._root(), 1): [data]}
         for _ in range(_MAX_DEPTH):
@@ -178,7 +186,7 @@ class _Guard:
                         totals.messages += len(items)
                     elif field.message_type is None:
                         values += len(items)
-                    counts = Counts(totals.messages, values)
+                    counts = MessageCounts(totals.messages, values)
                     check_counts(self.model, counts, "nested messages")
                     due = price_of_counts(self.model, counts)
                     yield due - paid
@@ -195,7 +203,8 @@ class _Guard:
 
 
 def _prices_of_defaults(descriptor: Descriptor, cost: Cost, group: list[bytes]) -> Iterator[int]:
-    if len(group) * cost.defaults <= LIMITS.decoded_bytes // 8:  # too little to look at each message
+    # If the defaults cost little, assume that all fields are absent instead of parsing each message.
+    if len(group) * cost.defaults <= LIMITS.decoded_bytes // 8:
         yield len(group) * cost.defaults
         return
     split = _splitter(descriptor).FromString
@@ -206,6 +215,8 @@ def _prices_of_defaults(descriptor: Descriptor, cost: Cost, group: list[bytes]) 
 
 def _first_bytes(fields: Iterable[FieldDescriptor]) -> bytes:
     """Return the bytes with which the tags of some fields can start. A sender may pad a tag to several bytes."""
+    # The first byte has four bits of the field number, then the wire type: 3 for a group, and 2 for a message. Its
+    # highest bit is set if more bytes follow.
     starts = {(field.number & 15) << 3 | (3 if field.type == field.TYPE_GROUP else 2) for field in fields}
     return bytes(starts | {start | 0x80 for start in starts})
 
@@ -319,11 +330,14 @@ def _splitter(descriptor: Descriptor) -> type[Message]:
     message = file.message_type.add(name="Split")
     for field in _by_number(descriptor).values():
         declared: Any = field.type
-        is_bytes = field.message_type or field.type == field.TYPE_STRING
+        if field.message_type or field.type == field.TYPE_STRING:
+            declared = field.TYPE_BYTES
+        elif field.enum_type:
+            declared = field.TYPE_INT32
         message.field.add(
             name=f"f{field.number}",
             number=field.number,
-            type=field.TYPE_BYTES if is_bytes else field.TYPE_INT32 if field.enum_type else declared,
+            type=declared,
             label=FieldDescriptorProto.LABEL_REPEATED,
         )
     pool: Any = descriptor_pool.DescriptorPool()
@@ -337,12 +351,16 @@ def _contents(costs: Iterable[Cost]) -> frozenset[Cost]:
     while pending:
         if (cost := pending.pop()) not in found:
             found.add(cost)
-            pending += () if cost.shape else cost.parts()
+            if not cost.shape:
+                pending += cost.parts()
     return frozenset(found)
 
 
 class _Rearranger:
-    """Rearranges the costs of a declared type to follow its messages. A field has its number and its JSON names."""
+    """Converts the costs of a Python type to costs with the structure of its protobuf messages.
+
+    In the result, `Cost.fields` has each field under its number for the binary format, and under its names for JSON.
+    """
 
     def __init__(self, field_bytes: int) -> None:
         self._field_bytes = field_bytes
@@ -363,20 +381,23 @@ class _Rearranger:
             own = [fields[field.number] for fields in records.values() if field.number in fields]
             inner = _contents([each for each, _ in own] or expected - records.keys())
             saved = min((saved for _, saved in own), default=0)
-            if field.is_repeated and own and not saved:  # it is created even if it is required and absent
+            # Protobuf creates an empty list for an absent repeated field, even if the class has no default for it.
+            if field.is_repeated and own and not saved:
                 cost.size += _COLLECTION_BYTES
-            part = self.cost(field.message_type, inner) if field.message_type else _dearest_scalar(inner)
+            part = self.cost(field.message_type, inner) if field.message_type else _costliest_scalar(inner)
             cost.fields[field.number] = part, saved
             in_json = _in_json(field, part, is_map_value=_is_map_entry(descriptor))
-            saved_in_json = saved if field.name == field.json_name else 0  # two names could save it twice
+            # `saved` is subtracted from the price if the field is present. A document that uses both names of a field
+            # must not get that discount twice.
+            saved_in_json = saved if field.name == field.json_name else 0
             cost.fields |= dict.fromkeys((field.name, json_name(field)), (in_json, saved_in_json))
         return cost
 
 
-def _dearest_scalar(costs: Iterable[Cost]) -> Cost:
+def _costliest_scalar(costs: Iterable[Cost]) -> Cost:
     scalars = (each for each in costs if not (each.shape or each.items or each.entries))
-    dearest = max(scalars, key=lambda each: (each.size, bool(each.enum)), default=Cost())
-    return Cost(dearest.size, dearest.enum)
+    costliest = max(scalars, key=lambda each: (each.size, bool(each.enum)), default=Cost())
+    return Cost(costliest.size, costliest.enum)
 
 
 def _in_json(field: FieldDescriptor, cost: Cost, *, is_map_value: bool) -> Cost:

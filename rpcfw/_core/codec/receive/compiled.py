@@ -71,6 +71,7 @@ def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) ->
     """
     if choice.records is None or node.holds(is_untagged):
         return decode
+    # Each part of the shape takes one item from `places`. If none is left, the type is too large.
     places = iter(range(_MAX_PLACES))
     try:
         shape = _shape_of_arguments(node, places) if is_arguments else _shape_of(node, (), places)
@@ -82,7 +83,8 @@ def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) ->
     quick: Convert = choice.records.Decoder(shape, decode)
     if (trial := _without_user_code(shape)) == shape:
         return quick
-    # A message that turns out not to fit is decoded again, but its validators must run only once.
+    # If the C decoder gives up halfway, `decode` starts again, and the user's validators would run twice. So a trial
+    # run without them first shows whether the C decoder can handle the message.
     fits = choice.records.Decoder(trial, lambda data: None)
     return lambda data: decode(data) if len(data) > GUARDED_BYTES or fits(data) is None else quick(data)
 
@@ -147,6 +149,7 @@ def _shape_of(node: Node, within: tuple[Node, ...], places: Iterator[int]) -> Sh
 
 
 def _union_of(parts: list[Shape]) -> Shape:
+    """Merge the shapes of a union's members. The C decoder supports at most one collection and one class."""
     scalars, item, record = 0, None, Shape()
     for part in parts:
         if (item and part.item) or (record.cls and part.cls):
@@ -187,6 +190,7 @@ _CONSTRAINTS = frozenset(
 )
 """The core schema keys that may reject a value, but never change it."""
 _ANYWHERE = frozenset({"type", "schema", "ref", "metadata", "serialization", "strict"})
+"""The keys that are harmless in every kind of core schema."""
 _HARMLESS = {
     **dict.fromkeys((*_SCALAR_KINDS, "nullable"), _ANYWHERE),
     "union": _ANYWHERE | {"choices"},
@@ -267,6 +271,7 @@ class _ModelReader:
                 return _union_of([Shape(_SCALARS[type(None)]), self._shape_in(schema["schema"], within)])
             case {"type": "default" | "definitions"}:
                 conversions = self._conversions
+                # `_conversions` grows if the inner type has a part in `_CONVERTED_KINDS`.
                 inner = self._shape_in(schema["schema"], within)
                 if schema["type"] == "default" and not _has_plain_default(schema, inner):
                     self._has_plain_defaults = False
@@ -320,6 +325,7 @@ class _ModelReader:
         ):
             raise _UnsupportedError
         shapes = tuple((name, self._shape_in(_checked(fields[name])["schema"], within)) for name in fields)
+        # The only set in a model's state is `model_fields_set`, which starts with all fields.
         state = tuple(
             (getattr(cls, name), set(fields) if isinstance(part, set) else part)
             for name, part in _empty_state().items()
@@ -327,10 +333,12 @@ class _ModelReader:
         return Shape(cls=cls, fields=shapes, state=state)
 
     def _followed_by(self, function: Convert, shape: Shape) -> Shape:
+        """Return a shape that also runs a user's "after" validator."""
         part = shape
         while part.item and not part.cls:
             part = part.item
-        if part.cls or shape.scalars & _SCALARS[type(None)] or self._is_strict:  # None is not validated
+        # The C decoder never passes None to `validate`, so a nullable type is left to pydantic too.
+        if part.cls or shape.scalars & _SCALARS[type(None)] or self._is_strict:
             raise _UnsupportedError
         first = shape.validate
         validate = _AfterValidator(then(first or same, function))

@@ -1,6 +1,9 @@
 """Enforces the constraints and validators in `Annotated` metadata outside of pydantic classes.
 
 msgspec ignores the metadata of annotated_types and pydantic, so a pydantic validator checks the decoded value.
+
+A `Node` is a parsed type annotation, and its *notes* are the items of its `Annotated` metadata; see `rpcfw._core.tree`.
+Fields that the sender did not set have a *mark* on their name; see `common.marks`.
 """
 
 from __future__ import annotations
@@ -31,8 +34,9 @@ from rpcfw._core.tree.traits import (
 )
 from rpcfw._core.tree.unions import is_untagged
 
-_MAKERS = ("annotated_types", "pydantic", "pydantic_core")
+_CONSTRAINT_PACKAGES = ("annotated_types", "pydantic", "pydantic_core")
 _OWN = Reach.OUTSIDE_CLASSES
+"""Limits a search to a type and its items, without the fields of classes."""
 NodeTest = Callable[[Node], bool]
 
 
@@ -42,12 +46,15 @@ def has_constraints(node: Node) -> bool:
 
 
 def _is_rule(note: Any) -> bool:
+    """Return whether an item of `Annotated` metadata is a constraint or a validator."""
     if hasattr(note, "when_used"):  # it affects serialization only
         return False
     if hasattr(note, "metadata") and hasattr(note, "annotation"):
         return bool(note.metadata)  # pydantic's Field may only have a description
     cls = note if isinstance(note, type) else type(note)
-    return cls.__module__.partition(".")[0] in _MAKERS or hasattr(note, "__get_pydantic_core_schema__")
+    return cls.__module__.partition(".")[0] in _CONSTRAINT_PACKAGES or hasattr(
+        note, "__get_pydantic_core_schema__"
+    )
 
 
 def constraints_validator(node: Node, is_complete: NodeTest) -> Convert:
@@ -109,11 +116,11 @@ class InputValidator:
         # msgspec enforces its own constraints, and selects the member of a union.
         self._plain = node.bare.annotated([note for note in node.notes if isinstance(note, msgspec.Meta)])
         rules = [note for note in node.notes if _is_rule(note) and not is_instance_of(note, "Discriminator")]
-        # The type may be recursive.
+        # The converter is built on first use, because the type may be recursive.
         self._converter = functools.cache(functools.partial(converter_of, self._plain))
         self._is_simple = not node.bare.holds(_runs_code, _OWN)
         self._is_serialized = bool(serializers_of(node, is_json=False))
-        # Such a type is only annotated for its serializer.
+        # A scalar that only has a serializer needs no validation if the data already has its class.
         self._is_unchecked = not rules and self._plain.declared in (int, str, bool)
         # The sender's date or UUID is text on the wire, but a validator expects what the sender passed.
         self._has_typed_form = node.holds(Custom, _OWN) or (self._is_simple and not is_json)
@@ -123,6 +130,7 @@ class InputValidator:
         self._unset = UnsetFieldsAnywhere()
         self._unmark = same if is_json else self._unset.of(node.bare)
         self._may_keep_marks = not is_json and node.holds(is_untagged)
+        # pydantic runs "before" validators from last to first, so the conversion runs after all of the user's.
         first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))
         rules.insert(first, BeforeValidator(self._convert_output))
         readable = _readable(node.bare, _runs_code)  # `_convert_output` validates the other parts
@@ -136,7 +144,9 @@ class InputValidator:
         given = without_marks(pruned)
         try:
             value = self._validate(given if self._is_serialized else self._typed(given))
-        except Exception:  # earlier releases and stored values do not apply the serializer
+        # The data may not be the serializer's output, because earlier releases and stored values skip serializers. So
+        # try again with the data converted to the declared type.
+        except Exception:
             if not self._is_serialized or (original := self._typed(given)) is given:
                 raise
             value = self._validate(original)
@@ -145,12 +155,14 @@ class InputValidator:
         return value
 
     def _typed(self, data: object) -> object:
+        """Return the data as the declared type if validators expect that and it is valid, and otherwise unchanged."""
         if self._has_typed_form:
             with contextlib.suppress(ValueError):
                 return self._converter()(data)
         return data
 
     def _convert_output(self, value: object) -> object:
+        """Convert the output of the user's validators to the declared type."""
         data = value
         if self._is_simple:  # msgspec does not accept every value that it creates, such as a Flag
             with contextlib.suppress(NotImplementedError, TypeError):
@@ -158,7 +170,7 @@ class InputValidator:
         try:
             return self._converter(is_lax=self._is_lax)(data)
         except ValueError as error:
-            if self._pydantic_decides:  # it accepts more, such as "on" for True
+            if self._pydantic_decides:  # pydantic accepts more than msgspec, such as "on" for True
                 return value
             raise _InnerError(explain_conversion(error, data, self._plain)) from None
 

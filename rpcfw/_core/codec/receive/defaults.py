@@ -3,6 +3,8 @@
 An unset field arrives with its value and a mark. If the value equals the receiver's default, the field is removed from
 the input, so pydantic does not validate it. Any other unset field, such as an ID from a default factory, is validated,
 and removed from `model_fields_set` afterwards.
+
+In decoded data, the mark is `PREFIX` at the start of the field's name; see `common.marks`.
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ class UnsetFields(SchemaWalker):
                 extras = self.resolve(owner)[0].get("extras_schema")
                 given[name] = self._walk(extras, part) if extras else without_marks(part)
                 continue
-            if name != key:
+            if name != key:  # the field is marked as unset
                 if owner["type"] == "model" and self._is_default(owner["cls"], name, fields[name], part):
                     continue
                 self.validated.add(name)
@@ -119,7 +121,9 @@ def _read_default(cls: type, name: str, schema: Schema, calls_factory: bool) -> 
     assert isinstance(model, Model)
     default = None
     forms = []
-    with contextlib.suppress(Exception):  # a serializer may need other fields, so the value must be validated
+    # A serializer may fail here, because it needs other fields. Its form of the default is then not recognized, and is
+    # validated like any other value.
+    with contextlib.suppress(Exception):
         default = factory() if factory else schema["default"]
         for form in _sent_forms(model, name, default):
             forms.append(_comparable(form, default))  # noqa: PERF401  # the forms before an error still count
@@ -139,7 +143,8 @@ def _sent_forms(model: Model, name: str, default: object) -> Iterator[object]:
             yield to_jsonable_python(default)
     if isinstance(default, datetime.datetime):
         yield default.isoformat()
-    # SQLAlchemy cannot read the other columns of a blank table.
+    # Run the field's serializer on an instance that only has this field. That is impossible for a SQLModel table,
+    # because SQLAlchemy cannot read its other columns.
     if (
         name in written_fields(model)
         and not decorators_of(model.cls).model_serializers
@@ -211,7 +216,8 @@ def _attributes_of(value: object) -> dict[object, str]:
 def forget_unset(result: Any, data: object, names: set[str]) -> None:
     """Remove the fields that the sender did not set from `model_fields_set`, in every nested pydantic model.
 
-    Only `names` are removed. The other unset fields were omitted from the input, and a validator may reorder models.
+    Only `names` are removed. The other unset fields were omitted from the input, so they are already correct. Leaving
+    them alone is safer, because a model may be paired with the wrong data if a validator has reordered a list.
     """
     if not names or not isinstance(data, dict | list):
         return
@@ -233,6 +239,7 @@ def forget_unset(result: Any, data: object, names: set[str]) -> None:
 
 
 def _forget_fields(result: object, data: dict[object, object], names: set[str]) -> _Pairs:
+    """Update `model_fields_set` of one object, and yield its nested values with their data."""
     given: set[str] = getattr(result, "__pydantic_fields_set__", set())
     attributes = _attributes_of(result) if isinstance(result, msgspec.Struct) else {}
     for key, part in data.items():
@@ -276,6 +283,7 @@ def _moved(models: Iterable[object], data: list[Any]) -> list[tuple[object, obje
 
 
 def _content(item: object) -> bytes:
+    """Return a key that is equal for an item of a set and for the data that it was created from."""
     return encode_revealing(without_marks(msgspec.msgpack.decode(encode_revealing(item))))
 
 

@@ -26,7 +26,9 @@ from rpcfw._core.tree.paths import nodes_at
 from rpcfw._core.tree.traits import holds_secrets
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
+"""Matches one step of a path: ``.name`` or ``[index]``."""
 _AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)
+"""Splits a msgspec error message into the problem and its suffixes, such as " - at `$.items[3]`"."""
 _MAX_PATH_LENGTH = 1 << 16
 _MAX_SEARCHED_BYTES = 1 << 20
 _MAX_SHOWN_CHOICES = 12
@@ -53,6 +55,7 @@ def abridged(error: Exception) -> Exception:
         kept = [each | {"type": PydanticCustomError(each["type"], each["msg"])} for each in problems]
         shorter: Exception = invalid.from_exception_data(invalid.title, kept)
         return shorter
+    # Even a list of so many errors would be too large, so get them as JSON, and only parse the first after the "[".
     text = invalid.json(include_url=False, include_context=False, include_input=False)
     first, _ = json.JSONDecoder().raw_decode(text, 1)
     more = invalid.error_count() - 1
@@ -141,7 +144,8 @@ def explain_conversion(
 ) -> PlacedError:
     """Convert an error from validating built-in data to an error that includes the field path and the value.
 
-    If you pass `convert`, which raised the error, it is called again to find the key of an invalid dict entry.
+    If you pass `convert`, which raised the error, it is called again to find the key of an invalid dict entry. The
+    default, `id`, accepts everything, so no key is found.
     """
     if not isinstance(error, PlacedError):
         try:
@@ -186,7 +190,10 @@ def skip_known(value: object) -> None:
 
 
 def _rationed(decode: Convert, node: Node) -> Convert:
-    """Wrap a decoder so that it raises LookupError once all its messages together cost half the limit."""
+    """Wrap a decoder to limit the work of searching for an invalid value.
+
+    It raises LookupError once the estimated memory, or *price*, of all its messages exceeds half the limit for one.
+    """
     left = LIMITS.decoded_bytes // 2
 
     def decode_again(data: Buffer) -> object:

@@ -23,7 +23,7 @@ from rpcfw._core.codec.receive.models import JSON, pydantic_reads_json
 from rpcfw._core.codec.receive.targets import decoder_of
 from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree import Model, Node, Record, node_of
-from rpcfw._core.tree.traits import holds_secrets, is_pydantics, runs_validators
+from rpcfw._core.tree.traits import holds_secrets, is_pydantic_class_or_list, runs_validators
 
 _LONG_NUMBER = b"0" * 19
 """An integer with fewer digits than this always fits in 64 bits."""
@@ -71,14 +71,18 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
         return without_value
 
     def decode(data: bytes, is_first: bool = True) -> object:
+        # In `coarse`, every digit is "0" and "{" is "[", so simple searches find long numbers and count containers.
         coarse = data.translate(COARSE)
         if len(data) > unchecked or (len(data) > MAX_DEPTH and coarse.count(b"[") > MAX_DEPTH):
             check_json(data, costs)
-        has_digits = coarse.find(b"0000000") >= 0  # `in` first tries to convert the bytes to an integer
+        # Seven digits in a row may be nanoseconds or a huge integer. `find` is faster than `in`, which first tries to
+        # convert its operand to an integer.
+        has_digits = coarse.find(b"0000000") >= 0
         try:
             value = parse(data if rewrite is None else rewrite(data, coarse, has_digits))
         except Exception as error:
             error = abridged(error)  # under the same name, so that the long error is freed
+            # JSON Schema counts 2.0 as an integer, but msgspec does not. Rewrite such numbers and try once more.
             if is_first and "got `float`" in str(error) and (rewritten := literals.after(data)) is not data:
                 return decode(rewritten, False)
             raise reported(_explain(error, data, parse, node)) from None
@@ -115,14 +119,14 @@ def _in_one_step(node: Node, parse: Convert, is_arguments: bool) -> Convert:
 
 
 def _is_read_whole(node: Node) -> bool:
-    return is_pydantics(node) and not node.wrapped and pydantic_reads_json(node)
+    return is_pydantic_class_or_list(node) and not node.wrapped and pydantic_reads_json(node)
 
 
 def _text_parser(node: Node) -> Convert:
     validate = json_validator(node)
 
     def parse_text(data: bytes) -> object:
-        # Only pydantic accepts these outside of strings.
+        # pydantic accepts NaN and Infinity, which are not valid JSON. msgspec rejects them unless they are in a string.
         if data.find(b"NaN") >= 0 or data.find(b"Infinity") >= 0:
             msgspec.json.decode(data, type=msgspec.Raw)
         return validate(data)
@@ -131,6 +135,7 @@ def _text_parser(node: Node) -> Convert:
 
 
 def _arguments_parser(node: Record) -> Convert:
+    """Return a parser that leaves each argument with models as raw JSON text, and passes that text to pydantic."""
     validators = {
         field.name: json_validator(field.node) for field in node.fields if _is_read_whole(field.node)
     }

@@ -7,6 +7,9 @@
 | ``1.5`` | `Decimal` whose validator reads the input | Unchanged, because a float has the same digits |
 | ``"NaN"`` | `Decimal` | An error, as in pydantic |
 | ``"23:59:59.9999999"`` | `time`, `datetime` | Truncated as in pydantic, because msgspec would round it to midnight |
+
+Rewriting means parsing the document twice, so two cheap filters come first. Each maps similar characters to one with
+`bytes.translate`, and then searches the result. A false match only costs time.
 """
 
 from __future__ import annotations
@@ -33,15 +36,29 @@ from rpcfw._core.tree.unions import is_untagged
 MAX_REWRITTEN_BYTES = 1 << 20
 """A larger document must write its integers without a fraction."""
 
-_ENDS, _STARTS = b"]} \t\r\n", b'"+- sS' + bytes(range(128, 256))
+_ENDS = b"]} \t\r\n"
+"""The bytes other than a comma that can follow a number."""
+_STARTS = b'"+- sS' + bytes(range(128, 256))
+"""The bytes that can precede "NaN" or "Inf" in the string of a Decimal, including those of Unicode spaces."""
 COARSE = bytes.maketrans(b"123456789{EaifAIFN_" + _STARTS, b"000000000[ennnnnnnn" + b'"' * len(_STARTS))
-"""A translation after which a few searches for short strings show that most documents need no change."""
+"""The translation for the first filter.
+
+Digits become "0", "{" becomes "[", and `_STARTS` become quotes. The letters of "NaN" and "Inf" become "n", as does the
+underscore, which `Decimal` ignores.
+"""
 _FINE = bytes.maketrans(b"23456789ENAIFTY" + _ENDS, b"11111111enaifty" + b"," * len(_ENDS))
-"""Leaves only the digits 0 and 1, lowercase letters, and commas after numbers, for the following patterns."""
+"""The translation for the second filter, whose patterns follow.
+
+The digits 1 to 9 become "1", the relevant letters become lowercase, and every number is followed by a comma.
+"""
 _INTEGRAL = (rb"\.0+,", rb"e[-+]?[01]+,")
+"""A float that may be a whole number, such as 2.0 or 1e3."""
 _INEXACT = (rb"\.[01]*0,", rb"e[-+]?[01]+,", rb"\.(?:[01]{8,}+,|(?<=[01]{8}\.)[01]++,)")
+"""A number whose digits a float may not keep: it has a trailing zero, an exponent, or many digits."""
 _NOT_FINITE = (rb'nan[01]*+[",\\\x80-\xff]', rb'inf(?:inity)?[",\\\x80-\xff]', rb"\\u00[01]")
+"""A string that ends in "nan" or "inf", or an escape sequence that could hide one of their letters."""
 _NANOSECONDS = (rb":[01][01]\.[01]{7}",)
+"""Seconds with more than six decimal places."""
 _FRACTION = re.compile(rb"\.\d++(?:[\s,\]}]|$)").search
 _WHOLE_FLOAT = re.compile(rb"(?:\.0|e\+?\d+)(?:[,\]}]|$)").search
 _EXCESS_DIGITS = re.compile(r"(?<=:\d\d\.\d{6})\d+")
@@ -68,7 +85,8 @@ class Literals:
         has_hooks = (
             node.holds(Custom) or node.holds(PydanticClass) or target_of(node).type is not node.declared
         )
-        # Without such code, a document can simply be decoded again. With it, validators would run twice.
+        # If decoding runs no user code, integers are only rewritten `after` an attempt has failed. Otherwise that must
+        # happen `before`, because a second attempt would run validators twice.
         has_code = has_hooks or any(hasattr(part.cls, "__post_init__") for part in outside)
         self._has_decimals = any(each.holds(_is_decimal) for each in types)
         self._has_times = any(part.cls in _TIMES for part in outside)
@@ -91,6 +109,7 @@ class Literals:
         self.after: Callable[[bytes], bytes] = same if has_code else self._if_small
 
     def _if_suspect(self, data: bytes, coarse: bytes, has_digits: bool) -> bytes:
+        """Rewrite a document if both filters find a literal that may need it."""
         # `find` is faster than `in`.
         if not (
             (has_digits and self._has_times)
@@ -114,7 +133,7 @@ class Literals:
         return self._rewritten(data) if len(data) <= MAX_REWRITTEN_BYTES else data
 
     def _rewritten(self, data: bytes) -> bytes:
-        """Raises PlacedError. Syntax errors are left for the decoder to report."""
+        """Return the rewritten document, or raise PlacedError. Syntax errors are left for the decoder to report."""
         keeps_digits = self._has_decimals or len(data) <= MAX_REWRITTEN_BYTES
         try:
             document = msgspec.json.Decoder(float_hook=msgspec.Raw if keeps_digits else None).decode(data)
@@ -136,6 +155,7 @@ def _number_field_finder(node: Node) -> Callable[[bytes], object] | None:
         if _holds_number(field.node, in_model=isinstance(record, PydanticClass))
         for key in (field.name, *field.aliases)
     }
+    # Match one of the keys, followed by a container or by a number with a fraction or an exponent.
     return re.compile(b"(?:" + b"|".join(sorted(keys)) + rb")\s*:\s*(?:[\[{]|-?\d+[.eE])").search
 
 
@@ -194,7 +214,9 @@ class _Rewriter(Walker):
             return dataclasses.replace(self, in_model=True).of(node)
         if _is_decimal(node):
             convert = _as_text if self.in_model else _as_finite_text
-            return (lambda value: value if _is_float(value) else convert(value)) if self.is_input else convert
+            if self.is_input:
+                return lambda value: value if _is_float(value) else convert(value)
+            return convert
         if node.cls in _TIMES:
             return same if self.in_model else truncated
         if _is_integer(node):
@@ -243,6 +265,7 @@ def _as_finite_text(value: object) -> object:
 def _as_integer(value: object) -> object:
     with contextlib.suppress(ArithmeticError):
         number = decimal.Decimal(bytes(value).decode()) if type(value) is msgspec.Raw else None
+        # A 64-bit integer has at most 20 digits. The limit also keeps 1e999999 from becoming a huge `int`.
         if number is not None and number.adjusted() < 20 and number == number.to_integral_value():
             return int(number)
     return value

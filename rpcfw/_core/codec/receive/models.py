@@ -5,6 +5,10 @@ Before pydantic validates a model, its data is prepared in up to three steps, wh
 1. `UnsetFields` removes the marks of unset fields.
 2. `_NamedMembers` creates the values of untagged unions, so that pydantic does not have to guess their members.
 3. `_ModelInput` creates the values that pydantic cannot create, such as arrays and the columns of tables.
+
+A field is *unset* if it is not in the sender's `model_fields_set`; see `common.marks`. A union is *untagged* if its
+members look alike on the wire, so that the sender names the member; see `tree.unions`. A *table* is a SQLModel table.
+`targets` defines dialects and placeholders.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from rpcfw._core.codec.receive.defaults import UnsetFields
 from rpcfw._core.codec.receive.explanations import abridged, explain_conversion, explained
 from rpcfw._core.codec.receive.json_literals import exact_encoder
 from rpcfw._core.codec.receive.schema_walker import Aliases, needs_aliases
-from rpcfw._core.codec.receive.targets import Dialect, Placeholder, converter_of
+from rpcfw._core.codec.receive.targets import DataDialect, Placeholder, converter_of
 from rpcfw._core.custom_types import ArrayType, MessageType
 from rpcfw._core.custom_types.message_json import read_message
 from rpcfw._core.tree import (
@@ -75,7 +79,7 @@ _KEPT_IN_DATA = (bool, int, float, str)
 
 
 def _hook(
-    validator_for: Callable[[Node], Convert], nested: Callable[[], Dialect]
+    validator_for: Callable[[Node], Convert], nested: Callable[[], DataDialect]
 ) -> Callable[[type, object], object]:
     """Return the function with which msgspec creates the types that it does not support.
 
@@ -129,7 +133,7 @@ def _nesting(convert: Convert) -> Convert:
     return convert_nested
 
 
-def read_custom(node: Custom, dialect: Dialect, value: object) -> object:
+def read_custom(node: Custom, dialect: DataDialect, value: object) -> object:
     """Validate built-in data and convert it to a custom type. Raises ValueError."""
     custom = node.conversion
     if isinstance(value, custom.cls):  # from a validator, or from a dict that was passed in place of a model
@@ -152,7 +156,7 @@ def read_custom(node: Custom, dialect: Dialect, value: object) -> object:
 
 
 @per_node
-def _converter(node: Node, dialect: Dialect) -> Convert:
+def _converter(node: Node, dialect: DataDialect) -> Convert:
     return on_first_use(lambda: converter_of(node, dialect))  # the type may be recursive
 
 
@@ -169,6 +173,7 @@ def _marked_validator(node: Node) -> Convert:
 
 @per_node
 def _unnamed_validator(node: Node) -> Convert:
+    """Return the validator for data whose named union members have already been replaced with values."""
     schema = schema_of(node)
     validate: Convert = functools.partial(python_validator(node), by_alias=False, by_name=True)
     if needs_aliases(schema):
@@ -188,30 +193,33 @@ def _json_validator(node: Node, is_deferred: bool = False) -> Convert:
     return then(_input_of(node, _DEFERRED_JSON if is_deferred else JSON), python_validator(node))
 
 
-def _input_of(node: Node, dialect: Dialect) -> Convert:
+def _input_of(node: Node, dialect: DataDialect) -> Convert:
     schema = schema_of(node)
     configs = (part.get("config", {}) for part in nested_schemas(schema))
     has_base64 = dialect.is_json and any(config.get("val_json_bytes") == "base64" for config in configs)
     return _ModelInput(dialect, is_strict(schema), not fails_fast(node), has_base64).of(node)
 
 
-BUILT_IN: Dialect = Dialect(_hook(validator_of, lambda: BUILT_IN))
+BUILT_IN: DataDialect = DataDialect(_hook(validator_of, lambda: BUILT_IN))
 """The data of a msgpack or protobuf message."""
-MARKED: Dialect = Dialect(_hook(_marked_validator, lambda: MARKED))
+MARKED: DataDialect = DataDialect(_hook(_marked_validator, lambda: MARKED))
 """Like `BUILT_IN`, but the names of fields that are not in `model_fields_set` start with `marks.PREFIX`."""
-JSON: Dialect = Dialect(_hook(_json_validator, lambda: _DEFERRED_JSON), is_json=True)
+JSON: DataDialect = DataDialect(_hook(_json_validator, lambda: _DEFERRED_JSON), is_json=True)
 """Parsed JSON. Models use their aliases and pydantic's JSON mode."""
-_DEFERRED_JSON: Dialect = Dialect(
+_DEFERRED_JSON: DataDialect = DataDialect(
     _hook(lambda node: _json_validator(node, True), lambda: _DEFERRED_JSON), is_json=True
 )
-"""Like `JSON`, inside a placeholder. There, a Decimal may have remained a float for a validator."""
+"""Like `JSON`, for the data inside a `Placeholder`.
+
+`json_literals` may have left a Decimal there as a float, because a validator reads the input.
+"""
 
 
 @dataclasses.dataclass(frozen=True)
 class _NamedMembers(Walker):
     """Replaces the data of each untagged union with a value of the member that the sender has named."""
 
-    dialect: Dialect
+    dialect: DataDialect
 
     def of(self, node: Node) -> Convert:
         if is_secret(node) and node.children:
@@ -257,7 +265,7 @@ class _MemberValue(Walker):
     pydantic validates the result once more, and must not decode `Base64Bytes` or run a validator a second time.
     """
 
-    dialect: Dialect
+    dialect: DataDialect
 
     def container(self, declared: type) -> type:
         return declared
@@ -287,7 +295,7 @@ class _ModelInput(Walker):
         has_base64: Whether a model reads bytes in JSON as base64, as msgspec does.
     """
 
-    dialect: Dialect
+    dialect: DataDialect
     is_strict: bool
     needs_instances: bool = False
     has_base64: bool = False
@@ -297,9 +305,10 @@ class _ModelInput(Walker):
 
     def of(self, node: Node) -> Convert:
         if isinstance(node, Custom):
-            is_pydantics = self.dialect.is_json and is_known_to_pydantic(node.bare)
-            return same if is_pydantics else functools.partial(self._read, node)
-        if is_untagged(node) and is_encoded(node) and not self.dialect.is_json:  # text may be another member
+            pydantic_reads_it = self.dialect.is_json and is_known_to_pydantic(node.bare)
+            return same if pydantic_reads_it else functools.partial(self._read, node)
+        # In a union such as `Base64Bytes | str`, text must not become bytes, because it may belong to the other member.
+        if is_untagged(node) and is_encoded(node) and not self.dialect.is_json:
             return same
         if is_encoded(node):  # pydantic's JSON mode writes such bytes as text
             has_bytes = any(member.cls is bytes for member in node.members)
@@ -423,7 +432,8 @@ class _MarkedInput(_ModelInput):
         return (*super().keys_of(field), PREFIX + field.name)
 
     def _table(self, node: Model) -> Convert:
-        return _ModelInput(self.dialect, self.is_strict)._table(node)  # it would drop the marked columns
+        # Use the keys of the base class. With those of this class, `validate_columns` would drop the marked columns.
+        return _ModelInput(self.dialect, self.is_strict)._table(node)
 
 
 def _unnamed_input(union: Union) -> Convert:

@@ -1,4 +1,8 @@
-"""Puts together the steps that decode a msgpack message: limits, the C extension, unset fields and msgspec."""
+"""Puts together the steps that decode a msgpack message: limits, the C extension, unset fields and msgspec.
+
+A field of a pydantic model is *unset* if it is not in the sender's `model_fields_set`. Its name then has a *mark*; see
+`common.marks`. A `Node` is a parsed type annotation; see `rpcfw._core.tree`.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,8 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
         return _without_values_in_errors(node, quick) if holds_secrets(node) else quick
 
     costs = cost_model(node)
-    # Small messages that the C decoder accepts need no guard, because it requires every field.
+    # The memory guard is only around the fallback of the C decoder. That decoder requires every field, so defaults
+    # cannot make a small message large.
     limited = counting_messages(node, guarding_small(costs, decode))
     small = finished(limited)
     any_size = guarding_large(costs, small)
@@ -68,7 +73,8 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
 def _with_unset_fields(node: Node, decode: Convert, is_arguments: bool) -> Convert:
     """Wrap a decoder so that decoded pydantic models have the same `model_fields_set` as on the sender."""
     decode_marked = on_first_use(lambda: decoder_of(node, MARKED))
-    # A model's own validator reports errors in another way than the hook in `decode_marked`.
+    # For a model, `decode` calls pydantic directly, which words its errors differently. Use msgspec's hook here, so
+    # that errors are the same as from `decode_marked`.
     decode_pruned = decoder_of(node, BUILT_IN) if isinstance(node, Model) else decode
     has_other_maps = any(map(_has_other_maps, node.children if is_arguments else [node]))
     defaults = functools.cache(lambda: _defaults_map(node, {}))  # reading a default may run a serializer
@@ -76,6 +82,7 @@ def _with_unset_fields(node: Node, decode: Convert, is_arguments: bool) -> Conve
     def decode_any(data: Buffer) -> object:
         if not find_mark(data):
             return decode(data)
+        # The fast path: the C extension, `records`, removes the unset fields if all of them have their defaults.
         if records and (known := defaults()) and (pruned := records.without_defaults(known, bytes(data))):
             return decode_pruned(pruned)
         if (exposed := expose_marks(bytes(data))) is None:
@@ -101,7 +108,8 @@ def _defaults_map(node: Node, known: dict[Node, DefaultsMap]) -> DefaultsMap | N
         return None
     match node.bare:
         case Model() as model:
-            with contextlib.suppress(Exception):  # it is not complete, which only matters once it is received
+            # A model with unresolved annotations has no schema. That is only an error once such a model is received.
+            with contextlib.suppress(Exception):
                 return ModelDefaults(schema_of(model)).root
         case Union(members=[member]):
             return _defaults_map(member, known)

@@ -1,6 +1,7 @@
 """Copies the decoded data of a model by following its pydantic core schema, and renames fields to their aliases.
 
-Unlike the tree, a core schema has the effective defaults, aliases and configuration of every nested class.
+A core schema is the nested dict with which pydantic describes a type. Unlike the nodes of `rpcfw._core.tree`, it has
+the effective defaults, aliases and configuration of every nested class.
 """
 
 from __future__ import annotations
@@ -36,9 +37,11 @@ class SchemaWalker:
         return self._walk(self._schema, data)
 
     def _record(self, fields: dict[str, Schema], value: dict[object, object], owner: Schema) -> object:
+        """Convert the data of a class. `owner` is the schema of the class itself."""
         raise NotImplementedError
 
     def _other(self, value: object) -> object:
+        """Convert a list or a dict whose structure the schema does not describe."""
         return value
 
     def _walk(self, schema: Schema, value: object) -> object:
@@ -56,6 +59,7 @@ class SchemaWalker:
                 ]
         elif schema["type"] in RECORDS:
             return self._record(field_schemas(schema), value, owner)
+        # A key that is marked as unset means that the sender has a model where the receiver declares a dict.
         elif schema["type"] == "dict" and not any(map(is_marked, value)):
             inner = schema.get("values_schema", ANY)
             return {key: self._walk(inner, part) for key, part in value.items()}
@@ -126,6 +130,7 @@ def _has_required_fields(schema: Schema, value: dict[object, object]) -> bool:
 
 
 def _has_tags(schema: Schema, value: dict[object, object]) -> bool:
+    """Return whether each Literal field of a class is absent from a value, or has an allowed value."""
     if schema["type"] == "dataclass-args" and not _has_required_fields(schema, value):
         return False  # required fields distinguish dataclasses
     for name, field in field_schemas(schema).items():
@@ -172,6 +177,7 @@ def _put(container: object, path: list[str | int], value: object) -> object:
     step, *rest = path
     if isinstance(step, int):
         items = container if isinstance(container, list) else []
+        # Extend the list until the index, which may be negative, exists.
         items += [None] * (max(step + 1, -step) - len(items))
         items[step] = _put(items[step], rest, value)
         return items

@@ -6,6 +6,8 @@ msgspec decodes most types as they are. For the others there are two substitutes
   that msgspec cannot distinguish, and the rest of a recursive alias after a few levels have been expanded.
 - A private *copy* replaces a class whose fields need substitutes or have constraints. The program's class is
   constructed from the copy afterwards, and is never modified.
+
+A `Node` is a parsed type annotation; see `rpcfw._core.tree`.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ _ABSENT = object()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Dialect:
+class DataDialect:
     """The conventions of decoded built-in data.
 
     Attributes:
@@ -81,7 +83,7 @@ class Placeholder(metaclass=_AcceptsAnything):
     """
 
     node: ClassVar[Node]
-    reader: ClassVar[Callable[[Dialect], Convert] | None]
+    reader: ClassVar[Callable[[DataDialect], Convert] | None]
 
 
 class Target(NamedTuple):
@@ -91,20 +93,20 @@ class Target(NamedTuple):
     finish: Convert
 
 
-def decoder_of(node: Node, dialect: Dialect) -> Convert:
+def decoder_of(node: Node, dialect: DataDialect) -> Convert:
     """Return a function that decodes and validates msgpack or JSON. Raises TypeError if the type is not supported."""
     target = target_of(node)
     make = msgspec.json.Decoder if dialect.is_json else msgspec.msgpack.Decoder
     return then(make(target.type, dec_hook=dialect.hook).decode, target.finish)
 
 
-def converter_of(node: Node, dialect: Dialect, *, is_lax: bool = False) -> Convert:
+def converter_of(node: Node, dialect: DataDialect, *, is_lax: bool = False) -> Convert:
     """Return a function that validates built-in data and converts it to a type. The function raises ValueError.
 
     If `is_lax` is true, the function also accepts numbers as text, and instances in place of their data.
     """
     target = target_of(node)
-    # msgspec only caches classes.
+    # `msgspec.convert` analyzes its type on every call unless that is a class, so wrap the type in a Struct.
     holder = msgspec.defstruct("Holder", [("value", target.type)], array_like=True)
     options: dict[str, Any] = {"str_keys": True} if dialect.is_json else {"builtin_types": (bytes, bytearray)}
     convert = functools.partial(
@@ -160,7 +162,10 @@ def is_substituted(node: Node) -> bool:
 
 @per_node
 def is_adapted(node: Node) -> bool:
-    """Return whether pydantic validates all of a type, which is not a model that msgspec would pass to the hook."""
+    """Return whether a whole type is validated by a pydantic `TypeAdapter`.
+
+    A single model needs none, because msgspec passes it to the hook anyway.
+    """
     if is_foreign(node) or is_untagged(node) or _only_pydantic_accepts(node):
         return True
     inner = node.item if isinstance(node, Items) and node.cls is list else node
@@ -173,6 +178,7 @@ def is_adapted(node: Node) -> bool:
 def _only_pydantic_accepts(node: Node) -> bool:
     match node:
         case Choice():
+            # msgspec does not support enum members in a Literal. Only for those do the arguments and values differ.
             return node.is_literal and any(
                 each is not value for each, value in zip(node.arguments, node.values, strict=True)
             )
@@ -239,7 +245,7 @@ class _Builder(Walker):
             return parts[-1]
 
         target = rewritten(node, substitute)
-        # msgspec accepts a class of ours only in a union with None.
+        # msgspec only accepts a placeholder in a union with None, so any other union with one is replaced as a whole.
         if (
             len(node.members) > 1
             and not node.wrapped
@@ -343,14 +349,14 @@ def _adapted(node: Node) -> type:
     return type("Adapted", (Placeholder,), {"node": node, "reader": None})
 
 
-def _placeholder(node: Node, reader: Callable[[Dialect], Convert]) -> type:
+def _placeholder(node: Node, reader: Callable[[DataDialect], Convert]) -> type:
     return type("Deferred", (Placeholder,), {"node": node, "reader": functools.cache(reader)})
 
 
-def _reader_of(node: Node) -> Callable[[Dialect], Convert]:
+def _reader_of(node: Node) -> Callable[[DataDialect], Convert]:
     if sees_input(node):
 
-        def validator(dialect: Dialect) -> Convert:
+        def validator(dialect: DataDialect) -> Convert:
             converter = functools.partial(converter_of, dialect=dialect)
             return InputValidator(node, converter, is_json=dialect.is_json).validate
 
@@ -363,7 +369,7 @@ def _reader_of(node: Node) -> Callable[[Dialect], Convert]:
     )
 
 
-def _union_reader(node: Node, dialect: Dialect) -> Convert:
+def _union_reader(node: Node, dialect: DataDialect) -> Convert:
     """Return a function that selects the member of a union for built-in data, and converts the data to it."""
     select = selector_of(node, PREFIX).select
     chooser = DataclassChooser(node) if joins_dataclasses(node) else None
@@ -381,6 +387,7 @@ def _union_reader(node: Node, dialect: Dialect) -> Convert:
 
 
 def _levels_of(alias: Node) -> int:
+    """Return how many levels of a recursive alias can be expanded within `_MAX_EXPANDED_REFERENCES`."""
     return int(math.log(_MAX_EXPANDED_REFERENCES, max(_self_references(alias), 2))) or 1
 
 
@@ -397,5 +404,8 @@ def _self_references(alias: Node) -> int:
         elif node is not None and node not in expanded:
             if node.is_alias:
                 expanded.add(node)
-            pending += [node.wrapped] if node.wrapped or isinstance(node, Record) else node.children
+            if node.wrapped:
+                pending.append(node.wrapped)
+            elif not isinstance(node, Record):
+                pending += node.children
     return count

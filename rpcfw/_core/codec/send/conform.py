@@ -1,5 +1,9 @@
 """Turns a dict, an ORM row or an instance of a subclass into an instance of exactly the declared class.
 
+Encoders write every field of an object, so without this step an undeclared field, such as a password, would be sent. An
+object that is passed in place of the declared class is called a *stand-in*. A `Node` is a parsed type annotation; see
+`rpcfw._core.tree`.
+
 All formats share this step. Validators run when an instance is created. An object that is already an instance is
 not validated again.
 """
@@ -187,6 +191,7 @@ class _Conformer(Walker):
         return self._validating(node) if self.validates else self._keeping(node)
 
     def _keeping(self, node: Node) -> Convert:
+        """Return the function for a part of an existing instance, which is converted but not validated again."""
         if is_secret(node):
             return secret_maker(node.cls)
         if self.fixes_scalars and is_scalar(node):
@@ -212,7 +217,7 @@ class _Conformer(Walker):
             return _whole_validator(node)
         convert = self.inside(node)
         if isinstance(node, Entries) and not holds_messages(node):
-            # An instance can be passed for such a dict.
+            # A dataclass or a model can be passed for a dict of plain values, and is then converted to its fields.
             convert = then(
                 lambda value: as_plain_data(value) if class_kind_of(type(value)) else value, convert
             )
@@ -228,7 +233,9 @@ class _Conformer(Walker):
         if not self.validates and not self.fixes_scalars and _is_fragile_union(node):
             return dataclasses.replace(self, fixes_scalars=True).union(node)
         convert = super().union(node)
-        return (lambda value: None if value is None else convert(value)) if node.is_nullable else convert
+        if node.is_nullable:
+            return lambda value: None if value is None else convert(value)
+        return convert
 
     def field(self, owner: Record, field: TypedField) -> Convert:
         # A serializer may expect whatever the field's validator has produced.
@@ -360,7 +367,7 @@ class _ModelMaker:
             is_kept = self._validating.keeps_subclasses and changes_writers(type(value), cls)
             return self._copy(type(value) if is_kept else cls, value, self._nested)
         if self._generic is not None and isinstance(value, self._generic):
-            # The value has another type argument, or none.
+            # For example, `Page[User]` is declared, and the value is a `Page[UserRow]` or a bare `Page`.
             self._parameterized = self._parameterized or self._converters_of_arguments()
             return self._copy(cls, value, self._parameterized)
         created = _from_row(self._node, value) if _is_row(self._node, value) else self._from_data(value)
@@ -453,7 +460,8 @@ def _from_row(model: Record, row: object) -> object:
         required = [field.name for field in model.fields if field.default is REQUIRED]
         if not class_kind_of(type(row)) or not all(hasattr(row, name) for name in required):
             raise
-        # Its values may need conversion, as a UUID does.
+        # The row has all required fields, so try again with a dict. That also converts its values, such as a UUID for a
+        # `str` field.
         return instance_maker(model)(given_fields(model, row))
     if not created.__pydantic_fields_set__:
         reject_unrelated(model, row)
@@ -494,6 +502,7 @@ class _RecordData:
         self._convert_fields = convert_fields
         self._known = {key for field in node.fields for key in (field.name, *field.aliases)}
         generic = getattr(node.cls, "__pydantic_generic_metadata__", {}).get("origin")
+        # `isinstance` is always false for an empty tuple, so these two kinds are always treated as data.
         self._own_class = () if node.class_kind in ("typed dict", "named tuple") else generic or node.cls
         self._keeps_unknown = isinstance(node, PydanticClass) and not node.shape.closed
         self._paths = [

@@ -1,5 +1,8 @@
 """Tests whether a value can be passed to an encoder as it is.
 
+Encoders write every field of an object, so an instance of a subclass could leak fields that its declared type lacks. A
+value is *exact* if all objects in it have exactly the expected classes. A type is *open* if any value will do.
+
 The test is described as data, an `Expected`, so that the C extension can run it for a long list without calling Python.
 """
 
@@ -36,7 +39,7 @@ ENTRIES: Final = 7
 """A pair with the `Expected` for every key and for every value of a dict."""
 FEW: Final = 16
 OTHER_CLASSES: Final = type(...)
-"""The key of the rule for all classes that have no rule of their own."""
+"""The key of the rule for all classes that have no rule of their own. The class of `...` is only a sentinel."""
 
 Rule: TypeAlias = tuple[int, Any] | Callable[[Any], object] | None
 """The condition for an object of an expected class: a kind of rule with its details, a function, or None."""
@@ -51,6 +54,8 @@ def never(value: object) -> bool:
 
 
 def _is_exact(expected: Expected, value: Any) -> bool:
+    # This has one case for each kind of rule. It is one function because, without the C extension, it runs for every
+    # object in a message, and a function for each kind would add a call for each of them.
     if expected is None:
         return True
     cls = type(value)
@@ -182,6 +187,7 @@ def expectation(node: Node, policy: Policy) -> Expected:
 def fill_collection(rules: Rules, node: Items | Positions | Entries, of: Callable[[Node], Expected]) -> None:
     """Add the rules of a collection. `of` returns what is expected of its parts."""
     if isinstance(node, Positions):
+        # The rule is added before its details, because a recursive type may read it while they are being built.
         positions: list[Expected] = []
         rules |= dict.fromkeys((tuple, list), (POSITIONS, positions))
         positions += map(of, node.children)

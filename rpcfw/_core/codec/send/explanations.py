@@ -94,5 +94,5 @@ def _fields_of(value: object, has_rows: bool) -> dict[str, object] | None:
     is_row = has_rows and attributes and not isinstance(value, enum.Enum | type) and not is_secret_class(cls)
     if not is_row and not hasattr(cls, "__pydantic_validator__"):
         return None
-    # A SQLModel table keeps its session in such a name.
+    # Skip private attributes, because they are not sent, and lead to the database session of a SQLModel table.
     return {name: part for name, part in attributes.items() if not name.startswith("_")}

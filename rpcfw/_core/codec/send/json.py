@@ -2,6 +2,9 @@
 
 Pydantic classes write their own JSON, so aliases and computed fields behave as they do in FastAPI. msgspec writes
 everything around them.
+
+A value whose objects all have exactly their declared classes is encoded as it is. A `Policy` defines that test; see
+`exact`. Other values are converted first. A `Node` is a parsed type annotation; see `rpcfw._core.tree`.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ from rpcfw._core.tree.classes import is_sent_as_text
 from rpcfw._core.tree.traits import (
     holds_messages,
     is_encoded,
-    is_pydantics,
+    is_pydantic_class_or_list,
     is_secret,
     is_table,
     is_unknown_to_pydantic,
@@ -102,7 +105,7 @@ encode_json: Callable[[object], bytes] = msgspec.json.Encoder(enc_hook=_write_fo
 @per_node
 def json_writer(node: Node) -> Convert:
     """Return a function that encodes the declared fields of a value as JSON."""
-    if not node.wrapped and is_pydantics(node):
+    if not node.wrapped and is_pydantic_class_or_list(node):
         return _pydantic_writer(node)
     # The rules check the floats of declared fields, but not those in `Any`.
     encode_exact = _encode_finite if node.holds(Anything, Reach.OUTSIDE_MODELS) else encode_json
@@ -121,9 +124,9 @@ def with_declared_scalars(node: Node) -> Convert:
 def _pydantic_writer(node: Node) -> Convert:
     """Return the function that writes a pydantic class, or a list of one.
 
-    A field may hold a value of another class than it declares, which must be converted first. pydantic can report that,
-    at a fixed price for each call. So short values are tested beforehand instead, as are those with serializers, which
-    must not run twice.
+    A field may hold a value of another class than it declares. pydantic reports that with ``warnings="error"``, and the
+    value is then converted and written again. That option adds a fixed overhead, so short values are tested beforehand
+    instead. So are those with serializers, which must not run twice.
     """
     from pydantic_core import PydanticSerializationError
 
@@ -167,6 +170,7 @@ def _in_batches(write: Convert) -> Convert:
         batches = []
         for start in range(0, len(rows), _BATCH_ROWS):
             try:
+                # Strip the brackets of each batch, so that the batches can be joined into one array.
                 batches.append(write(rows[start : start + _BATCH_ROWS])[1:-1])
             except PlacedError as error:
                 raise error.after(start) from None
@@ -225,6 +229,7 @@ class _Writer(Walker, Policy):
         return has_class_defaults(node)
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
+        # Without rules, no value passes the test, so the values of these types are always converted.
         if is_encoded(node) or serializers_of(node) or isinstance(node, PydanticClass | Custom):
             return
         if isinstance(node, Entries) and self.key(node.key) is not same:
@@ -248,14 +253,14 @@ class _Writer(Walker, Policy):
             return then(functools.partial(_custom_json, node), msgspec.Raw)
         if is_secret(node):
             return secret_maker(node.cls)
-        if is_pydantics(node):
+        if is_pydantic_class_or_list(node):
             return then(_pydantic_writer(node.bare), msgspec.Raw)
         if is_scalar(node):
             return then(scalar_fixer(node), _checked_scalar)
         if is_sent_as_text(node.cls):
             return _checked_scalar
         if isinstance(node, Entries) and not holds_messages(node):
-            # An instance can be passed for such a dict.
+            # A dataclass or a model can be passed for a dict of plain values, and is then converted to its fields.
             return then(
                 lambda value: _parsed(value) if class_kind_of(type(value)) else value, self.inside(node)
             )
@@ -264,7 +269,9 @@ class _Writer(Walker, Policy):
     def key(self, node: Node) -> Convert:
         if serializers_of(node):
             return serializer_of(node, parse=_parsed)
-        return (lambda key: "true" if key else "false") if node.cls is bool else same
+        if node.cls is bool:
+            return lambda key: "true" if key else "false"
+        return same
 
     def items(self, node: Items) -> Convert:
         return then(rows_converter(node), if_exact(expectation(node, self), same, super().items(node)))
@@ -337,6 +344,7 @@ def _in_model(value: object) -> object:
 
 
 def _unless_written(value: object) -> object:
+    """An `enc_hook` that hides models and finished JSON from the search for NaN."""
     is_written = isinstance(value, msgspec.Raw) or hasattr(type(value), "__pydantic_serializer__")
     return None if is_written else pack_foreign(value)
 

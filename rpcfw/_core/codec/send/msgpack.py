@@ -1,4 +1,9 @@
-"""Reduces a value to its declared fields, in a form that the msgpack encoder or the protobuf converter can write."""
+"""Reduces a value to its declared fields, in a form that the msgpack encoder or the protobuf converter can write.
+
+Encoders write every field of an object, so a subclass or an ORM row could leak fields that its declared type lacks. For
+each type, `Reducer` builds a test for the values that are safe as they are (see `exact`), and a function that converts
+the others. A `Node` is a parsed type annotation; see `rpcfw._core.tree`.
+"""
 
 from __future__ import annotations
 
@@ -147,7 +152,8 @@ class Reducer(Walker, Policy):
         expected = self.expected(node)
         if expected is None or self.converts_scalars(node):
             return same
-        classes = tuple(cls for cls in expected if cls not in SCALARS)  # a datetime is also a date
+        # Subclasses are accepted, except for scalars. Otherwise, a datetime would pass as a date.
+        classes = tuple(cls for cls in expected if cls not in SCALARS)
 
         def check(value: object) -> object:
             if type(value) in expected or isinstance(value, classes):
@@ -177,6 +183,7 @@ class Reducer(Walker, Policy):
         return Reducer(Purpose.STORE_AS_INPUT, self.names_members) if self.purpose is Purpose.STORE else self
 
     def _for(self, node: Node) -> Reducer:
+        """Return the reducer for a type, which differs from this one if a validator reads the type's raw input."""
         return self._as_input() if takes_input(node) else self
 
     def _members(self, node: Union) -> list[tuple[Node, Reducer]]:
@@ -186,7 +193,10 @@ class Reducer(Walker, Policy):
         return [(member, self._for(node) if member.holds(Record) else for_scalars) for member in members]
 
     def _special(self, node: Node) -> Callable[[], Convert] | None:
-        """Return the maker of the function for a type that is not sent in its own form, or None for other types."""
+        """Return a factory for the converter of a type that is sent in another form, or None for other types.
+
+        It is a factory because most callers only ask whether a type is special, and need no converter.
+        """
         is_stored = self.purpose is not Purpose.SEND
         is_named = self.names_members and is_untagged(node)
         if has_encoding(node) or (is_encoded(node) and not is_named):  # a named member has its own encoding
@@ -197,7 +207,7 @@ class Reducer(Walker, Policy):
             if stored.may_need_serializer(node):
                 return lambda: stored.restorable(node, self.of(node.bare))
         elif is_stored and serializers_of(node) and holds_secrets(node):
-            # The JSON serializer needs the real value.
+            # Store secrets unmasked, because a JSON serializer needs their values if the copy is later sent as JSON.
             return lambda: then(self.of(node.bare), lambda data: msgspec.Raw(encode_revealing(data)))
         if is_datetime(node) and self.purpose is Purpose.STORE:
             return lambda: stored.with_offset
@@ -283,6 +293,7 @@ class Reducer(Walker, Policy):
         return self.purpose is Purpose.SEND and has_serializer_methods(node)
 
     def _is_restorable(self, node: Record) -> bool:
+        """Return whether a model with serializers is being stored, which `stored.RestorableModel` handles."""
         return (
             self.purpose is Purpose.STORE and isinstance(node, Model) and bool(stored.serialized_fields(node))
         )
@@ -349,7 +360,8 @@ class Reducer(Walker, Policy):
         select = selector_of(node).select
         members = self._members(node)
         if_necessary = [reducer.of(member) for member, reducer in members]
-        # The member's own rule could accept an instance that `_may_lose_tag`.
+        # An instance is always converted, because the member's own test does not check for a missing tag. See
+        # `_may_lose_tag`.
         always = [on_first_use(functools.partial(reducer.always, member)) for member, reducer in members]
 
         def reduce(value: object) -> object:

@@ -1,4 +1,7 @@
-"""Replaces an instance of a dataclass, a Struct or a NamedTuple with its declared fields, for msgpack and JSON."""
+"""Replaces an instance of a dataclass, a Struct or a NamedTuple with its declared fields, for msgpack and JSON.
+
+A *stand-in* is a dict, an ORM row or another object that is passed in place of the declared class.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +59,8 @@ def record_writer(node: Record, read: Convert, converters: Mapping[str, Convert]
             except PlacedError as error:
                 raise error.within(f".{name}") from None
         if shape.tag:
-            fields = {shape.tag[0]: shape.tag[1], **fields}
+            tag_field, tag = shape.tag
+            fields = {tag_field: tag, **fields}
         return list(fields.values()) if shape.layout == "array" else fields
 
     return write

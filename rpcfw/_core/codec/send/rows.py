@@ -111,7 +111,8 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
     # An instance of the declared class is copied, and must not be validated again.
     if issubclass(cls, item.cls) or item.shape.is_wrapper or item.holds(_needs_preparation):
         return False
-    # A valid row without any fields fails the attempt, and its validators would then run again.
+    # If all fields have defaults, the attempt rejects a row that sets none of them, although it may be valid. `conform`
+    # would then run the validators a second time.
     if item.holds(_accepts_unrelated) and item.holds(runs_validators):
         return False
     # A validator that receives the raw input may modify or consume it.
@@ -124,7 +125,8 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
     # An ORM row, or another object without declared fields.
     if not class_kind_of(cls):
         return item.shape.reads_attributes
-    # The fields of another class are not input: they are decoded, and their defaults have not been validated.
+    # The row is an instance of another message class. Its fields are already decoded, and its defaults were never
+    # validated, so they do not suit validators, encodings or aliases, which expect raw input.
     return not any(map(item.holds, (runs_validators, has_encoding, has_aliases)))
 
 
@@ -187,6 +189,7 @@ class _Related(Policy):
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         if isinstance(node, Model) and _accepts_unrelated(node):
+            # This rule accepts a set for which `len` is not zero.
             is_not_empty: Rules = {set: len}
             attributes: list[tuple[str, Expected]] = [("__pydantic_fields_set__", is_not_empty)]
             rules[node.cls] = (ATTRIBUTES, attributes)

@@ -2,6 +2,9 @@
 
 A serializer's output is written as its return type declares. Without one, the parts that still have their declared
 types are written as those, and other objects as their own classes.
+
+A `Node` is a parsed type annotation, and a *note* is an item of its `Annotated` metadata; see `rpcfw._core.tree`.
+*Marks* identify the fields that are not in `model_fields_set`; see `common.marks`.
 """
 
 from __future__ import annotations
@@ -120,6 +123,7 @@ def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | No
         output: _Output = _WrappedOutput(writers, is_json=is_json, filters=False)
         write_inner = on_first_use(lambda: writers(inner))  # the type may be recursive
         editable = parse or functools.partial(output.by_class, key=as_text_key)
+        # This is the `handler` argument of a wrap serializer. It returns plain data that the serializer can edit.
         arguments.insert(0, lambda value, index_key=None: editable(write_inner(value)))
     else:
         output = _Output(writers, is_json=is_json, filters=filters)
@@ -162,6 +166,7 @@ class _FieldNames(Walker):
             if class_kind_of(type(value)):
                 return value
             if isinstance(value, dict):
+                # Keep a key if it is unknown, is already a field's name, or would replace that field's own entry.
                 value = {key if names.get(key, key) in value else names[key]: value[key] for key in value}
             return convert(value)
 
@@ -246,6 +251,7 @@ class _Output(Walker):
             return {(key or self._key)(name): self.by_class(part, key) for name, part in value.items()}
         items = list(value) if isinstance(value, Iterator) else items_of(value)
         if items is None:
+            # A serializer may have turned a key from `as_text_key` into a value, which must be a plain `str`.
             return value if as_marked_key(value) is value else str(value)
         if SCALARS.keys() >= set(map(type, items)):
             return copy.copy(items)
@@ -284,7 +290,10 @@ class _WrappedOutput(_Output):
 
 def _is_encoded_already(node: Node, value: object) -> bool:
     """Return whether a serializer has applied the encoding of a type, such as `Base64Bytes`, to its input."""
-    if not isinstance(value, str | bytes) or value in (originals := _original_texts.get()()):
+    if not isinstance(value, str | bytes):
+        return False
+    originals = _original_texts.get()()
+    if value in originals:
         return False
     try:
         decoded = adapter_of(node).validate_python(value)
@@ -305,7 +314,7 @@ def _texts_in(value: object) -> Iterator[str | bytes]:
 
 
 def _json_key(key: object) -> object:
-    """Return the keys that msgspec rejects as pydantic writes them."""
+    """Convert a dict key that msgspec rejects in JSON to the text that pydantic would write for it."""
     if type(key) is tuple:
         return ",".join(str(_json_key(part)) for part in key)
     if type(key) is bool:

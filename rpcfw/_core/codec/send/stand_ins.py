@@ -1,4 +1,8 @@
-"""Reads the fields of a *stand-in*: a dict, a tuple, a row or another object that is passed in place of a class."""
+"""Reads the fields of a *stand-in*: a dict, a tuple, a row or another object that is passed in place of a class.
+
+For example, a method that is declared to return `User` may return an ORM row. A field of a pydantic model is *unset* if
+it is not in `model_fields_set`. In built-in data, its name then has a *mark*; see `common.marks`.
+"""
 
 from __future__ import annotations
 
@@ -64,6 +68,7 @@ def given_fields(node: Record, value: object) -> dict[str, object]:
     """
     shape = node.shape
     if isinstance(value, tuple | list) and shape.layout == "array" and not _shares_names(node, value):
+        # `shape.tag` is the name and the value of a Struct's tag. In an array, that value comes first.
         head = [shape.tag[1]] if shape.tag else []
         if len(value) > len(head) + len(node.fields) or [*value[: len(head)]] != head:
             raise mismatch(f"{node.cls.__name__} with {len(node.fields)} values", value)
@@ -127,7 +132,7 @@ def as_sent(node: Record, source: object, given: dict[str, object]) -> dict[str,
     except UnresolvedAnnotation:
         # The class is not declared, so it may import its types only for type checkers.
         return given
-    # The loaded columns of a SQLModel row are unset too.
+    # A SQLModel row does not list its loaded columns in `model_fields_set`, so all of its fields count as set.
     explicit = own if is_table(origin) else getattr(source, "__pydantic_fields_set__", own)
     for field in node.fields:
         if field.name not in given or field.name not in own:
@@ -144,7 +149,7 @@ def as_sent(node: Record, source: object, given: dict[str, object]) -> dict[str,
 
 
 def as_scalar_input(classes: tuple[type, ...], value: object) -> object:
-    """Return a value that has none of some classes as it would be sent, such as a UUID as text for a `str` field."""
+    """Convert a value to its wire form unless it is an instance of `classes`, such as a UUID for a `str` field."""
     if type(value) in (str, int, float, bool, type(None)):
         return value
     if type(value) is memoryview and memoryview not in classes:
@@ -164,6 +169,8 @@ def copy_unset(source: object, created: Any, *, may_move: bool = False) -> None:
     """
     if type(source) is list and type(source) is type(created):
         for old, new in zip(source, created, strict=False):
+            # Compare the scalars to confirm that both items belong together. If the order cannot have changed, skip the
+            # fields that were set, because validation may have normalized their values.
             normalized = () if may_move else getattr(old, "__pydantic_fields_set__", ())
             if _has_same_scalars(old, new, ignored=normalized):
                 copy_unset(old, new, may_move=may_move)
@@ -174,7 +181,7 @@ def copy_unset(source: object, created: Any, *, may_move: bool = False) -> None:
     ):
         return
     origin, model = node_of(type(source)), node_of(type(created))
-    # The loaded columns of a SQLModel row are unset too.
+    # A SQLModel row does not list its loaded columns in `model_fields_set`, so all of its fields count as set.
     if not isinstance(model, Model) or model.shape.is_wrapper or is_table(origin):
         return
     for field in model.fields:
@@ -188,6 +195,7 @@ def copy_unset(source: object, created: Any, *, may_move: bool = False) -> None:
 def _has_same_scalars(source: object, created: object, ignored: Collection[str]) -> bool:
     others = getattr(created, "__dict__", {})
     scalars = [item for item in getattr(source, "__dict__", {}).items() if type(item[1]) in SCALARS]
+    # `is True` is needed because `==` does not always return a bool, for example for an array.
     return all((others.get(name, part) == part) is True for name, part in scalars if name not in ignored)
 
 

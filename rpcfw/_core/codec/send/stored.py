@@ -1,5 +1,9 @@
 """The rules for values that rpcfw stores or copies for its own use.
 
+Examples are a result in the idempotency cache and a command in a Raft log. The decoded copy must equal the original,
+but a pydantic serializer may lose information, and would run a second time when the copy is sent. To *reduce* a value
+is to convert it to the data that is encoded.
+
 Such a value is read by the ordinary decoder, which runs validators. Serializers are skipped, unless a validator may
 depend on their output. To find that out, the value is decoded again and compared.
 """
@@ -88,7 +92,8 @@ def _always_skipped(model: Model) -> frozenset[str]:
         and not (has_validators(model.cls, field.name) or may_need_serializer(field.node))
     ]
     if decorators_of(model.cls).model_serializers:  # it applies to all fields or to none
-        return frozenset(field.name for field in free if len(free) == len(model.fields))
+        are_all_free = len(free) == len(model.fields)
+        return frozenset(field.name for field in free) if are_all_free else frozenset()
     return frozenset(field.name for field in free if serializer_mode(model, field))
 
 
@@ -139,6 +144,7 @@ class RestorableModel:
     def _reduce_once(self, value: object) -> object:
         if not isinstance(value, self._model.cls):
             value = instance_maker(self._model)(value)
+        # First try without any serializers. An empty set means success, and None means that decoding failed.
         data, changed = self._attempt(value, self._serialized)
         if changed == set():
             return data
@@ -146,6 +152,7 @@ class RestorableModel:
         if self._is_whole or (changed is None and len(doubtful) == 1):
             return self._skipping(self._safe - (changed or set()))(value)
         if changed is None:
+            # The error does not say which field needs its serializer, so try each one separately.
             changed = {name for name in doubtful if self._attempt(value, self._safe | {name})[1] != set()}
         return self._skipping(self._serialized - changed)(value)
 
@@ -188,7 +195,7 @@ def _is_same(first: object, second: object) -> bool:
 
 
 def restorable(node: Node, reduce_plain: Convert) -> Convert:
-    """Return a function that applies a type's serializers only if decoding then restores the value, and not otherwise.
+    """Return a function that skips a type's serializers, unless only their output decodes to the original value.
 
     Args:
         node: A type with serializers in its own metadata.
