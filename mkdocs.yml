@@ -147,6 +147,14 @@ nav:
       - reference/servicers.md
       - reference/mcp.md
       - reference/discovery.md
+      - reference/cluster.md
+      - reference/retries.md
+      - reference/traffic-rules.md
+      - reference/raft.md
+      - reference/transactions.md
+      - reference/console.md
+      - reference/observability.md
+      - reference/configuration-sources.md
       - reference/command-line.md
       - reference/options.md
       - reference/configuration-keys.md
