@@ -81,9 +81,9 @@ def exported(package: Any) -> set[str]:
         ("docs/reference/options.md", "`rpcfw.Limits`", rpcfw.Limits),
         ("docs/reference/options.md", "`rpcfw.ConnectionLimits`", rpcfw.ConnectionLimits),
         ("docs/reference/options.md", "`rpcfw.ConnectionOptions`", rpcfw.ConnectionOptions),
-        ("docs/cluster/service-discovery.md", "`rpcfw.ClusterOptions`", rpcfw.ClusterOptions),
-        ("docs/cluster/failure-handling.md", "`OutlierRules`", OutlierRules),
-        ("docs/cluster/failure-handling.md", "`Recovery`", Recovery),
+        ("docs/reference/cluster.md", "`rpcfw.ClusterOptions`", rpcfw.ClusterOptions),
+        ("docs/reference/cluster.md", "`OutlierRules`", OutlierRules),
+        ("docs/reference/cluster.md", "`Recovery`", Recovery),
     ],
 )
 def test_every_option_is_listed_with_its_default(page: str, header: str, options: type[Any]) -> None:
@@ -100,10 +100,10 @@ def test_every_option_is_listed_with_its_default(page: str, header: str, options
     ("page", "made", "elsewhere"),
     [
         ("docs/cluster/retries.md", Retry, {"budget": "`RetryBudget()`"}),
-        ("docs/cluster/retries.md", Hedge, {"budget": "a separate budget", "percentile": "0.95"}),
+        ("docs/reference/retries.md", Hedge, {"budget": "a separate budget", "percentile": "0.95"}),
         ("docs/cluster/overload.md", ConcurrencyLimit, {}),
         ("docs/cluster/overload.md", RateLimit, {}),
-        ("docs/cluster/overload.md", Gradient, {}),
+        ("docs/reference/cluster.md", Gradient, {}),
     ],
 )
 def test_every_parameter_is_listed_with_its_default(
@@ -128,7 +128,7 @@ def test_every_parameter_is_listed_with_its_default(
         ("docs/cluster/load-balancing.md", "balancer", rpcfw.balancer),
         ("docs/cluster/load-balancing.md", "router", rpcfw.router),
         ("docs/cluster/failure-handling.md", "breaker", rpcfw.breaker),
-        ("docs/cluster/failure-handling.md", "detector", rpcfw.detector),
+        ("docs/reference/cluster.md", "detector", rpcfw.detector),
     ],
 )
 def test_every_policy_is_listed(page: str, header: str, package: Any) -> None:
@@ -155,9 +155,7 @@ def test_every_middleware_is_told_of() -> None:
 
 
 def test_every_event_is_listed() -> None:
-    listed = {
-        name for row in table("docs/cluster/service-discovery.md", "event") for name in _CODE.findall(row[0])
-    }
+    listed = {name for row in table("docs/reference/cluster.md", "event") for name in _CODE.findall(row[0])}
     assert listed == {kind.name for kind in rpcfw.EventKind}
 
 
