@@ -104,7 +104,7 @@ def client(endpoint: str) -> Iterator[rpcfw.BlockingClient]:
         yield client
 
 
-def test_a_call_gives_its_result(client: rpcfw.BlockingClient) -> None:
+def test_a_call_returns_its_result(client: rpcfw.BlockingClient) -> None:
     stub = client.stub(Shelf)
     assert stub.add(1, right=5) == 6
     assert stub.add(1) == 2
@@ -219,7 +219,7 @@ def test_closing_does_not_wait_for_an_iterable_that_blocks(endpoint: str) -> Non
     assert not reader.is_alive()
 
 
-def test_an_iterable_is_read_no_further_than_the_call_wants(client: rpcfw.BlockingClient) -> None:
+def test_an_iterable_is_read_no_further_than_the_call_needs(client: rpcfw.BlockingClient) -> None:
     stdin = Stdin()
     assert client.stub(Shelf).first(stdin) == 1
     readers = [thread for thread in threading.enumerate() if thread.name == "rpcfw-items"]
@@ -266,7 +266,7 @@ def test_a_stream_whose_client_is_closed_ends_with_an_error(endpoint: str) -> No
     assert caught.value.code is rpcfw.Code.UNAVAILABLE
 
 
-def test_closing_a_client_on_its_own_loop_says_that_it_would_wait_for_itself(
+def test_closing_a_client_on_its_own_loop_reports_the_deadlock(
     client: rpcfw.BlockingClient,
 ) -> None:
     async def close() -> None:
@@ -356,7 +356,7 @@ def test_a_task_factory_creates_the_task_of_a_call(client):
     assert client.run(own_task) in created
 
 
-def test_a_client_on_its_own_loop_says_that_it_would_wait_for_itself(client: rpcfw.BlockingClient) -> None:
+def test_calling_a_client_on_its_own_loop_reports_the_deadlock(client: rpcfw.BlockingClient) -> None:
     async def call() -> None:
         client.stub(Shelf).add(1)
 
@@ -364,7 +364,7 @@ def test_a_client_on_its_own_loop_says_that_it_would_wait_for_itself(client: rpc
         client.run(call)
 
 
-def test_after_a_fork_a_client_says_so_instead_of_hanging(client: rpcfw.BlockingClient) -> None:
+def test_a_client_raises_after_a_fork_instead_of_hanging(client: rpcfw.BlockingClient) -> None:
     client.stub(Shelf).add(1)
     client._pid = os.getpid() + 1  # what a forked child sees
     try:
@@ -375,7 +375,7 @@ def test_after_a_fork_a_client_says_so_instead_of_hanging(client: rpcfw.Blocking
 
 
 @pytest.mark.time_limit(10)
-def test_after_a_fork_a_client_says_so_though_another_thread_was_using_it(endpoint: str) -> None:
+def test_a_client_raises_after_a_fork_even_if_another_thread_was_using_it(endpoint: str) -> None:
     client = rpcfw.blocking.connect(endpoint)
     stub = client.stub(Shelf)
     stub.add(1)
@@ -473,7 +473,7 @@ def test_a_keyword_only_argument_cannot_be_passed_by_position(client):
         client.stub(Strict).add(1, 2)
 
 
-def test_unknown_arguments_are_told_by_name(client: rpcfw.BlockingClient) -> None:
+def test_unknown_arguments_are_reported_by_name(client: rpcfw.BlockingClient) -> None:
     with pytest.raises(TypeError, match="has no parameter 'rihgt'"):
         client.stub(Shelf).add(1, rihgt=2)
 

@@ -54,7 +54,7 @@ async def test_a_transfer_that_fails_or_is_cancelled_leaves_nothing(tmp_path: Pa
     assert not list(tmp_path.iterdir())
 
 
-async def test_a_file_that_is_larger_than_allowed_is_refused_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_a_file_that_is_larger_than_allowed_is_rejected_and_leaves_nothing(tmp_path: Path) -> None:
     (tmp_path / "letters").write_bytes(b"abcd")
     assert await write_file(tmp_path / "copy", read_file(tmp_path / "letters"), max_bytes=4) == 4
     with pytest.raises(OSError, match="larger than the limit of 3 bytes"):

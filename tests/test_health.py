@@ -44,7 +44,7 @@ async def watching(health: Health, service: str) -> tuple[AsyncIterator[Status],
     return items, [await anext(items)]
 
 
-async def test_every_server_says_how_its_services_and_all_of_them_together_do(place: Harness) -> None:
+async def test_every_server_reports_per_service_and_overall_health(place: Harness) -> None:
     server = await place.serve(Orders(), Stock())
     health = place.connect(server).stub(Health)
     assert await health.check() is Status.SERVING
@@ -56,12 +56,12 @@ async def test_every_server_says_how_its_services_and_all_of_them_together_do(pl
     assert await health.check() is Status.SERVING
 
 
-async def test_a_server_without_services_is_well(place: Harness) -> None:
+async def test_a_server_without_services_is_healthy(place: Harness) -> None:
     server = await place.serve()
     assert await place.connect(server).stub(Health).check() is Status.SERVING
 
 
-async def test_asking_about_a_service_that_is_not_there_names_those_that_are(place: Harness) -> None:
+async def test_an_unknown_service_error_lists_the_known_services(place: Harness) -> None:
     server = await place.serve(Orders(), Stock())
     with pytest.raises(
         rpcfw.RpcError, match=r"unknown service 'shop\.Tea'; available services: shop\.Orders, shop\.Stock"
@@ -72,7 +72,7 @@ async def test_asking_about_a_service_that_is_not_there_names_those_that_are(pla
     assert caught.value.code is rpcfw.Code.NOT_FOUND
 
 
-async def test_what_is_set_must_be_a_service_and_a_status_of_its_own() -> None:
+async def test_setting_health_requires_a_known_service_and_a_valid_status() -> None:
     health = Health(["shop.Orders"])
     with pytest.raises(
         KeyError, match=r"unknown service 'shop\.Tea' on this server; available services: shop\.Orders"
@@ -83,7 +83,7 @@ async def test_what_is_set_must_be_a_service_and_a_status_of_its_own() -> None:
     assert health.unhealthy() == []
 
 
-async def test_a_watch_says_how_it_is_and_each_change_once(place: Harness) -> None:
+async def test_a_watch_reports_the_current_status_and_each_change_once(place: Harness) -> None:
     server = await place.serve(Orders(), Stock())
     watch, seen = await watching(place.connect(server).stub(Health), "shop.Orders")
     server.health.set("shop.Stock", Status.NOT_SERVING)  # not about this one
@@ -95,7 +95,7 @@ async def test_a_watch_says_how_it_is_and_each_change_once(place: Harness) -> No
     await contextlib.aclosing(watch).__aexit__(None, None, None)  # type: ignore[type-var]  # a generator
 
 
-async def test_a_watch_of_an_unknown_service_says_so_and_goes_on(place: Harness) -> None:
+async def test_a_watch_reports_an_unknown_service_and_continues(place: Harness) -> None:
     server = await place.serve(Orders())
     watch, seen = await watching(place.connect(server).stub(Health), "shop.Tea")
     assert seen == [Status.SERVICE_UNKNOWN]
@@ -117,7 +117,7 @@ async def test_a_drain_ends_watches_and_does_not_wait_for_them() -> None:
     await place.close()
 
 
-async def test_more_watches_than_the_limit_are_refused_and_ended_ones_make_room() -> None:
+async def test_more_watches_than_the_limit_are_rejected_and_ended_ones_make_room() -> None:
     health = Health(["shop.Orders"])
     watches = [await watching(health, "") for _ in range(MAX_WATCHES)]
     with pytest.raises(rpcfw.RpcError, match=r"watch streams \(limit: 1,000\); poll with check") as caught:
@@ -130,7 +130,7 @@ async def test_more_watches_than_the_limit_are_refused_and_ended_ones_make_room(
         assert [status async for status in watch] == [Status.NOT_SERVING]
 
 
-async def test_a_watch_whose_reader_goes_away_is_over_at_the_server_too(place: Harness) -> None:
+async def test_an_abandoned_watch_ends_on_the_server(place: Harness) -> None:
     server = await place.serve(Orders())
     client = place.connect(server)
 
@@ -160,7 +160,7 @@ async def test_heartbeats_name_the_unhealthy_services(place: Harness) -> None:
     assert session.peer_load["unhealthy"] == ["shop.Stock"]
 
 
-async def test_a_server_lists_its_own_services_and_not_those_every_server_has(place: Harness) -> None:
+async def test_the_service_list_omits_built_in_services(place: Harness) -> None:
     server = await place.serve(Orders())
     assert [service.name for service in await services_of(place.connect(server))] == ["shop.Orders"]
 

@@ -40,7 +40,7 @@ async def ask(probes: Probes, path: str, method: str = "GET", **headers: str) ->
 
 
 @pytest.mark.both_loops
-async def test_a_server_that_serves_lives_and_is_ready(place: Harness) -> None:
+async def test_a_running_server_is_live_and_ready(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert await ask(probes, "/livez") == (200, "ok\n")
@@ -64,7 +64,7 @@ async def test_an_unhealthy_service_makes_it_unready_but_not_dead(place: Harness
         assert await ask(probes, "/readyz") == (200, "ok\n")
 
 
-async def test_before_it_listens_and_while_it_drains_it_lives_and_is_not_ready() -> None:
+async def test_a_starting_or_draining_server_is_live_but_not_ready() -> None:
     held, reached = asyncio.Event(), asyncio.Event()
 
     async def leave() -> None:
@@ -95,7 +95,7 @@ async def test_a_server_that_is_closed_at_once_is_not_ready_either(place: Harnes
         assert "[-]draining failed" in (await ask(probes, "/readyz"))[1]
 
 
-async def test_one_that_is_to_be_registered_is_not_ready_before_it_is() -> None:
+async def test_a_server_is_not_ready_until_it_is_registered() -> None:
     registry = MemoryRegistry(MemoryStore())
     server = rpcfw.serve(Orders(), listen=f"tcp://{ANYWHERE}", limits=QUIET)
     membership = register(server, registry)
@@ -110,7 +110,7 @@ async def test_one_that_is_to_be_registered_is_not_ready_before_it_is() -> None:
     await registry.close()
 
 
-async def test_a_loop_that_lags_does_not_live_and_the_reason_is_told(place: Harness) -> None:
+async def test_a_lagging_loop_fails_liveness_with_the_reason(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes, Probes(server, ANYWHERE, max_lag_s=None) as patient:
         for asked in (probes, patient):
@@ -124,14 +124,14 @@ async def test_a_loop_that_lags_does_not_live_and_the_reason_is_told(place: Harn
         assert (await ask(probes, "/livez"))[0] == 200
 
 
-async def test_a_blocked_loop_is_measured_while_the_probes_stand(place: Harness) -> None:
+async def test_loop_lag_is_measured_only_while_the_probes_run(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert probes._lag.measuring
     assert not probes._lag.measuring
 
 
-async def test_what_else_is_asked_is_refused_in_words(place: Harness) -> None:
+async def test_other_requests_are_rejected_with_an_explanation(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert await ask(probes, "/") == (404, "page not found; available pages: /livez, /healthz, /readyz\n")
@@ -139,7 +139,7 @@ async def test_what_else_is_asked_is_refused_in_words(place: Harness) -> None:
         assert await ask(probes, "/livez", "HEAD") == (200, "")
 
 
-async def test_a_request_that_is_too_large_is_refused(place: Harness) -> None:
+async def test_a_request_that_is_too_large_is_rejected(place: Harness) -> None:
     server = await place.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert (await ask(probes, f"/livez?{'x' * 9000}"))[0] == 414
@@ -209,7 +209,7 @@ async def test_a_taken_port_is_reported_with_the_fix(place: Harness) -> None:
 @pytest.mark.parametrize(
     "listen", ["8080", "http://127.0.0.1:8080", "127.0.0.1", "127.0.0.1:http", "", "x:1/y"]
 )
-async def test_what_is_no_host_and_port_is_refused(place: Harness, listen: str) -> None:
+async def test_an_invalid_address_is_rejected(place: Harness, listen: str) -> None:
     server = await place.serve(Orders())
     with pytest.raises(
         ValueError, match=r"is not a host and a port; use an address such as 127\.0\.0\.1:8080"
@@ -217,7 +217,7 @@ async def test_what_is_no_host_and_port_is_refused(place: Harness, listen: str) 
         Probes(server, listen)
 
 
-async def test_a_limit_of_no_lag_at_all_is_refused(place: Harness) -> None:
+async def test_a_limit_of_no_lag_at_all_is_rejected(place: Harness) -> None:
     server = await place.serve(Orders())
     with pytest.raises(ValueError, match="max_lag_s=0 must be more than 0 seconds"):
         Probes(server, ANYWHERE, max_lag_s=0)

@@ -80,7 +80,7 @@ async def test_one_refresh_serves_all_calls_that_wait():
 
 
 @virtual_time
-async def test_a_token_is_renewed_before_its_end_while_calls_go_on_with_the_old_one():
+async def test_a_token_is_renewed_before_it_expires_while_calls_use_the_old_one():
     dated()
     issuer, server = Issuer(), Server()
     send = BearerToken(issuer)(server)
@@ -96,7 +96,7 @@ async def test_a_token_is_renewed_before_its_end_while_calls_go_on_with_the_old_
 
 
 @virtual_time
-async def test_a_failed_refresh_is_tried_again_and_then_told_without_its_text(
+async def test_a_failed_refresh_is_retried_and_then_reported_without_its_text(
     caplog: pytest.LogCaptureFixture,
 ):
     dated()
@@ -185,7 +185,7 @@ async def test_a_token_file_is_read_in_any_unicode_encoding(tmp_path: Path, enco
 
 
 @virtual_time
-async def test_a_token_that_a_server_refuses_is_replaced_and_the_call_made_again_but_not_for_ever():
+async def test_a_rejected_token_is_replaced_and_the_call_is_retried_a_limited_number_of_times():
     dated()
     issuer, server = Issuer(), Server("1")
     send = BearerToken(issuer)(server)
@@ -202,7 +202,7 @@ async def test_a_token_that_a_server_refuses_is_replaced_and_the_call_made_again
 
 
 @virtual_time
-async def test_all_calls_whose_token_is_refused_at_once_are_made_again_with_the_next_one():
+async def test_concurrent_calls_with_a_rejected_token_are_all_retried_with_the_next_one():
     dated()
     issuer, server = Issuer(), Server("1")
     send = BearerToken(issuer)(server)
@@ -210,7 +210,7 @@ async def test_all_calls_whose_token_is_refused_at_once_are_made_again_with_the_
     assert issuer.count == 2
 
 
-async def test_a_stream_that_is_refused_has_the_next_one_get_another_token():
+async def test_a_rejected_stream_makes_the_next_stream_use_a_new_token():
     issued = iter(["token-that-was-revoked", ADA])
     async with served(static_login(), lambda: next(issued)) as stub:
         with pytest.raises(rpcfw.RpcError, match="invalid credentials"):
@@ -233,7 +233,7 @@ async def test_a_function_may_get_its_token_by_the_client_that_needs_it():
 
 
 @virtual_time
-async def test_a_json_web_token_says_itself_when_it_ends():
+async def test_the_lifetime_of_a_jwt_comes_from_its_expiry_claim():
     dated()
     made = []
 
@@ -254,7 +254,7 @@ async def test_a_call_keeps_an_authorization_of_its_own_and_other_metadata():
     assert await send(call().with_metadata({"trace": "7"})) == ADA
 
 
-async def test_a_token_in_a_file_is_read_again_when_a_server_refuses_the_old_one(tmp_path: Path):
+async def test_a_token_in_a_file_is_read_again_when_a_server_rejects_the_old_one(tmp_path: Path):
     path, server = tmp_path / "token", Server()
     path.write_text("old\n")
     send = BearerToken(path)(server)
@@ -265,7 +265,7 @@ async def test_a_token_in_a_file_is_read_again_when_a_server_refuses_the_old_one
     assert server.seen == ["old", "old", "old", "renewed"]
 
 
-async def test_a_missing_file_of_a_token_is_told(tmp_path: Path):
+async def test_a_missing_token_file_is_reported(tmp_path: Path):
     with pytest.raises(
         rpcfw.RpcError, match=r"no bearer token is available: cannot read .*none: No such file"
     ):
@@ -273,7 +273,7 @@ async def test_a_missing_file_of_a_token_is_told(tmp_path: Path):
 
 
 @pytest.mark.parametrize("token", ["", "two\nlines"])
-def test_what_is_no_token_is_refused_without_being_shown(token: str):
+def test_an_invalid_token_is_rejected_without_being_shown(token: str):
     with pytest.raises(ValueError, match="single, non-empty line of text") as caught:
         BearerToken(token)
     assert "lines" not in str(caught.value)
@@ -297,7 +297,7 @@ async def test_a_plain_function_runs_in_a_thread_for_a_blocking_client_too():
         assert await asyncio.to_thread(work) == "bob"
 
 
-async def test_a_login_on_the_side_of_a_client_is_told(caplog: pytest.LogCaptureFixture):
+async def test_login_is_rejected_as_client_middleware(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.ERROR)
     with pytest.raises(rpcfw.RpcError, match=r"to authenticate a client, use middleware=\[BearerToken"):
         await Login(lambda call: None)(Server())(call())

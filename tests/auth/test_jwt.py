@@ -112,7 +112,7 @@ ED = ed25519.Ed25519PrivateKey.generate()
 
 
 @pytest.mark.parametrize("case", WRONG)
-async def test_a_token_is_refused_that_is(case: str):
+async def test_an_invalid_token_is_rejected(case: str):
     make, told = WRONG[case]
     tokens = JwtTokens(pem(OURS), algorithms=["ES256"], **RULES)
     assert told in await reason(tokens, make())
@@ -122,7 +122,7 @@ def encoded(*parts: bytes) -> str:
     return ".".join(base64.urlsafe_b64encode(part).decode().rstrip("=") for part in parts)
 
 
-async def test_what_looks_like_a_token_and_is_none_is_refused():
+async def test_a_malformed_token_is_rejected():
     tokens = JwtTokens(SECRET, algorithms=["HS256"], **RULES)
     headers = [
         b"[]",
@@ -153,7 +153,7 @@ def test_an_algorithm_that_checks_nothing_cannot_be_chosen(algorithms: list[str]
 @pytest.mark.parametrize(
     ("keys", "algorithm"), [("short", "HS256"), ("jwks.json", "ES256"), (pem(OURS), "HS256")]
 )
-def test_a_key_that_fits_no_algorithm_is_refused_without_being_shown(keys: str, algorithm: str):
+def test_a_key_that_fits_no_algorithm_is_rejected_without_being_shown(keys: str, algorithm: str):
     with pytest.raises(ValueError, match=r"no usable key for|is \d+ bytes long") as caught:
         JwtTokens(keys, algorithms=[algorithm], **RULES)
     assert keys not in str(caught.value)
@@ -173,7 +173,7 @@ async def test_keys_in_a_file_are_rotated_by_their_ids(tmp_path: Path):
     assert "not signed with a key" in await reason(tokens, old)  # though it was known
 
 
-async def test_a_function_is_asked_for_keys_at_first_and_for_a_key_that_is_new():
+async def test_a_key_function_is_called_at_first_use_and_for_an_unknown_key():
     loop: Any = asyncio.get_running_loop()
     keys, asked = [jwk(OURS, "1")], []
 
@@ -192,7 +192,7 @@ async def test_a_function_is_asked_for_keys_at_first_and_for_a_key_that_is_new()
     assert len(asked) == 2
 
 
-async def test_a_known_token_ends_in_time():
+async def test_a_cached_token_expires_on_time():
     loop: Any = asyncio.get_running_loop()
     tokens = JwtTokens(pem(OURS), algorithms=["ES256"], **RULES)
     token = signed()

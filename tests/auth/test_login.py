@@ -42,14 +42,14 @@ async def outcome(call: Any) -> Any:
 REFUSED = ("UNAUTHENTICATED", False)
 
 
-async def test_a_method_without_a_rule_wants_a_login_and_a_public_one_does_not():
+async def test_a_method_without_a_rule_requires_authentication_and_a_public_one_does_not():
     async with served(static_login()) as stranger, served(static_login(), BOB) as bob:
         assert await outcome(stranger.get()) == REFUSED
         assert await stranger.opening_hours() == ""
         assert (await bob.get(), await bob.opening_hours()) == ("bob", "bob")
 
 
-async def test_a_role_that_is_lacking_is_told_to_who_is_logged_in():
+async def test_a_missing_role_is_reported_to_an_authenticated_caller():
     async with served(static_login(), ADA) as ada, served(static_login(), BOB) as bob:
         assert await ada.refund() == "ada"
         with pytest.raises(
@@ -77,7 +77,7 @@ async def test_streams_and_one_way_calls_are_checked_before_their_handler_runs()
         assert shop.ran == ["watch", "upload", "by bob", "get"]
 
 
-async def test_the_servers_own_services_want_a_login_unless_they_are_opened():
+async def test_built_in_services_require_authentication_unless_made_public():
     async with (
         rpcfw.serve(Orders(), middleware=[static_login(rules={Health: public})]) as server,
         rpcfw.connect(server.endpoint) as client,
@@ -86,7 +86,7 @@ async def test_the_servers_own_services_want_a_login_unless_they_are_opened():
         assert await outcome(client.stub(Reflection).list()) == REFUSED
 
 
-async def test_a_refusal_says_neither_the_token_nor_what_the_server_has(caplog: pytest.LogCaptureFixture):
+async def test_a_rejection_reveals_neither_the_token_nor_the_service_name(caplog: pytest.LogCaptureFixture):
     caplog.set_level(logging.DEBUG)
     async with served(static_login(), "token-of-nobody-1") as stranger:
         with pytest.raises(rpcfw.RpcError) as caught:
@@ -126,7 +126,7 @@ async def test_a_datagram_is_checked_like_any_other_call():
     assert shop.ran == ["by bob"]
 
 
-async def test_wrong_credentials_are_refused_even_beside_right_ones():
+async def test_wrong_credentials_are_rejected_even_beside_right_ones():
     def everybody(call: rpcfw.Call) -> rpcfw.Principal:
         return rpcfw.Principal("anybody")
 
@@ -147,7 +147,7 @@ def test_a_server_whose_methods_have_rules_does_not_start_without_a_login():
         rpcfw.serve(Orders())
 
 
-async def test_a_login_for_some_methods_is_none_for_the_others():
+async def test_a_login_scoped_to_some_methods_does_not_cover_the_others():
     for methods in (["refund", "opening_hours"], []):
         rpcfw.serve(Orders(), middleware=[only_for(Orders, static_login(), methods=methods)])
     with pytest.raises(rpcfw.InterfaceError, match=r"shop.Orders/opening_hours has the marker"):
@@ -155,7 +155,7 @@ async def test_a_login_for_some_methods_is_none_for_the_others():
 
 
 @pytest.mark.parametrize("owner", ["deployer", {"name": "deployer", "roles": []}])
-def test_tokens_without_a_principal_are_refused_where_they_are_given(owner: Any):
+def test_tokens_without_a_principal_are_rejected_where_they_are_given(owner: Any):
     with pytest.raises(
         TypeError, match=f"each value in tokens must be a Principal, got {type(owner).__name__}"
     ) as caught:
@@ -163,7 +163,7 @@ def test_tokens_without_a_principal_are_refused_where_they_are_given(owner: Any)
     assert ADA not in str(caught.value)
 
 
-def test_a_login_that_knows_nobody_is_refused():
+def test_a_login_without_authenticators_is_rejected():
     with pytest.raises(TypeError, match=r"Login\(\) requires at least one authenticator"):
         Login()
 
@@ -207,7 +207,7 @@ async def test_a_service_calls_another_on_behalf_of_its_user_where_it_is_trusted
     assert await asked_by_ada(None, "front-secret") == ("PERMISSION_DENIED", True)
 
 
-async def test_a_website_says_for_which_user_it_calls():
+async def test_a_web_application_can_call_on_behalf_of_a_user():
     ada = rpcfw.Principal("ada", {"admin"})
     login = Login(SERVICES, delegates="gateway")
     async with (
@@ -222,12 +222,12 @@ async def test_a_website_says_for_which_user_it_calls():
     "stated",
     ["null", '{"name": "x"}', '{"name": "x", "roles": "admin"}', '{"name": 7, "roles": []}', "[" * 9000],
 )
-async def test_what_names_no_user_is_refused_from_a_trusted_service_too(stated: str):
+async def test_an_invalid_forwarded_user_is_rejected_even_from_a_trusted_service(stated: str):
     async with served(Login(SERVICES, delegates="gateway"), "front-secret") as front:
         assert await outcome(rpcfw.with_options(front, metadata={"on-behalf-of": stated}).get()) == REFUSED
 
 
-async def test_the_token_of_a_user_may_be_passed_along_and_the_services_own_goes_with_the_rest():
+async def test_a_users_token_can_be_forwarded_while_other_calls_use_the_services_token():
     passing = [Propagate("authorization"), BearerToken(BOB)]
     async with (
         rpcfw.serve(Store(), middleware=[static_login()]) as inner,
@@ -239,7 +239,7 @@ async def test_the_token_of_a_user_may_be_passed_along_and_the_services_own_goes
         assert (await to_inner.stub(Store).who())[0] == "bob"
 
 
-async def test_tokens_in_a_file_count_from_when_it_changes(tmp_path: Path):
+async def test_changes_to_a_token_file_take_effect(tmp_path: Path):
     path = tmp_path / "tokens.json"
     path.write_text(json.dumps({ADA: {"name": "ada"}}))
     tokens = StaticTokens.of_file(path)
@@ -260,7 +260,9 @@ async def test_tokens_in_a_file_count_from_when_it_changes(tmp_path: Path):
         ('{"hunter2": {"name": "a"}, "hunter2": {"name": "b"}}', "duplicate token"),
     ],
 )
-def test_a_file_of_tokens_that_cannot_be_used_is_told_without_its_text(tmp_path: Path, text: str, told: str):
+def test_a_file_of_tokens_that_cannot_be_used_is_reported_without_its_text(
+    tmp_path: Path, text: str, told: str
+):
     path = tmp_path / "tokens.json"
     path.write_text(text)
     with pytest.raises(ValueError, match=told) as caught:
@@ -287,7 +289,7 @@ def certificate(**names: Any) -> dict[str, Any]:
         ({}, None, None),
     ],
 )
-def test_a_certificate_names_who_showed_it(shown: dict[str, Any], name: str | None, roles: Any):
+def test_a_certificate_identifies_its_caller(shown: dict[str, Any], name: str | None, roles: Any):
     class Exchange:
         certificate = globals()["certificate"](**shown)
 

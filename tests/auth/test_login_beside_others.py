@@ -33,7 +33,7 @@ def with_key(client: rpcfw.Client, key: str) -> Cards:
     return rpcfw.with_options(client.stub(Cards), metadata={":key": key})
 
 
-async def test_a_remembered_result_is_only_for_the_user_who_made_the_call():
+async def test_a_cached_result_is_only_replayed_to_the_user_who_made_the_call():
     cards = Cards()
     async with (
         rpcfw.serve(cards, middleware=[static_login(), IdempotencyCache()]) as server,
@@ -45,7 +45,7 @@ async def test_a_remembered_result_is_only_for_the_user_who_made_the_call():
     assert cards.runs == 2
 
 
-def test_a_server_does_not_remember_results_before_it_asks_who_calls():
+def test_the_idempotency_cache_must_follow_authentication():
     for middleware in (
         [IdempotencyCache(), static_login()],
         [IdempotencyCache(), only_for(Cards, static_login())],
@@ -57,7 +57,7 @@ def test_a_server_does_not_remember_results_before_it_asks_who_calls():
             rpcfw.serve(Cards(), middleware=middleware)
 
 
-async def test_a_handler_that_ran_and_failed_is_not_told_as_one_that_never_ran_when_asked_again():
+async def test_a_replayed_handler_failure_is_not_reported_as_unexecuted():
     cards = Cards()
     async with (
         rpcfw.serve(cards, middleware=[static_login(), IdempotencyCache()]) as server,
@@ -116,7 +116,7 @@ async def direct(login: Login) -> Any:
         yield protocol, refusals.told
 
 
-async def test_observers_hear_the_code_that_the_caller_of_a_refused_request_is_told():
+async def test_observers_and_the_caller_see_the_same_code_for_a_rejected_request():
     async with direct(static_login()) as (protocol, heard):
         for metadata, code in (
             ({}, "UNAUTHENTICATED"),
@@ -127,7 +127,7 @@ async def test_observers_hear_the_code_that_the_caller_of_a_refused_request_is_t
             assert heard == []
 
 
-async def test_a_refused_request_is_answered_when_the_check_of_its_caller_is_cancelled():
+async def test_a_rejected_request_is_answered_when_the_check_of_its_caller_is_cancelled():
     asked = asyncio.Event()
 
     async def forever(token: str) -> rpcfw.auth.Principal:

@@ -73,13 +73,13 @@ CALLS: dict[str, Callable[[rpcfw.Client], Any]] = {
 
 
 @pytest.mark.parametrize("name", CALLS)
-async def test_what_a_framework_asks_works_with_a_token_and_not_without(name: str):
+async def test_built_in_requests_succeed_only_with_a_token(name: str):
     async with stock(BearerToken(BOB)) as (server, client), rpcfw.connect(server.endpoint) as stranger:
         assert [await code_of(CALLS[name](who)) for who in (client, stranger)] == ["OK", "UNAUTHENTICATED"]
 
 
 @virtual_time
-async def test_a_change_is_named_to_who_may_know_it_though_a_stranger_on_the_same_connection_came_first():
+async def test_an_interface_change_is_reported_to_an_authorized_caller_after_an_anonymous_one_on_the_connection():
     links = default_transports()
     async with (
         rpcfw.serve(Now(), listen="mem://a", transports=links, middleware=[static_login()]) as server,

@@ -26,13 +26,13 @@ def as_ada(handler: rpcfw.Handler) -> rpcfw.Handler:
     return handle
 
 
-async def test_a_handler_sees_whom_a_middleware_has_found():
+async def test_a_handler_sees_the_principal_set_by_middleware():
     async with rpcfw.serve(Names(), middleware=[as_ada]) as server, rpcfw.connect(server.endpoint) as client:
         names: Any = client.stub(Names)
         assert [await names.on_the_loop(), await names.in_a_thread()] == ["ada", "ada"]
 
 
-async def test_without_a_login_there_is_nobody():
+async def test_there_is_no_principal_without_authentication():
     async with rpcfw.serve(Names()) as server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(Names).on_the_loop() == ""
 
@@ -43,6 +43,6 @@ def test_a_principal_without_a_name_counts_as_none():
     assert rpcfw.Principal("ada").expires_at == math.inf
 
 
-def test_one_role_given_as_text_is_refused_since_it_would_be_its_letters():
+def test_a_single_string_is_rejected_as_a_collection_of_roles():
     with pytest.raises(TypeError, match=r"use roles=\{'admin'\}"):
         rpcfw.Principal("ada", "admin")

@@ -44,7 +44,7 @@ class Texts:
     async def knock(self, number: Any) -> int: ...  # type: ignore[empty-body]
 
 
-async def test_only_who_may_call_a_method_learns_why_a_call_does_not_fit():
+async def test_only_authorized_callers_see_validation_errors():
     async with (
         rpcfw.serve(Doors(), middleware=[static_login()]) as server,
         rpcfw.connect(server.endpoint) as client,
@@ -65,7 +65,7 @@ class Context(ServerContext, eq=False):
         self.answer.set_result((error, refused))
 
 
-async def test_a_stranger_does_not_learn_whether_there_is_a_method():
+async def test_an_anonymous_caller_cannot_discover_whether_a_method_exists():
     async def nobody(call: rpcfw.Call) -> None:
         raise refused("log in")
 

@@ -13,7 +13,7 @@ from tests.balancer.nodes import PLAIN, Clock, FakeNode, fleet, tally
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_random_shares_are_those_of_the_weights_within_chance(seed: int) -> None:
+def test_random_shares_approximate_the_weights(seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     balancer = WeightedRandom(rng=random.Random(seed))
@@ -50,7 +50,7 @@ class _Fixed(random.Random):
 @pytest.mark.parametrize(
     ("drawn", "expected"), [(0.0, "b"), (0.24, "b"), (0.25, "d"), (math.nextafter(1.0, 0.0), "d")]
 )
-def test_the_ends_of_the_range_fall_to_nodes_with_a_weight(drawn: float, expected: str) -> None:
+def test_extreme_random_values_select_nodes_with_a_positive_weight(drawn: float, expected: str) -> None:
     balancer = WeightedRandom(rng=_Fixed(drawn))
     assert balancer.pick(fleet(0, 1, 0, 3, 0), PLAIN).endpoint.host == expected
 
@@ -73,7 +73,7 @@ def test_least_in_flight_never_picks_a_busier_node(seed: int) -> None:
                 node.in_flight -= 1
 
 
-def test_an_idle_fleet_is_used_as_its_weights_say() -> None:
+def test_an_idle_fleet_is_used_in_proportion_to_its_weights() -> None:
     counts = tally(LeastInFlight(rng=random.Random(1)), fleet(300, 100, 100), 10_000)
     assert counts["a"] == pytest.approx(6_000, abs=250)
     assert counts["b"] == pytest.approx(2_000, abs=200)
@@ -139,7 +139,7 @@ def test_a_node_that_only_fails_does_not_have_the_shortest_response() -> None:
     assert tally(balancer, nodes, 100) == {"c": 100}
 
 
-def test_least_loaded_heeds_what_servers_say_of_all_their_clients() -> None:
+def test_least_loaded_uses_the_load_that_servers_report() -> None:
     balancer, nodes = LeastLoaded(rng=random.Random(1)), fleet(100, 100)
     nodes[0].reported = {"running": 40, "lag_s": 0.0}
     nodes[1].reported = {"running": 2, "lag_s": 0.0}
@@ -173,12 +173,12 @@ def test_clients_that_read_the_same_heartbeat_do_not_all_go_to_one_server() -> N
 
 
 @pytest.mark.parametrize("told", [{"running": -50.0}, {"running": math.nan}, {"lag_s": -9.0, "running": 3.0}])
-def test_nonsense_in_a_heartbeat_attracts_no_calls(told: dict[str, float]) -> None:
+def test_invalid_heartbeat_values_attract_no_calls(told: dict[str, float]) -> None:
     balancer, nodes = LeastLoaded(rng=random.Random(1)), fleet(100, 100)
     nodes[0].reported, nodes[1].reported = told, {"running": 3.0, "lag_s": 0.0}
     assert tally(balancer, nodes, 100) == {"b": 100}
 
 
-def test_an_impossible_lag_is_refused() -> None:
+def test_an_impossible_lag_is_rejected() -> None:
     with pytest.raises(ValueError, match="lag_s must be a positive number, got 0"):
         LeastLoaded(lag_s=0)

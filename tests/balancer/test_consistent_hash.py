@@ -40,7 +40,7 @@ def test_a_node_that_joins_takes_its_share_of_keys_and_no_other_moves(count: int
     assert 0.5 / (count + 1) <= len(moved) / len(KEYS) <= 1.5 / (count + 1)
 
 
-def test_a_node_that_goes_gives_up_its_keys_and_no_other_moves() -> None:
+def test_removing_a_node_moves_only_its_keys() -> None:
     nodes = many(10)
     before, after = places(nodes), places(nodes[:4] + nodes[5:])
     assert all(old is new for old, new in zip(before, after, strict=True) if old is not nodes[4])
@@ -80,7 +80,7 @@ def test_the_order_of_the_nodes_does_not_matter() -> None:
     assert places(nodes) == places(shuffled)
 
 
-def test_places_are_the_same_in_every_process() -> None:
+def test_key_placement_is_the_same_in_every_process() -> None:
     """Written down once: a change of these would move every key of every user."""
     nodes = many(10)
     assert " ".join(repr(node) for node in places(nodes)[:12]) == GOLDEN
@@ -110,7 +110,7 @@ def reference(nodes: list[FakeNode], key: str) -> FakeNode:
     st.lists(st.integers(1, 400), min_size=1, max_size=40), st.booleans(), st.lists(st.text(), max_size=20)
 )
 @pytest.mark.slow
-def test_all_lanes_at_once_give_what_one_after_the_other_does(
+def test_hashing_all_lanes_at_once_matches_sequential_hashing(
     weights: list[int], equal: bool, keys: list[str]
 ) -> None:
     nodes = [FakeNode(f"n{index}", 100 if equal else weight) for index, weight in enumerate(weights)]
@@ -139,7 +139,7 @@ def test_the_bound_follows_present_weights() -> None:
         assert picked.in_flight <= math.ceil(1.25 * number * picked.weight / 320)
 
 
-def test_few_calls_in_progress_do_not_drive_a_key_away() -> None:
+def test_light_load_does_not_move_a_key() -> None:
     nodes, balancer = many(10), new()
     home = balancer.pick(nodes, keyed("cold"))
     assert isinstance(home, FakeNode)
@@ -151,7 +151,7 @@ def test_few_calls_in_progress_do_not_drive_a_key_away() -> None:
     assert all(balancer.pick(nodes, keyed("cold")) is second for _ in range(10))
 
 
-def test_an_overloaded_node_costs_only_its_own_keys_their_place() -> None:
+def test_an_overloaded_node_displaces_only_its_own_keys() -> None:
     nodes, balancer = many(10), new()
     before = [balancer.pick(nodes, call) for call in KEYS[:1000]]
     nodes[3].in_flight = 100
@@ -177,7 +177,7 @@ def test_a_call_without_a_key_goes_to_the_less_busy_of_two() -> None:
     assert all(80 <= node.in_flight <= 120 for node in nodes)
 
 
-def test_a_bound_below_one_and_a_key_that_is_none_are_refused() -> None:
+def test_a_bound_below_one_and_an_invalid_key_are_rejected() -> None:
     with pytest.raises(ValueError, match=r"bound must be at least 1, got 0\.5"):
         ConsistentHash(by_argument("user"), bound=0.5)
     with pytest.raises(TypeError, match="must be a function that takes a call"):
@@ -214,13 +214,13 @@ def test_the_caller_is_the_peer_of_the_call_being_served_without_its_port() -> N
     assert pick("a local peer") in nodes
 
 
-def test_forwarded_addresses_are_not_believed_when_so_asked() -> None:
+def test_forwarded_addresses_can_be_ignored() -> None:
     nodes, balancer = many(50), IpHash(forwarded=None, own="me", rng=random.Random(1))
     home = balancer.pick(nodes, PLAIN)
     assert balancer.pick(nodes, plain({"x-forwarded-for": "10.0.0.1"})) is home
 
 
-def test_where_nothing_is_served_the_caller_is_the_client_itself() -> None:
+def test_outside_a_handler_the_caller_is_the_client_itself() -> None:
     nodes = many(50)
     homes = {IpHash(rng=random.Random(seed)).pick(nodes, PLAIN) for seed in range(40)}
     assert len(homes) > 15

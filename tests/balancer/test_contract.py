@@ -79,7 +79,7 @@ def test_one_of_the_nodes_is_picked_while_they_come_and_go(make: Make) -> None:
     assert alike < 9_000  # not always the first
 
 
-def test_another_sequence_for_a_moment_does_no_harm(make: Make) -> None:
+def test_a_temporary_change_of_the_node_list_is_harmless(make: Make) -> None:
     """As when a call is retried elsewhere, or a router splits the nodes."""
     clock = Clock()
     balancer, nodes = make(random.Random(SEED), clock), many(5)
@@ -104,7 +104,7 @@ def test_a_node_of_weight_0_gets_no_calls(make: Make) -> None:
         live(picked, rng, clock.now)
 
 
-def test_a_weight_that_falls_to_0_is_heeded_though_the_sequence_stays(make: Make) -> None:
+def test_a_weight_that_falls_to_0_applies_without_a_new_node_list(make: Make) -> None:
     rng, clock = random.Random(SEED), Clock()
     balancer, nodes = make(random.Random(SEED), clock), fleet(100, 100, 100)
     for number in range(1_000):
@@ -117,7 +117,7 @@ def test_a_weight_that_falls_to_0_is_heeded_though_the_sequence_stays(make: Make
         live(picked, rng, clock.now)
 
 
-def test_when_all_weights_are_0_they_say_nothing(make: Make) -> None:
+def test_weights_are_ignored_if_all_are_0(make: Make) -> None:
     balancer, nodes = make(random.Random(SEED), Clock()), fleet(0, 0, 0)
     picked = {balancer.pick(nodes, keyed(str(number))) for number in range(300)}
     assert picked <= set(nodes)
@@ -127,7 +127,7 @@ def test_when_all_weights_are_0_they_say_nothing(make: Make) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.usefixtures("small_heap")
-def test_nodes_that_are_gone_are_let_go(make: Make) -> None:
+def test_removed_nodes_are_freed(make: Make) -> None:
     clock = Clock()
     balancer, nodes = make(random.Random(SEED), clock), many(6)
     gone = weakref.ref(nodes[0])
@@ -143,7 +143,7 @@ def test_nodes_that_are_gone_are_let_go(make: Make) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.usefixtures("small_heap")
-def test_what_is_remembered_is_bounded_while_nodes_change_at_each_call(make: Make) -> None:
+def test_balancer_state_is_bounded_while_nodes_change_at_each_call(make: Make) -> None:
     clock = Clock()
     balancer, seen = make(random.Random(SEED), clock), weakref.WeakSet[FakeNode]()
     for number in range(5_000):

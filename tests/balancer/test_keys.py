@@ -57,7 +57,7 @@ def test_a_value_has_the_same_key_in_every_process(value: object, expected: byte
     assert by_argument("two")(pair("", value)) == expected
 
 
-def test_several_arguments_are_told_apart() -> None:
+def test_several_arguments_are_distinguished() -> None:
     key = by_argument("one", "two")
     assert key(pair("ab", "c")) != key(pair("a", "bc"))
     assert key(pair("ab", "c")) == key(pair("ab", "c"))
@@ -69,7 +69,7 @@ def test_a_call_that_lacks_the_argument_has_no_key() -> None:
     assert by_argument("two")(pair("a", None)) is None
 
 
-def test_a_value_that_cannot_be_a_key_is_told() -> None:
+def test_a_value_that_cannot_be_a_key_is_reported() -> None:
     with pytest.raises(TypeError, match="as a routing key because it is not JSON serializable"):
         by_argument("two")(pair("a", asyncio.Lock()))
 
@@ -80,7 +80,7 @@ def test_the_key_is_the_metadata_of_that_name() -> None:
     assert by_metadata("tenant")(PLAIN) is None
 
 
-def test_names_that_no_call_can_have_are_refused() -> None:
+def test_names_that_no_call_can_have_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least one argument"):
         by_argument()
     with pytest.raises(ValueError, match=r"must be a non-empty lowercase string, got 'Tenant'"):

@@ -35,7 +35,7 @@ MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] 
 
 
 @pytest.mark.parametrize(("make", "given", "named", "words"), MISTAKES, ids=[case[-1] for case in MISTAKES])
-def test_a_mistake_is_told_where_it_is_made_with_the_value_and_the_mend(
+def test_an_invalid_argument_is_reported_with_its_value_and_the_fix(
     make: Callable[..., Any], given: tuple[Any, ...], named: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(TypeError, match=re.escape(words)):

@@ -48,7 +48,7 @@ def test_calls_in_progress_outweigh_latency() -> None:
     assert tally(balancer, nodes, 100) == {"b": 100}
 
 
-def test_twice_the_weight_bears_twice_the_latency() -> None:
+def test_twice_the_weight_offsets_twice_the_latency() -> None:
     nodes = seen(clock := Clock(), 0.015, 0.01)
     balancer = new(clock)
     nodes[0].weight = 200
@@ -80,7 +80,7 @@ def test_a_node_that_answers_nothing_is_tried_once_in_three_seconds() -> None:
     assert 9 <= picks <= 15
 
 
-def test_a_node_is_left_out_for_ever_when_so_asked() -> None:
+def test_forced_picks_of_an_unused_node_can_be_disabled() -> None:
     nodes = seen(clock := Clock(), 0.01, 0.1)
     balancer = PowerOfTwo(rng=random.Random(1), clock=clock, force_s=1e9)
     tally(balancer, nodes, 100)
@@ -156,13 +156,13 @@ def test_a_rare_failure_costs_a_node_little() -> None:
 
 
 @pytest.mark.parametrize("force_s", [0.0, -1.0, float("nan")])
-def test_a_time_to_force_that_cannot_be_is_refused(force_s: float) -> None:
+def test_an_invalid_forced_pick_interval_is_rejected(force_s: float) -> None:
     with pytest.raises(ValueError, match=r"force_s must be a positive number, got .+"):
         PowerOfTwo(force_s=force_s)
 
 
 @pytest.mark.parametrize("count", [2, 3, 16, 17, 40])
-def test_equals_are_picked_alike(count: int) -> None:
+def test_equal_nodes_are_picked_equally_often(count: int) -> None:
     nodes = seen(clock := Clock(), *[0.01] * count)
     picked = tally(new(clock), nodes, 2_000 * count)
     assert len(picked) == count
@@ -187,7 +187,7 @@ def test_services_called_in_turn_and_changing_nodes_do_not_mix() -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("rhythm", [5, 10, 52])
-def test_calls_with_a_rhythm_meet_all_nodes_alike(rhythm: int) -> None:
+def test_periodic_calls_reach_all_nodes_equally(rhythm: int) -> None:
     """Every so many calls a heavy one: an order of picks that came again would give it to the same nodes for ever."""
     clock = Clock()
     nodes = seen(clock, *[0.001] * 5)
@@ -203,7 +203,7 @@ def test_calls_with_a_rhythm_meet_all_nodes_alike(rhythm: int) -> None:
     assert all(300 < times < 500 for times in heavy.values()), heavy
 
 
-def test_what_is_left_for_one_call_takes_the_place_of_nothing() -> None:
+def test_a_node_list_filtered_for_one_call_evicts_no_cached_state() -> None:
     clock = Clock()
     balancer, nodes = new(clock), seen(clock, *[0.01] * 5)
     tally(balancer, nodes, 200)

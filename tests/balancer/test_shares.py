@@ -55,7 +55,7 @@ def assert_alike(answers: Counter[str], healthy: int) -> None:
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("policy", [name for name in POLICIES if name not in UNEVEN])
 @pytest.mark.parametrize(("count", "refusing"), [(3, 1), (4, 1), (4, 2), (5, 1), (7, 3)])
-def test_healthy_nodes_share_the_calls_that_others_refuse(policy: str, count: int, refusing: int) -> None:
+def test_healthy_nodes_share_the_calls_that_others_reject(policy: str, count: int, refusing: int) -> None:
     nodes = many(count)
     answers = answered(POLICIES[policy], nodes, refusing, lambda number: nodes)
     assert_alike(answers, count - refusing)
@@ -68,7 +68,7 @@ def test_nodes_have_equal_turns_while_a_router_leaves_only_some_of_them_for_ever
     assert_alike(answers, 5)
 
 
-def test_nodes_have_equal_turns_while_refusals_and_a_router_come_together() -> None:
+def test_nodes_have_equal_turns_while_rejections_and_a_router_come_together() -> None:
     nodes = many(6)
     some = [nodes[0], nodes[1], nodes[3], nodes[4]]
     answers = answered(IN_TURN["RoundRobin"], nodes, 1, lambda number: some if number % 3 == 0 else nodes)

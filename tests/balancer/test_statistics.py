@@ -56,7 +56,7 @@ def test_the_window_holds_the_last_thirty_seconds() -> None:
 
 
 @pytest.mark.parametrize("now", [0.0, 1.0, 20.0, 1000.0])
-def test_what_was_forgotten_does_not_come_back(now: float) -> None:
+def test_expired_samples_do_not_return(now: float) -> None:
     """A loop's clock may have just begun."""
     statistics = Statistics()
     statistics.succeeded(now, 0.2)

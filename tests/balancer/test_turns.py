@@ -30,13 +30,13 @@ def test_round_robin_takes_each_in_turn() -> None:
     assert names(balancer.pick(nodes, PLAIN) for _ in range(7)) == "a b c a b c a"
 
 
-def test_round_robin_passes_over_those_out_of_reach() -> None:
+def test_round_robin_skips_unreachable_nodes() -> None:
     balancer, nodes = RoundRobin(), fleet(100, 100, 100)
     nodes[1].available = False
     assert names(balancer.pick(nodes, PLAIN) for _ in range(4)) == "a c a c"
 
 
-def test_round_robin_goes_on_in_turn_when_all_are_out_of_reach() -> None:
+def test_round_robin_keeps_rotating_if_all_nodes_are_unreachable() -> None:
     balancer, nodes = RoundRobin(), fleet(100, 100)
     for node in nodes:
         node.available = False

@@ -20,25 +20,25 @@ def test_machine_of_half_the_speed_changes_nothing() -> None:
     assert not change.slower
 
 
-def test_slower_by_more_than_the_rounds_are_apart_is_named() -> None:
+def test_a_slowdown_beyond_the_spread_of_the_rounds_is_reported() -> None:
     (change,) = changes(run([80, 81, 80]), run([70, 70, 71]))
     assert change.slower
     assert f"{RPCFW}: get order, 64 in flight" in table([change]).text()
     assert "SLOWER" in table([change]).text()
 
 
-def test_slower_by_less_than_the_rounds_are_apart_is_not() -> None:
+def test_a_slowdown_within_the_spread_of_the_rounds_is_ignored() -> None:
     (change,) = changes(run([60, 80, 100]), run([60, 70, 80]))
     assert not change.slower
     assert "0 slower" in table([change]).text()
 
 
-def test_small_change_of_a_still_machine_is_not_named() -> None:
+def test_a_small_change_on_a_quiet_machine_is_ignored() -> None:
     (change,) = changes(run([100, 100, 100]), run([97, 97, 97]))
     assert not change.slower
 
 
-def test_single_round_tells_large_changes_alone() -> None:
+def test_a_single_round_reports_only_large_changes() -> None:
     (small,) = changes(run([100], [100]), run([80], [100]))
     (large,) = changes(run([100], [100]), run([60], [100]))
     assert (small.slower, large.slower) == (False, True)
@@ -51,7 +51,7 @@ def test_longer_latency_is_slower_and_shorter_is_faster() -> None:
     assert faster.faster
 
 
-def test_peers_and_limits_are_not_compared_nor_what_one_run_lacks() -> None:
+def test_peers_limits_and_missing_results_are_not_compared() -> None:
     old = made_up({(CALL, 64, "grpc.aio"): [50], (CALL, 64, AWAITED): [100]})
     new = made_up({(CALL, 64, "grpc.aio"): [10], (CALL, 64, AWAITED): [100], (CALL, 64, RPCFW): [90]})
     assert changes(old, new) == []

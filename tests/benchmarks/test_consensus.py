@@ -6,7 +6,7 @@ from benchmarks.consensus.__main__ import PEER, SYNCED, UNSYNCED, Samples, aims
 from benchmarks.subject import Sample
 
 
-def test_the_aims_are_held_against_medians_of_the_rounds() -> None:
+def test_targets_are_compared_with_the_medians_of_the_rounds() -> None:
     samples: Samples = {
         (SYNCED.name, 1): [Sample(1000, 1.0, [1500.0])],
         (SYNCED.name, 64): [Sample(count, 1.0) for count in (10, 6000, 90_000)],

@@ -29,17 +29,17 @@ def test_limits_and_plain_rpcfw_always_run() -> None:
     assert names("tls") == ["raw uvloop, awaited", "rpcfw", "rpcfw, TLS"]
 
 
-def test_all_of_a_kind_may_be_asked_for_and_nothing_asks_for_all() -> None:
+def test_subjects_can_be_selected_by_kind_and_default_to_all() -> None:
     assert names("ours") == ["raw uvloop, awaited", "rpcfw", "rpcfw, TLS"]
     assert names() == [entry.name for entry in AMONG]
 
 
-def test_name_that_no_subject_has_is_refused_with_those_there_are() -> None:
+def test_an_unknown_subject_is_rejected_with_the_known_names() -> None:
     with pytest.raises(ValueError, match=r"'grpcio'.*'grpc\.aio'"):
         names("grpcio")
 
 
-def test_no_two_subjects_have_a_name_and_each_reference_is_one() -> None:
+def test_subject_names_are_unique_and_each_reference_is_a_subject() -> None:
     found = [entry.name for entry in entries()]
     assert len(found) == len(set(found))
     assert set(REFERENCES.values()) <= set(found)
@@ -57,7 +57,7 @@ def test_names_of_peers_are_read_from_their_files_without_importing_them() -> No
         assert peer.name != path.stem
 
 
-def test_variant_takes_part_at_its_own_depths_and_a_peer_not_where_peers_do_not() -> None:
+def test_variants_and_peers_run_only_in_their_applicable_cells() -> None:
     every = frozenset(Workload)
     variant, peer = Description("a", every, (1, 64), "", {}), Description("b", every, (1, 64, 256), "", {})
     plan = stages(quick=False)

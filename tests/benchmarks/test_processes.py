@@ -37,7 +37,7 @@ def test_subject_describes_itself_does_tasks_and_leaves_no_process(tmp_path: Pat
             os.kill(process, 0)
 
 
-def test_what_a_process_started_ends_with_it(tmp_path: Path) -> None:
+def test_child_processes_end_with_their_parent(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     child = "import subprocess, sys; subprocess.Popen(['sleep', '600'], stdout=open(sys.argv[1], 'w')); "
@@ -49,7 +49,7 @@ def test_what_a_process_started_ends_with_it(tmp_path: Path) -> None:
         assert end.read() == b""  # which comes when nobody has the other end any more
 
 
-def test_task_that_fails_tells_the_subjects_own_words(tmp_path: Path) -> None:
+def test_a_failed_task_reports_the_subjects_error(tmp_path: Path) -> None:
     with RunningSubject(Entry("limits.echo:callbacks", Kind.LIMIT, "callbacks"), tmp_path) as running:
         running.described()
         with pytest.raises(SubjectFailed, match="KeyError"):
@@ -78,7 +78,7 @@ def test_the_cpu_time_of_a_server_includes_its_children_and_their_ended_threads(
         process.close()
 
 
-def test_an_answer_comes_whole_though_the_system_cuts_writes_short(tmp_path: Path) -> None:
+def test_a_response_arrives_whole_despite_partial_writes(tmp_path: Path) -> None:
     program = "import os, sys; from benchmarks import subject; write = os.write; "
     program += "os.write = lambda file, data: write(file, data[:1000]); "
     program += "subject.say({'latencies_us': list(range(5000))})"

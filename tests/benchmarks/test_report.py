@@ -32,12 +32,12 @@ def found(results: Results, id: str) -> dict[str, Criterion]:
     return {criterion.what: criterion for criterion in criteria(results) if criterion.id == id}
 
 
-def test_every_figure_stands_beside_its_ratios() -> None:
+def test_every_figure_is_shown_with_its_ratios() -> None:
     row = next(line for line in whole(example()).splitlines() if line.strip().startswith("grpc.aio"))
     assert row.split() == ["grpc.aio", "8.00", "0.040x", "30.0x", "0%"]
 
 
-def test_calls_per_second_are_headed_so_in_a_table_of_latencies() -> None:
+def test_throughput_is_labelled_in_a_latency_table() -> None:
     header = whole(example()).split("get order, 1 in flight")[1].splitlines()[1]
     assert "calls/s" in header
 
@@ -54,7 +54,7 @@ def test_best_comes_first_whether_high_or_low_is_good() -> None:
         )
 
 
-def test_what_could_not_be_measured_is_told_with_its_reason() -> None:
+def test_a_failed_measurement_is_reported_with_its_reason() -> None:
     assert "No module named 'zerorpc'" in whole(example())
     assert "### not measured" in whole(example(), markdown=True)
 
@@ -140,7 +140,7 @@ def test_the_chart_of_protocols_shows_the_peer_with_the_least_server_time() -> N
     }
 
 
-def test_figures_have_three_digits_that_count() -> None:
+def test_figures_have_three_significant_digits() -> None:
     assert [times(value) for value in (None, 0.0123, 0.456, 1.0, 12.34, 123.4)] == [
         "-",
         "0.012x",

@@ -59,7 +59,7 @@ def test_sample_is_reduced_to_percentiles_and_few_latencies() -> None:
     assert (found.latencies_us[0], found.latencies_us[-1]) == (1.0, 2000.0)
 
 
-def test_percentile_of_nothing_is_none_and_of_one_value_is_that() -> None:
+def test_percentiles_of_empty_and_single_value_samples() -> None:
     assert percentile([], 0.5) is None
     assert percentile([7.0], 0.999) == 7.0
     assert selected([1.0, 2.0], 3) == [1.0, 2.0]
@@ -78,7 +78,7 @@ def test_results_file_is_read_as_it_was_written(tmp_path: Path) -> None:
     assert load(tmp_path / "new" / "results.json") == results
 
 
-def test_file_of_another_kind_is_refused(tmp_path: Path) -> None:
+def test_file_of_another_kind_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "other.json"
     path.write_text('{"setting": {}}')
     with pytest.raises(ValueError, match="no results file"):

@@ -73,7 +73,7 @@ def test_successes_alone_never_open_it(make: Make) -> None:
 
 
 @pytest.mark.parametrize("make", ALL)
-def test_calls_whose_end_says_nothing_never_open_it(make: Make) -> None:
+def test_neutral_outcomes_never_open_the_breaker(make: Make) -> None:
     breaker = make()
     for step in range(500):
         ticket = breaker.enter(step * 0.01)
@@ -83,7 +83,7 @@ def test_calls_whose_end_says_nothing_never_open_it(make: Make) -> None:
 
 
 @pytest.mark.parametrize("make", ALL)
-def test_failures_alone_make_it_refuse_calls_and_it_recovers(make: Make) -> None:
+def test_failures_alone_make_it_reject_calls_and_it_recovers(make: Make) -> None:
     breaker = make()
     break_it(breaker, 7.0)
     assert breaker.state(7.0) is not State.CLOSED
@@ -97,7 +97,7 @@ def test_failures_alone_make_it_refuse_calls_and_it_recovers(make: Make) -> None
 
 
 @pytest.mark.parametrize("make", ALL)
-def test_a_change_is_told_with_a_reason(make: Make) -> None:
+def test_a_change_is_reported_with_a_reason(make: Make) -> None:
     breaker, told = make(), []
     breaker.on_change(lambda before, after, why: told.append((before, after, why)))
     break_it(breaker, 7.0)
@@ -134,7 +134,7 @@ def test_a_listener_sees_the_new_state_and_may_use_the_breaker(make: Make) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("make", ALL)
 @given(data=st.data())
-def test_asking_changes_nothing(make: Make, data: st.DataObject) -> None:
+def test_querying_the_breaker_does_not_change_it(make: Make, data: st.DataObject) -> None:
     asked, unasked = make(), make()
     now, tickets = 1.0, [0]
     for _ in range(data.draw(st.integers(1, 40))):
@@ -152,7 +152,7 @@ def test_asking_changes_nothing(make: Make, data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("make", OPENING)
-def test_an_open_breaker_refuses_all_calls_until_its_time(make: Make) -> None:
+def test_an_open_breaker_rejects_all_calls_until_its_time(make: Make) -> None:
     breaker = make()
     break_it(breaker, 7.0)
     assert breaker.retry_at(7.0) == 9.0
@@ -167,7 +167,7 @@ def test_an_open_breaker_refuses_all_calls_until_its_time(make: Make) -> None:
 
 
 @pytest.mark.parametrize("make", OPENING)
-def test_only_so_many_probes_pass_at_a_time(make: Make) -> None:
+def test_concurrent_probes_are_limited(make: Make) -> None:
     breaker = make()
     break_it(breaker, 7.0)
     first, second, third = (breaker.enter(9.0) for _ in range(3))
@@ -204,7 +204,7 @@ def test_one_failed_probe_opens_it_again_whatever_succeeded_before(make: Make) -
 
 
 @pytest.mark.parametrize("make", OPENING)
-def test_a_cancelled_probe_gives_its_place_back_and_says_nothing(make: Make) -> None:
+def test_a_cancelled_probe_frees_its_slot_and_is_not_counted(make: Make) -> None:
     breaker = make()
     break_it(breaker, 7.0)
     for _ in range(20):
@@ -217,7 +217,7 @@ def test_a_cancelled_probe_gives_its_place_back_and_says_nothing(make: Make) -> 
 
 
 @pytest.mark.parametrize("make", OPENING)
-def test_a_probe_that_is_never_left_loses_its_place(make: Make) -> None:
+def test_a_probe_that_never_finishes_loses_its_slot(make: Make) -> None:
     breaker = make()
     break_it(breaker, 7.0)
     lost, slow = breaker.enter(9.0), breaker.enter(10.0)
@@ -285,7 +285,7 @@ def test_it_begins_with_a_clean_record_when_it_closes(make: Make) -> None:
 
 
 @pytest.mark.parametrize("make", OPENING)
-def test_all_states_are_told_in_order(make: Make) -> None:
+def test_all_states_are_reported_in_order(make: Make) -> None:
     breaker, told = make(), []
     breaker.on_change(lambda before, after, why: told.append(f"{before.value} -> {after.value}: {why}"))
     break_it(breaker, 7.0)

@@ -77,7 +77,7 @@ def test_a_node_that_cannot_be_reached_or_does_not_answer_fails(error: RpcError)
     ],
     ids=repr,
 )
-def test_what_is_ours_says_nothing_about_the_node(error: BaseException) -> None:
+def test_a_local_error_does_not_count_against_the_node(error: BaseException) -> None:
     assert is_failure(error) is None
     if not isinstance(error, RpcError) or error.executed is False:
         assert is_failure_or_overload(error) is None
@@ -101,7 +101,7 @@ def test_other_codes_can_be_made_failures() -> None:
     assert judge(asyncio.CancelledError()) is None
 
 
-def test_no_codes_at_all_are_refused() -> None:
+def test_no_codes_at_all_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least one code"):
         failure_codes()
 

@@ -40,7 +40,9 @@ def feed(breaker: ConsecutiveFailures | FailureRatio | AdaptiveThrottle, ends: s
         (2, "-+-+-+-+", State.CLOSED),
     ],
 )
-def test_it_opens_after_so_many_failures_in_a_row(failures: int, ends: str, state: State) -> None:
+def test_the_breaker_opens_at_the_consecutive_failure_threshold(
+    failures: int, ends: str, state: State
+) -> None:
     breaker = ConsecutiveFailures(failures)
     feed(breaker, ends)
     assert breaker.state(0.0) is state
@@ -83,11 +85,11 @@ def test_the_same_seed_gives_the_same_times() -> None:
     assert open_times(Recovery(), 3, 8) != open_times(Recovery(), 4, 8)
 
 
-def test_the_time_is_fixed_where_the_longest_is_the_shortest() -> None:
+def test_the_open_time_is_fixed_if_its_minimum_equals_its_maximum() -> None:
     assert open_times(Recovery(open_s=3.0, max_open_s=3.0), 1, 4) == [3.0] * 4
 
 
-def test_the_time_begins_anew_once_it_was_closed() -> None:
+def test_closing_resets_the_open_time() -> None:
     recovery = Recovery(open_s=1.0, max_open_s=64.0, successes_to_close=1)
     breaker = ConsecutiveFailures(1, recovery=recovery, rng=random.Random(5))
     now = 0.0
@@ -187,7 +189,7 @@ def test_the_reason_has_the_numbers() -> None:
         (1.1, 95, 5, 0.0),
     ],
 )
-def test_the_refused_share_is_that_of_the_formula(k: float, good: int, bad: int, share: float) -> None:
+def test_the_rejected_share_is_that_of_the_formula(k: float, good: int, bad: int, share: float) -> None:
     breaker = AdaptiveThrottle(k, rng=random.Random(0))
     for failed in itertools.chain([False] * good, [True] * bad):
         breaker.leave(50.0, 1, failed)
@@ -195,12 +197,12 @@ def test_the_refused_share_is_that_of_the_formula(k: float, good: int, bad: int,
     assert breaker.state(50.0) is (State.HALF_OPEN if share else State.CLOSED)
 
 
-def test_calls_that_only_take_long_are_not_refused() -> None:
+def test_calls_that_only_take_long_are_not_rejected() -> None:
     breaker = AdaptiveThrottle(rng=random.Random(0))
     assert all(breaker.enter(1.0) for _ in range(1000))
 
 
-def test_what_is_refused_counts_so_that_a_dead_node_gets_few_calls() -> None:
+def test_rejected_calls_count_so_that_a_dead_node_gets_few_calls() -> None:
     seed = 11
     print(f"seed {seed}")
     breaker, passed = AdaptiveThrottle(rng=random.Random(seed)), 0
@@ -220,7 +222,7 @@ def test_it_forgets_after_its_window() -> None:
     assert breaker.state(13.1) is State.CLOSED
 
 
-def test_a_node_that_takes_half_of_all_calls_gets_about_twice_what_it_takes() -> None:
+def test_a_node_that_accepts_half_of_all_calls_receives_about_twice_as_many_as_it_accepts() -> None:
     """With k = 2 a client sends up to twice of what is accepted: enough to see at once when more would be."""
     seed = 12
     print(f"seed {seed}")
@@ -237,7 +239,7 @@ def test_a_node_that_takes_half_of_all_calls_gets_about_twice_what_it_takes() ->
     assert 1.5 < passed / accepted < 2.5
 
 
-def test_flapping_is_told_once_in_a_tenth_of_the_window_at_most() -> None:
+def test_flapping_is_reported_once_in_a_tenth_of_the_window_at_most() -> None:
     breaker = AdaptiveThrottle(window_s=3.0, rng=random.Random(0))
     told: list[float] = []
     now = 0.0
@@ -276,7 +278,7 @@ def test_flapping_is_told_once_in_a_tenth_of_the_window_at_most() -> None:
         (lambda: Recovery(probe_timeout_s=0.0), r"probe_timeout_s must be .*, got 0\.0"),
     ],
 )
-def test_what_cannot_work_is_refused_with_its_value(make: Callable[[], object], message: str) -> None:
+def test_invalid_options_are_rejected_with_their_value(make: Callable[[], object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()
 

@@ -50,7 +50,7 @@ RECOVERIES = [
 @pytest.mark.parametrize("recovery", RECOVERIES, ids=["one probe", "three probes"])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.long
-def test_a_long_walk_never_leaves_the_model(kind: Kind, recovery: Recovery) -> None:
+def test_a_long_random_walk_matches_the_model(kind: Kind, recovery: Recovery) -> None:
     seed = 20_004
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -123,7 +123,7 @@ TestWalk.settings = settings(max_examples=150, stateful_step_count=40)
 
 
 @pytest.mark.slow
-def test_a_long_walk_of_the_adaptive_breaker_does_what_the_formula_says() -> None:
+def test_a_long_random_walk_of_the_adaptive_breaker_matches_the_formula() -> None:
     seed = 20_005
     print(f"seed {seed}")
     rng, dice = random.Random(seed), random.Random(seed + 1)

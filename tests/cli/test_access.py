@@ -53,13 +53,13 @@ def test_every_command_takes_a_server_and_a_registry_in_every_way(
         (["bench"], "missing method name; expected: SERVICE.METHOD"),
     ],
 )
-def test_a_server_that_is_named_wrongly_is_told(rpcfw: Rpcfw, arguments: Sequence[str], said: str) -> None:
+def test_an_invalid_server_address_is_reported(rpcfw: Rpcfw, arguments: Sequence[str], said: str) -> None:
     done = rpcfw(*arguments)
     assert done.code == 2
     assert said in done.err
 
 
-def test_when_nobody_is_at_the_default_it_is_said_how_to_name_another(
+def test_an_unreachable_default_address_suggests_how_to_pass_another(
     rpcfw: Rpcfw, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nobody = f"unix://{folder}/nobody.sock"

@@ -103,7 +103,9 @@ async def served(target: str) -> list[str]:
 @pytest.mark.parametrize(
     "where", ["targets", "targets.py", "./targets.py", "package.inner", "package/inner.py"]
 )
-async def test_a_thing_of_a_module_or_file_is_served(where: str, thing: str, expected: list[str]) -> None:
+async def test_a_named_object_of_a_module_or_file_is_served(
+    where: str, thing: str, expected: list[str]
+) -> None:
     assert await served(f"{where}:{thing}") == expected
 
 
@@ -112,7 +114,7 @@ async def test_a_server_is_taken_as_it_is() -> None:
         assert found == (sys.modules["targets"].server, False)
 
 
-async def test_without_a_thing_the_concrete_service_classes_of_the_module_are_served(tmp_path: Path) -> None:
+async def test_without_an_object_name_the_concrete_service_classes_are_served(tmp_path: Path) -> None:
     path = tmp_path / "targets.py"
     path.write_text(without_server(path).replace("class Needy(Contract)", "class Needy"))
     assert await served("targets.py") == ["Fulfils", "Alone0"]
@@ -144,7 +146,7 @@ class Mine:
         "server = rpcfw.serve(Mine())\nif __name__ == '__main__':\n    1/0",
     ],
 )
-async def test_the_server_of_a_module_is_what_is_served(
+async def test_the_server_of_a_module_is_served(
     tmp_path: Path, ending: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "guarded.py").write_text(GUARDED + ending)
@@ -258,7 +260,7 @@ async def test_only_a_module_that_asks_for_port_0_keeps_it(tmp_path: Path, code:
         ("json.py", "the module name json is already used by"),
     ],
 )
-async def test_what_cannot_be_served_is_told_with_the_fix(tmp_path: Path, target: str, said: str) -> None:
+async def test_an_invalid_target_is_reported_with_the_fix(tmp_path: Path, target: str, said: str) -> None:
     (tmp_path / "targets.py").write_text(without_server(tmp_path / "targets.py"))
     with pytest.raises(CommandError) as caught:
         await served(target)
@@ -266,7 +268,7 @@ async def test_what_cannot_be_served_is_told_with_the_fix(tmp_path: Path, target
 
 
 @pytest.mark.slow
-def test_a_module_in_utf_16_is_told_as_such(rpcfw: Rpcfw, folder: Path) -> None:
+def test_a_module_in_utf_16_is_reported(rpcfw: Rpcfw, folder: Path) -> None:
     (folder / "wide.py").write_bytes("import rpcfw\n".encode("utf-16-le"))
     for command in (
         ["run", "wide.py"],
@@ -349,7 +351,9 @@ def plain():
         ("with_lifespan", []),  # the server does
     ],
 )
-async def test_what_is_served_is_entered_once(tmp_path: Path, thing: str, expected: list[str]) -> None:
+async def test_a_served_context_manager_is_entered_once(
+    tmp_path: Path, thing: str, expected: list[str]
+) -> None:
     (tmp_path / "opening.py").write_text(OPEN)
     found = load(f"opening.py:{thing}")
     events = sys.modules["opening"].events
@@ -369,7 +373,7 @@ async def test_what_is_served_is_entered_once(tmp_path: Path, thing: str, expect
         ("plain", "plain is not an async context manager: define it with async def"),
     ],
 )
-async def test_what_is_no_async_context_manager_yet_is_told_how_to_become_one(
+async def test_a_target_that_is_not_an_async_context_manager_is_reported_with_the_fix(
     tmp_path: Path, thing: str, fix: str
 ) -> None:
     (tmp_path / "opening.py").write_text(OPEN)

@@ -230,7 +230,7 @@ def test_metadata_goes_with_each_call(bench: Bench, rpcfw: Rpcfw, typed: list[st
 
 
 @pytest.mark.parametrize("typed", [[], ["--interface", "counter:Counter"]])
-def test_errors_are_told_by_code_with_an_example_and_do_not_fail_the_command(
+def test_errors_are_reported_by_code_with_an_example_and_do_not_fail_the_command(
     bench: Bench, typed: list[str]
 ) -> None:
     told = bench.told("shop.Counter.sell", '[{"sku": "tea"}]', "--calls", "80", *typed)
@@ -250,14 +250,14 @@ def test_it_exits_with_1_when_no_call_succeeded(bench: Bench) -> None:
     assert "latency" not in bench("shop.Counter.wait", "--calls", "5", "--timeout", "0.05").out
 
 
-def test_nothing_is_tried_again(bench: Bench) -> None:
+def test_calls_are_not_retried(bench: Bench) -> None:
     before = bench.made()
     assert bench.told("shop.Counter.away", "--calls", "20", code=1)["failed"] == 20
     assert bench.made() - before == 20
 
 
 @pytest.mark.slow
-def test_what_an_open_loop_could_not_start_is_told(bench: Bench) -> None:
+def test_calls_that_an_open_loop_could_not_start_are_reported(bench: Bench) -> None:
     options = ("--rate", "1000", "--calls", "20", "--in-flight", "4", "--timeout", "0.5")
     told = bench.told("shop.Counter.wait", *options, code=1)
     assert told["calls"] + told["not_started"] == 20
@@ -387,7 +387,7 @@ def test_the_report_for_people_is_aligned(bench: Bench) -> None:
         (["shop.Counter.add", "[1]", "--rate", "fast"], 2, "'fast'"),
     ],
 )
-def test_what_cannot_be_called_is_told_with_the_fix(
+def test_an_invalid_call_is_reported_with_the_fix(
     bench: Bench, arguments: list[str], code: int, said: str
 ) -> None:
     done = bench(*arguments)
@@ -395,7 +395,7 @@ def test_what_cannot_be_called_is_told_with_the_fix(
     assert said in " ".join(done.err.split())
 
 
-def test_an_endpoint_that_is_none_or_where_nobody_is_is_told(rpcfw: Rpcfw, tmp_path: Path) -> None:
+def test_an_invalid_or_unreachable_endpoint_is_reported(rpcfw: Rpcfw, tmp_path: Path) -> None:
     done = rpcfw("bench", "-e", "127.0.0.1", "shop.Counter.add")
     assert (done.code, done.out) == (2, "")
     assert "invalid server or registry URL '127.0.0.1'" in done.err
@@ -407,7 +407,7 @@ def test_an_endpoint_that_is_none_or_where_nobody_is_is_told(rpcfw: Rpcfw, tmp_p
 @pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
-def test_ctrl_c_reports_what_was_measured_so_far(start: Start, folder: Path, processes: str) -> None:
+def test_ctrl_c_reports_the_results_so_far(start: Start, folder: Path, processes: str) -> None:
     (folder / "counter.py").write_text(COUNTER)
     server = start("run", "counter.py:Counter", "--listen", "tcp://127.0.0.1:0")
     options = ("--in-flight", "6", "--processes", processes, "--warm-up", "0", "--json")
@@ -433,7 +433,7 @@ def test_ctrl_c_in_the_warm_up_measures_nothing(start: Start, folder: Path) -> N
 @pytest.mark.long_cases
 @pytest.mark.slow
 @pytest.mark.parametrize("processes", ["1", "2"])
-def test_a_server_that_goes_away_meanwhile_is_an_error_of_the_calls(
+def test_losing_the_server_during_a_run_counts_as_call_errors(
     start: Start, folder: Path, processes: str
 ) -> None:
     (folder / "counter.py").write_text(COUNTER)
@@ -464,7 +464,7 @@ def reported(plan: Plan, change: Callable[[Results], None], count: int = 1) -> B
     ("in_flight", "processes", "cpu_s", "limit"),
     [(64, 1, 1.91, True), (64, 1, 1.89, False), (1, 1, 2.0, False), (64, 2, 3.82, True), (64, 2, 3.0, False)],
 )
-def test_a_client_that_used_up_its_processor_is_told_to_be_the_limit(
+def test_a_cpu_bound_client_is_reported_as_the_bottleneck(
     in_flight: int, processes: int, cpu_s: float, limit: bool
 ) -> None:
     report = reported(Plan(in_flight), lambda results: setattr(results, "cpu_s", cpu_s), processes)
@@ -474,7 +474,7 @@ def test_a_client_that_used_up_its_processor_is_told_to_be_the_limit(
 
 
 @pytest.mark.parametrize(("elapsed_s", "limit"), [(0.2, False), (0.3, True)])
-def test_a_run_that_is_soon_over_tells_no_limit(elapsed_s: float, limit: bool) -> None:
+def test_a_short_run_reports_no_bottleneck(elapsed_s: float, limit: bool) -> None:
     def change(results: Results) -> None:
         results.elapsed_s = results.cpu_s = elapsed_s
 
@@ -482,7 +482,7 @@ def test_a_run_that_is_soon_over_tells_no_limit(elapsed_s: float, limit: bool) -
 
 
 @pytest.mark.parametrize(("late", "limit"), [(9, False), (11, True)])
-def test_a_client_that_is_behind_its_schedule_is_told_to_be_the_limit(late: int, limit: bool) -> None:
+def test_a_client_behind_schedule_is_reported_as_the_bottleneck(late: int, limit: bool) -> None:
     def change(results: Results) -> None:
         results.cpu_s = 2.0  # it waits awake: that says nothing
         for number in range(100):

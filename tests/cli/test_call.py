@@ -104,7 +104,7 @@ def test_stdin_is_decoded_by_its_mark_and_never_by_the_locale(shop: str, encodin
 
 
 @pytest.mark.slow
-def test_stdin_in_a_legacy_code_page_is_refused_with_its_line(shop: str) -> None:
+def test_stdin_in_a_legacy_code_page_is_rejected_with_its_line(shop: str) -> None:
     for arguments, stdin in (
         (["shop.Orders.place", "--stdin"], '{"item":\n{"sku": "Bücher"}}'),
         (["shop.Orders.upload"], '{"sku": "tea"}\n{"sku": "Bücher"}'),
@@ -188,7 +188,7 @@ def test_both_sides_may_stream(at_shop: Rpcfw) -> None:
     assert at_shop("call", "shop.Orders.double", stdin="1\n\n2\n").out == "2\n4\n"
 
 
-def test_a_line_of_stdin_that_is_no_json_is_told_by_its_number(at_shop: Rpcfw) -> None:
+def test_invalid_json_on_stdin_is_reported_with_its_line_number(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.double", stdin="1\ntwo\n")
     assert done.code == 2
     assert "invalid JSON on line 2 of stdin" in done.err
@@ -200,14 +200,14 @@ def test_replies_of_one_way_calls_and_of_nothing(at_shop: Rpcfw) -> None:
     assert at_shop("call", "shop.Orders.nothing").out == "null\n"
 
 
-def test_metadata_goes_and_comes(at_shop: Rpcfw) -> None:
+def test_metadata_is_sent_and_received(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.nothing", "-m", "caller=ada", "--show-metadata")
     assert done.err == "served-by: ada\n"
     done = at_shop("call", "shop.Orders.nothing", "-m", "caller=ada", "-m", "caller=bob", "--show-metadata")
     assert done.err.replace("\nserved-by:", ",") == "served-by: ada, bob\n"
 
 
-def test_a_declared_error_is_told_with_its_fields_and_exits_with_1(at_shop: Rpcfw) -> None:
+def test_a_declared_error_is_reported_with_its_fields_and_exits_with_1(at_shop: Rpcfw) -> None:
     place = ("call", "shop.Orders.place", 'item={"sku": "x", "count": 9}')
     for_people, for_programs = at_shop(*place), at_shop(*place, "--json")
     assert (for_people.code, for_people.out) == (1, "")
@@ -216,7 +216,7 @@ def test_a_declared_error_is_told_with_its_fields_and_exits_with_1(at_shop: Rpcf
     assert json.loads(for_programs.err) == {"error": "OutOfStock", "fields": {"sku": "x", "left": 5}}
 
 
-def test_a_declared_error_without_fields_is_told_with_its_arguments(at_shop: Rpcfw) -> None:
+def test_a_declared_error_without_fields_is_reported_with_its_arguments(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.place", 'item={"sku": "closed"}')
     assert (done.code, done.err) == (1, "error: Closed: until: Monday\n")
 
@@ -287,7 +287,7 @@ def test_an_undeclared_error_exits_with_1_and_shows_no_traceback_of_ours(at_shop
         ),
     ],
 )
-def test_wrong_usage_is_told_with_the_fix_and_exits_with_2(
+def test_wrong_usage_is_reported_with_the_fix_and_exits_with_2(
     at_shop: Rpcfw, arguments: list[str], said: str
 ) -> None:
     done = at_shop("call", *arguments)
@@ -318,7 +318,7 @@ def test_wrong_usage_is_told_with_the_fix_and_exits_with_2(
         ),
     ],
 )
-def test_a_refused_call_exits_with_4(at_shop: Rpcfw, arguments: list[str], said: str) -> None:
+def test_a_rejected_call_exits_with_4(at_shop: Rpcfw, arguments: list[str], said: str) -> None:
     done = at_shop("call", *arguments)
     assert (done.code, done.out) == (4, "")
     assert said in done.err
@@ -334,7 +334,7 @@ def test_no_server_and_no_reply_in_time_exit_with_3(at_shop: Rpcfw, rpcfw: Rpcfw
 
 
 @pytest.mark.slow
-def test_a_reader_that_has_enough_ends_the_call_without_a_complaint(shop: str) -> None:
+def test_a_closed_output_pipe_ends_the_call_quietly(shop: str) -> None:
     caller = subprocess.Popen(
         [*RPCFW, "call", "shop.Orders.watch", "count=1000000", "-e", shop],
         stdout=subprocess.PIPE,
@@ -361,7 +361,7 @@ def test_a_call_that_ends_does_not_wait_for_a_silent_stdin(shop: str) -> None:
         assert text.count("\n") == 1
 
 
-def test_an_argument_given_twice_is_refused(at_shop: Rpcfw) -> None:
+def test_an_argument_given_twice_is_rejected(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.get", "order_id=1", "order_id=2")
     assert done.code == 2
     assert "duplicate argument 'order_id' in 'order_id=2'" in done.err
@@ -369,7 +369,7 @@ def test_an_argument_given_twice_is_refused(at_shop: Rpcfw) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("written", ['"{}"\r', " '{}'", "{}\n", "TCP{}"])
-def test_an_endpoint_of_the_environment_may_be_written_as_files_of_settings_have_it(
+def test_an_endpoint_variable_accepts_the_formatting_of_settings_files(
     rpcfw: Rpcfw, shop: str, written: str
 ) -> None:
     endpoint = written.format(shop.removeprefix("tcp") if written.startswith("TCP") else shop)

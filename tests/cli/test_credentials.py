@@ -92,7 +92,7 @@ def test_a_command_line_to_copy_has_the_file_of_the_token_and_no_secret(
         (["--token-file", "two"], "--token-file two contains whitespace"),
     ],
 )
-def test_what_cannot_be_sent_is_told_without_its_value(
+def test_invalid_metadata_is_reported_without_its_value(
     rpcfw: Rpcfw, folder: Path, options: list[str], said: str
 ) -> None:
     (folder / "empty").write_text("\n")
@@ -112,7 +112,7 @@ def test_a_value_with_an_at_that_names_no_file_is_sent_as_it_is(
 
 
 @pytest.mark.slow
-def test_what_is_sent_to_a_registry_s_servers_lets_in_as_well(
+def test_credentials_are_sent_to_servers_found_through_a_registry(
     rpcfw: Rpcfw, guarded: str, token: str, folder: Path
 ) -> None:
     (folder / "services.toml").write_text(f'[services]\n"shop.Users" = ["{guarded}"]\n')

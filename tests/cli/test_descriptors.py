@@ -35,7 +35,7 @@ class Greeter:
 @pytest.mark.slow
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("loop", ["--uvloop", "--no-uvloop"])
-def test_a_server_without_descriptors_refuses_clients_with_a_reason_until_others_have_gone(
+def test_a_server_without_descriptors_rejects_clients_with_a_reason_until_others_have_gone(
     folder: Path, start: Start, loop: str
 ) -> None:
     (folder / "limited.py").write_text(LIMITED)

@@ -25,7 +25,7 @@ def stock(folder: Path) -> None:
     (folder / "stock.py").write_text(CONTRACT)
 
 
-def test_files_are_written_told_and_up_to_date_afterwards(rpcfw: Rpcfw, folder: Path) -> None:
+def test_generated_files_are_written_listed_and_then_up_to_date(rpcfw: Rpcfw, folder: Path) -> None:
     first = rpcfw("gen", "stock.py", "-o", "stubs")
     assert (first.code, first.err) == (0, "")
     assert first.out == "wrote stubs/__init__.py\nwrote stubs/stock.py\n"
@@ -34,7 +34,7 @@ def test_files_are_written_told_and_up_to_date_afterwards(rpcfw: Rpcfw, folder: 
     assert rpcfw("gen", "stock.py", "-o", "stubs", "--check") == rpcfw("gen", "stock.py", "-o", "stubs")
 
 
-def test_stale_files_exit_with_5_and_are_told_with_the_command_that_fixes_them(
+def test_stale_files_exit_with_5_and_are_reported_with_the_command_that_fixes_them(
     rpcfw: Rpcfw, folder: Path
 ) -> None:
     rpcfw("gen", "stock.py", "-o", "stubs")
@@ -49,7 +49,7 @@ def test_stale_files_exit_with_5_and_are_told_with_the_command_that_fixes_them(
     assert told["reason"] == "stale"
 
 
-def test_a_target_that_cannot_be_read_is_an_error_in_words(rpcfw: Rpcfw) -> None:
+def test_an_unreadable_target_gives_a_clear_error(rpcfw: Rpcfw) -> None:
     done = rpcfw("gen", "nowhere.py", "-o", "stubs")
     assert (done.code, done.out) == (1, "")
     assert done.err.startswith("error: no file or folder 'nowhere.py'")

@@ -74,7 +74,7 @@ def measured(method: str, timeout_s: float | None = None) -> tuple[float, Result
 
 
 @pytest.mark.parametrize(("method", "items"), [("ticks", 4 * 10 * (2 + GRACE_S)), ("silent", 0)])
-def test_a_stream_that_does_not_end_is_given_up_and_its_items_count(method: str, items: float) -> None:
+def test_an_endless_stream_is_cancelled_and_its_items_are_counted(method: str, items: float) -> None:
     warmed_s, results = measured(method)
     assert warmed_s == pytest.approx(1.0, abs=0.1)
     assert results.elapsed_s == pytest.approx(2 + GRACE_S, abs=0.1)

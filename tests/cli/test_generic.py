@@ -92,14 +92,14 @@ async def test_options_of_a_stub_hold_for_generic_calls(client: rpcfw.Client) ->
     assert (await stub.call("take", item={"sku": "x"}))["sku"] == "x"
 
 
-async def test_the_server_validates_what_is_sent(client: rpcfw.Client) -> None:
+async def test_the_server_validates_the_arguments(client: rpcfw.Client) -> None:
     stub = await generic_stub(client, "shop.Stock")
     with pytest.raises(rpcfw.RpcError, match=r"item\.sku: expected `str`, got `int`") as caught:
         await stub.call("take", item={"sku": 7})
     assert caught.value.code is rpcfw.Code.INVALID_ARGUMENT
 
 
-async def test_unknown_services_and_methods_are_told_with_those_that_exist(client: rpcfw.Client) -> None:
+async def test_errors_for_unknown_services_and_methods_list_the_known_ones(client: rpcfw.Client) -> None:
     with pytest.raises(rpcfw.RpcError, match=r"available services: shop\.Stock"):
         await generic_stub(client, "shop.Stok")
     stub = await generic_stub(client, "shop.Stock")
@@ -109,7 +109,7 @@ async def test_unknown_services_and_methods_are_told_with_those_that_exist(clien
     assert [service.name for service in await services_of(client)] == ["shop.Stock"]
 
 
-async def test_wrong_arguments_and_the_wrong_kind_of_call_are_mistakes_of_the_program(
+async def test_wrong_arguments_and_the_wrong_call_kind_are_programming_errors(
     client: rpcfw.Client,
 ) -> None:
     stub = await generic_stub(client, "shop.Stock")
@@ -132,7 +132,7 @@ def test_a_service_made_from_a_schema_has_the_fingerprints_of_the_declared_one()
     }
 
 
-async def test_metadata_goes_with_the_question_for_a_schema_and_with_each_call() -> None:
+async def test_metadata_is_sent_with_the_schema_request_and_with_each_call() -> None:
     def login(handler: rpcfw.Handler) -> rpcfw.Handler:
         async def check(call: rpcfw.Call) -> object:
             if call.metadata.get("authorization") != "Bearer sesame":

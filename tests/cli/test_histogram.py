@@ -78,7 +78,7 @@ def test_memory_depends_on_the_range_and_not_on_the_count() -> None:
         assert low < high <= low * (1 + 2 * MAX_RELATIVE_ERROR)
 
 
-def test_a_histogram_without_values_says_zero() -> None:
+def test_an_empty_histogram_reports_zero() -> None:
     empty = Histogram()
     assert (empty.count, empty.min, empty.max, empty.mean, empty.percentile(99)) == (0, 0.0, 0.0, 0.0, 0.0)
     assert list(empty.buckets()) == []
@@ -88,6 +88,6 @@ def test_a_histogram_without_values_says_zero() -> None:
 
 
 @pytest.mark.parametrize("value", [-1e-9, math.nan, math.inf])
-def test_what_is_no_size_is_refused(value: float) -> None:
+def test_invalid_values_are_rejected(value: float) -> None:
     with pytest.raises(ValueError, match="finite and non-negative"):
         _ = recorded([1.0, value]).count

@@ -128,7 +128,7 @@ COMMANDS = [
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("command", COMMANDS)
-def test_no_command_prints_what_a_stranger_said_raw(ask: Callable[..., Done], command: str) -> None:
+def test_no_command_prints_untrusted_text_unescaped(ask: Callable[..., Done], command: str) -> None:
     done = ask(*command.split())
     printed = done.out + done.err
     assert RAW.isdisjoint(printed)
@@ -158,7 +158,7 @@ def test_json_keeps_each_value_exactly(
     assert told(json.loads(done.out or done.err)) == HOSTILE
 
 
-def test_a_reply_that_is_text_is_exact_in_a_pipe_and_fit_in_a_terminal(
+def test_a_text_reply_is_exact_in_a_pipe_and_escaped_in_a_terminal(
     ask: Callable[..., Done], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert ask("call", "shop.Stock.echo").out == f"{HOSTILE}\n".replace(

@@ -56,7 +56,7 @@ async def loaded(call: Call, plan: Plan, clock: Clock | None = None) -> Results:
     return load.results
 
 
-def test_a_closed_loop_keeps_so_many_calls_in_flight() -> None:
+def test_a_closed_loop_keeps_the_configured_number_of_calls_in_flight() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.1)
         results = await loaded(recorder.call, Plan(4, seconds=9.95))
@@ -69,7 +69,7 @@ def test_a_closed_loop_keeps_so_many_calls_in_flight() -> None:
 
 
 @pytest.mark.parametrize(("in_flight", "calls"), [(4, 10), (16, 10), (1, 1)])
-def test_a_closed_loop_ends_after_exactly_so_many_calls(in_flight: int, calls: int) -> None:
+def test_a_closed_loop_ends_after_the_configured_number_of_calls(in_flight: int, calls: int) -> None:
     async def main() -> None:
         recorder = Recorder(lambda now: 0.1 + now / 10)
         results = await loaded(recorder.call, Plan(in_flight, calls=calls))
@@ -118,7 +118,7 @@ class Pausing(LoopClock):
         await asyncio.sleep(seconds + paused)
 
 
-def test_what_the_client_itself_is_late_counts_from_the_intended_beginning() -> None:
+def test_latency_includes_the_clients_delay_from_the_scheduled_start() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.01)
         results = await loaded(recorder.call, Plan(1000, rate=10, seconds=10), Pausing(at=5.0, seconds=1.0))
@@ -131,7 +131,7 @@ def test_what_the_client_itself_is_late_counts_from_the_intended_beginning() -> 
     run(main)
 
 
-def test_the_open_loop_tells_what_it_could_not_start() -> None:
+def test_the_open_loop_reports_calls_that_it_could_not_start() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.95)
         results = await loaded(recorder.call, Plan(3, rate=10, seconds=2))
@@ -156,7 +156,7 @@ def test_the_open_loop_ends_at_the_first_of_its_limits(
 
 
 @pytest.mark.parametrize("processes", [1, 2, 3, 7])
-def test_a_plan_is_shared_without_a_rest(processes: int) -> None:
+def test_a_plan_is_divided_without_a_remainder(processes: int) -> None:
     closed = share(Plan(16, calls=1000), processes)
     assert sum(plan.in_flight for plan in closed) == 16
     assert sum(plan.calls or 0 for plan in closed) == 1000
@@ -177,7 +177,7 @@ def test_shared_schedules_interleave() -> None:
 
 
 @pytest.mark.parametrize("plan", [Plan(8, seconds=60), Plan(8, rate=4, seconds=60)])
-def test_a_load_that_is_stopped_counts_what_was_in_progress_as_unfinished(plan: Plan) -> None:
+def test_a_stopped_load_counts_running_calls_as_unfinished(plan: Plan) -> None:
     async def main() -> None:
         began: list[float] = []
 
@@ -198,7 +198,7 @@ def test_a_load_that_is_stopped_counts_what_was_in_progress_as_unfinished(plan: 
     run(main)
 
 
-def test_an_open_loop_that_is_stopped_or_refused_does_not_wait_for_the_next_call() -> None:
+def test_an_open_loop_that_is_stopped_or_rejected_does_not_wait_for_the_next_call() -> None:
     async def main() -> None:
         began = asyncio.get_running_loop().time()
         load = Load(Recorder().call, Plan(8, rate=0.001, calls=10), LoopClock())
@@ -231,7 +231,7 @@ def test_a_load_that_is_cancelled_leaves_no_call_behind(plan: Plan) -> None:
 
 
 @pytest.mark.parametrize("plan", [Plan(4, seconds=2), Plan(4, rate=100, seconds=2)])
-def test_calls_that_do_not_end_are_given_up_after_the_grace(plan: Plan) -> None:
+def test_unfinished_calls_are_cancelled_after_the_grace_period(plan: Plan) -> None:
     async def main() -> None:
         load = Load(Endless().call, plan, LoopClock(), grace_s=3.0)
         await load.run()
@@ -297,7 +297,7 @@ def test_errors_are_counted_by_code_or_name_with_an_example_each() -> None:
 
 
 @pytest.mark.parametrize("plan", [Plan(1, seconds=60), Plan(1, rate=2, seconds=60)])
-def test_a_first_call_that_is_refused_as_all_would_be_ends_the_load(plan: Plan) -> None:
+def test_a_permanent_rejection_of_the_first_call_ends_the_load(plan: Plan) -> None:
     async def main() -> None:
         refusal = rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, "no")
         service = Failing([refusal])
@@ -322,7 +322,7 @@ def test_calls_that_cannot_even_be_sent_are_not_made_as_fast_as_they_fail() -> N
     run(main)
 
 
-def test_so_many_different_errors_are_told_apart() -> None:
+def test_the_number_of_distinct_errors_is_bounded() -> None:
     results = Results()
     for number in range(MAX_ERRORS + 5):
         results.fail(type(f"Error{number}", (Exception,), {})("x"), 0.0)

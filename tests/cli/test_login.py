@@ -55,7 +55,7 @@ def guarded() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_command_works_with_a_token_and_is_told_without_one(
+def test_a_command_succeeds_with_a_token_and_reports_a_missing_one(
     rpcfw: Rpcfw, guarded: str, command: str
 ) -> None:
     arguments = [*command.split(), "-e", guarded]
@@ -67,12 +67,12 @@ def test_a_command_works_with_a_token_and_is_told_without_one(
     assert (done.code, COMMANDS[command] in done.out) == (0, True), done.err
 
 
-def test_a_command_says_why_a_public_method_needs_a_token(rpcfw: Rpcfw, guarded: str) -> None:
+def test_a_command_reports_the_reason_a_public_method_needs_a_token(rpcfw: Rpcfw, guarded: str) -> None:
     refused = rpcfw("call", "shop.Users.greeting", "-e", guarded)
     assert refused.code == 4
     assert "credentials are needed even for public methods" in refused.err
 
 
-def test_heartbeats_say_how_a_server_is_without_a_token(rpcfw: Rpcfw, guarded: str) -> None:
+def test_heartbeats_report_health_without_a_token(rpcfw: Rpcfw, guarded: str) -> None:
     done = rpcfw("services", "shop.Users", "--registry", f"static://{guarded.removeprefix('tcp://')}")
     assert "SERVING" in done.out, done.err

@@ -101,7 +101,7 @@ def test_wrong_options_exit_with_2(rpcfw: Rpcfw, arguments: list[str]) -> None:
         (["call", "A.b", "-m"], "option '-m' requires an argument"),
     ],
 )
-def test_wrong_usage_is_told_in_a_line_with_the_value_and_for_programs_as_json(
+def test_wrong_usage_is_reported_in_a_line_with_the_value_and_for_programs_as_json(
     rpcfw: Rpcfw, arguments: list[str], said: str
 ) -> None:
     done = rpcfw(*arguments)

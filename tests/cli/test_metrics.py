@@ -127,7 +127,7 @@ async def test_a_worker_label_of_the_program_is_kept_as_exported_worker() -> Non
 
 
 @pytest.mark.slow
-def test_a_wrong_address_is_told(start: Start) -> None:
+def test_a_wrong_address_is_reported(start: Start) -> None:
     running = start("run", "shop.py", "--metrics", "here")
     running.wait_for("--metrics 'here' is not a host and a port")
     assert running.code() == 2

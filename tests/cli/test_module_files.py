@@ -74,14 +74,14 @@ LAYOUTS = {
 
 
 @pytest.mark.parametrize(("path", "imports", "name", "root"), LAYOUTS.values(), ids=LAYOUTS.keys())
-def test_a_file_is_the_module_that_its_neighbours_know(
+def test_a_file_is_imported_under_the_name_that_its_sibling_modules_use(
     tree: Tree, folder: Path, path: str, imports: str, name: str, root: str
 ) -> None:
     tree({path: imports, str(Path(path).with_name("models.py")): MODELS})
     assert locate(folder / path) == (name, folder / root)
 
 
-def test_a_folder_of_projects_that_is_called_src_is_none_of_a_project(
+def test_a_src_folder_that_contains_projects_is_not_a_source_root(
     tree: Tree, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tree({"src/app/server.py": ""})

@@ -71,7 +71,7 @@ async def problem_at(url: str) -> str:
         ({"unasked": b"hello there"}, "an unknown protocol (response starts with b'hello there')"),
     ],
 )
-async def test_a_server_of_another_protocol_is_told_by_its_name(
+async def test_a_server_of_another_protocol_is_reported_by_its_name(
     server: dict[str, bytes], protocol: str
 ) -> None:
     async with answering(**server) as where:
@@ -90,7 +90,7 @@ async def test_an_http2_server_is_reported_with_its_grpc_url() -> None:
     )
 
 
-async def test_tls_in_place_of_none_is_told_and_the_other_way_round(tmp_path: Path) -> None:
+async def test_a_tls_mismatch_is_reported_in_both_directions(tmp_path: Path) -> None:
     authority = trustme.CA()
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     own = tmp_path / "own.pem"
@@ -157,7 +157,7 @@ async def test_a_server_that_asks_for_certificates_is_not_taken_for_another_prot
         assert told.endswith(f"the server uses TLS; if it is an rpcfw server, use {address}")
 
 
-async def test_the_alert_for_a_check_that_was_given_up_does_not_hit_another_connection(mutual: str) -> None:
+async def test_the_alert_for_an_abandoned_check_does_not_affect_another_connection(mutual: str) -> None:
     greeted, given_up, over = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -189,7 +189,7 @@ async def test_the_alert_for_a_check_that_was_given_up_does_not_hit_another_conn
         assert await other.stub(Shop).get() == 1
 
 
-async def test_a_connection_counts_for_more_than_what_a_check_finds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_successful_connection_overrides_protocol_detection(monkeypatch: pytest.MonkeyPatch) -> None:
     checking = connecting_after_event(monkeypatch)
 
     async def check(endpoint: rpcfw.Endpoint) -> str:
@@ -205,7 +205,7 @@ async def test_a_connection_counts_for_more_than_what_a_check_finds(monkeypatch:
         assert [info.name for info in await servers.infos()] == ["shop.Orders"]
 
 
-async def test_a_silent_server_is_told_soon_and_waited_for(
+async def test_a_silent_server_is_reported_soon_and_waited_for(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(protocol_detection, "TIMEOUT_S", 0.01)

@@ -105,7 +105,7 @@ def test_workers_are_listed_once_for_all_as_long_as_they_serve(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
-def test_what_waits_for_a_registry_ends_at_the_first_signal(
+def test_the_first_signal_ends_the_wait_for_a_registry(
     listed: Path, start: Start, workers: tuple[str, ...]
 ) -> None:
     listed.rmdir()  # so that it cannot be registered
@@ -117,7 +117,7 @@ def test_what_waits_for_a_registry_ends_at_the_first_signal(
 
 
 @pytest.mark.slow
-def test_a_registry_that_comes_later_gets_the_registration_then(listed: Path, start: Start) -> None:
+def test_registration_succeeds_once_a_late_registry_starts(listed: Path, start: Start) -> None:
     listed.rmdir()
     running = start("run", "shop.py", *FREE_PORT, "--register", f"folder://{listed}")
     running.wait_for("the registry is unreachable; retrying")
@@ -128,7 +128,7 @@ def test_a_registry_that_comes_later_gets_the_registration_then(listed: Path, st
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [(), ("--workers", "2")], ids=["one", "workers"])
-def test_a_wildcard_address_is_not_listed_but_what_is_advertised_is(
+def test_the_advertised_address_is_registered_instead_of_a_wildcard(
     listed: Path, start: Start, workers: tuple[str, ...]
 ) -> None:
     everywhere = ("--listen", "tcp://0.0.0.0:0", "--register", f"folder://{listed}", *workers)
@@ -188,7 +188,7 @@ def test_the_hint_of_a_server_at_all_addresses_is_one_that_works(start: Start, r
 
 
 @pytest.mark.slow
-def test_one_server_refuses_the_same_options(start: Start) -> None:
+def test_one_server_rejects_the_same_options(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--register", "nowhere://")
     assert running.code() == 2
     assert "'nowhere://' is not a registry" in running.text
@@ -204,7 +204,7 @@ def test_a_password_in_the_url_of_a_registry_is_not_printed() -> None:
 
 
 @pytest.mark.slow
-def test_probes_tell_of_a_server_that_serves(listed: Path, start: Start) -> None:
+def test_probes_report_a_running_server(listed: Path, start: Start) -> None:
     running = start(
         "run", "shop.py", *FREE_PORT, "--probes", "127.0.0.1:0", "--register", f"folder://{listed}"
     )
@@ -219,7 +219,7 @@ def test_probes_tell_of_a_server_that_serves(listed: Path, start: Start) -> None
 
 
 @pytest.mark.slow
-def test_a_taken_port_of_probes_is_told(start: Start) -> None:
+def test_a_taken_port_of_probes_is_reported(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         running = start("run", "shop.py", *FREE_PORT, "--probes", f"127.0.0.1:{port}")
@@ -274,7 +274,7 @@ rpcfw.Server.__init__ = init
 
 
 @pytest.mark.slow
-def test_a_service_of_a_worker_that_does_badly_is_heard_of(folder: Path, start: Start, rpcfw: Rpcfw) -> None:
+def test_an_unhealthy_service_in_a_worker_is_reported(folder: Path, start: Start, rpcfw: Rpcfw) -> None:
     (folder / "sick.py").write_text(SICK)
     running = start("run", "sick.py:create", *FREE_PORT, "--workers", "2", "--probes", "127.0.0.1:0")
     url = probe(running)
@@ -288,7 +288,7 @@ def test_a_service_of_a_worker_that_does_badly_is_heard_of(folder: Path, start: 
     assert "[+]service Other ok" in text
 
 
-def test_a_crew_does_well_while_one_of_it_does() -> None:
+def test_a_worker_group_is_healthy_while_one_worker_is() -> None:
     group = WorkerGroup(["tcp://127.0.0.1:7000"])
     assert not group.endpoints
     well = WorkerStatus("", {"Greeter": "1.0", "Stock": "2.0"})
@@ -307,7 +307,7 @@ def test_a_crew_does_well_while_one_of_it_does() -> None:
     assert group.health.status() is Status.SERVING
 
 
-async def test_a_crew_does_what_is_to_be_done_before_a_drain_and_fails_at_none_of_it(
+async def test_a_worker_group_runs_all_pre_drain_hooks_despite_errors(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     group, done = WorkerGroup([]), []

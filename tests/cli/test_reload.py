@@ -41,7 +41,7 @@ async def test_files_that_change_together_are_one_change(
 
 
 @pytest.mark.slow
-def test_a_change_starts_the_server_again_and_a_mistake_is_waited_out(
+def test_a_change_restarts_the_server_and_an_error_waits_for_the_next_change(
     folder: Path, start: Start, rpcfw: Rpcfw
 ) -> None:
     module = folder / "app.py"

@@ -35,7 +35,7 @@ class Orders(Protocol):
 
 
 @pytest.mark.slow
-def test_a_file_is_served_and_called_with_what_it_says_itself(folder: Path, start: Start) -> None:
+def test_a_served_file_can_be_called_with_the_printed_command(folder: Path, start: Start) -> None:
     (folder / "app.py").write_text(TEN_LINES)
     running = start("run", "app.py", *FREE_PORT)
     line = running.wait_for("serving")
@@ -63,7 +63,7 @@ def create():
 
 
 @pytest.mark.slow
-def test_every_endpoint_is_served_and_told(folder: Path, start: Start, rpcfw: Rpcfw) -> None:
+def test_every_endpoint_is_served_and_printed(folder: Path, start: Start, rpcfw: Rpcfw) -> None:
     running = start("run", "shop.py", "--listen", f"unix://{folder}/shop.sock", *FREE_PORT, "--no-uvloop")
     endpoints = [running.serving()[0], running.serving()[0]]
     assert endpoints[0] == f"unix://{folder}/shop.sock"
@@ -82,7 +82,7 @@ def test_uvloop_is_used_where_it_is_installed_and_tracebacks_are_sent_in_dev_mod
 
 
 @pytest.mark.slow
-def test_a_taken_port_is_told_with_the_fix(start: Start) -> None:
+def test_a_taken_port_is_reported_with_the_fix(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         running = start("run", "shop.py", "--listen", f"tcp://127.0.0.1:{taken.getsockname()[1]}")
         assert running.code() == 1

@@ -58,7 +58,7 @@ def test_nothing_is_overwritten(rpcfw: Rpcfw, folder: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["../up", "7up", "", "a b", "none", "a/b"])
-def test_a_name_that_cannot_name_a_project_is_refused(rpcfw: Rpcfw, folder: Path, name: str) -> None:
+def test_a_name_that_cannot_name_a_project_is_rejected(rpcfw: Rpcfw, folder: Path, name: str) -> None:
     before = sorted(folder.iterdir())
     done = rpcfw("new", name)
     assert done.code == 2

@@ -55,7 +55,7 @@ async def test_the_call_that_a_server_prints_has_a_token_where_callers_log_in_by
         assert hint_of(server) == f"rpcfw call shop.Users.get --endpoint {server.endpoint.address}{ending}"
 
 
-async def test_a_server_with_middleware_of_its_own_says_how_to_log_in_if_that_wants_it() -> None:
+async def test_a_server_with_custom_middleware_prints_an_authentication_hint() -> None:
     how = "\nif the middleware requires authentication, add --token-file FILE or -m KEY=VALUE"
     for middleware, note in (
         ([own], how),

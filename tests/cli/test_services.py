@@ -49,7 +49,7 @@ def serve(*services: Any) -> package.Server:
     return package.serve(*services, listen="tcp://127.0.0.1:0", limits=QUIET)
 
 
-async def test_each_service_at_each_server_is_told_with_how_it_does(registry: MemoryRegistry) -> None:
+async def test_each_service_of_each_server_is_listed_with_its_health(registry: MemoryRegistry) -> None:
     async with (
         serve(Orders(), Stock()) as both,
         serve(Orders()) as one,
@@ -76,7 +76,7 @@ async def test_each_service_at_each_server_is_told_with_how_it_does(registry: Me
         assert [entry.registration.service for entry in only] == ["shop.Stock"]
 
 
-async def test_a_server_that_runs_calls_or_drains_is_told_as_such(registry: MemoryRegistry) -> None:
+async def test_busy_and_draining_servers_are_reported(registry: MemoryRegistry) -> None:
     async with serve(Orders()) as server, package.connect(server.endpoint, timeout_s=None) as client:
         registration = Registration("shop.Orders", server.endpoint)
         call = asyncio.create_task(client.stub(Orders).forever())
@@ -92,7 +92,7 @@ async def test_a_server_that_runs_calls_or_drains_is_told_as_such(registry: Memo
     assert (draining.health, draining.reason) == ("DRAINING", "the server is shutting down")
 
 
-async def test_what_cannot_be_asked_is_told_with_the_reason(registry: MemoryRegistry) -> None:
+async def test_an_unreachable_server_is_reported_with_the_reason(registry: MemoryRegistry) -> None:
     async def silent(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         writer.close()
@@ -120,7 +120,9 @@ def served(server: package.Server) -> str:
 
 
 @pytest.mark.slow
-async def test_a_live_census_hears_of_servers_that_come_go_and_fall_ill(registry: MemoryRegistry) -> None:
+async def test_a_live_census_tracks_servers_that_join_leave_and_become_unhealthy(
+    registry: MemoryRegistry,
+) -> None:
     def states(entries: list[Entry]) -> list[str]:
         return [entry.health for entry in entries]
 
@@ -143,7 +145,7 @@ async def test_a_live_census_hears_of_servers_that_come_go_and_fall_ill(registry
         await items.aclose()  # type: ignore[attr-defined]  # a generator
 
 
-async def test_a_live_census_follows_services_that_come_and_says_why_when_it_cannot_ask(
+async def test_a_live_census_tracks_new_services_and_reports_query_failures(
     registry: MemoryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rpcfw._cli.call.inventory.NAMES_S", 0.0)
@@ -171,7 +173,7 @@ def away() -> frozenset[str]:
     raise package.RpcError(package.Code.UNAVAILABLE, "it is away")
 
 
-def test_numbers_of_a_wrong_kind_are_not_believed() -> None:
+def test_statistics_of_the_wrong_type_are_ignored() -> None:
     registration = Registration("shop.Orders", Endpoint.parse("tcp://127.0.0.1:1"), started_at=1e300)
     entry = entry_of(registration, ServerState({"running": "many", "lag_s": [], "unhealthy": "shop.Orders"}))
     assert (entry.running, entry.lag_ms, entry.health) == (None, None, "SERVING")
@@ -179,7 +181,7 @@ def test_numbers_of_a_wrong_kind_are_not_believed() -> None:
     assert "-" in _row(entry)
 
 
-def test_what_strangers_say_is_one_line_without_control_characters() -> None:
+def test_untrusted_text_is_shown_on_one_line_without_control_characters() -> None:
     assert _fit("\x1b[2Jclear\nline", 60) == "\ufffd[2Jclear\ufffdline"
     assert _fit("x" * 100, 10) == "x" * 7 + "..."
 
@@ -223,7 +225,7 @@ def test_json_is_one_document(rpcfw: Rpcfw, shop: str, listed: Path) -> None:
     assert done.out.count("\n") == 1
 
 
-def test_nothing_registered_is_no_error(rpcfw: Rpcfw, listed: Path) -> None:
+def test_an_empty_registry_is_not_an_error(rpcfw: Rpcfw, listed: Path) -> None:
     done = rpcfw("services", "-r", f"folder://{listed}")
     assert (done.code, done.out) == (0, "")
     assert done.err == f"no service is registered at folder://{listed}\n"
@@ -233,7 +235,7 @@ def test_nothing_registered_is_no_error(rpcfw: Rpcfw, listed: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_registry_that_cannot_be_asked_is_told(rpcfw: Rpcfw, shop: str, listed: Path) -> None:
+def test_an_unreachable_registry_is_reported(rpcfw: Rpcfw, shop: str, listed: Path) -> None:
     listed.rmdir()
     away = rpcfw("services", "-r", f"folder://{listed}")
     assert away.code == 3
@@ -246,7 +248,7 @@ def test_a_registry_that_cannot_be_asked_is_told(rpcfw: Rpcfw, shop: str, listed
 
 
 @pytest.mark.slow
-def test_a_watch_of_a_registry_that_is_away_says_so_and_not_that_nobody_is_there(start: Start) -> None:
+def test_a_watch_reports_an_unavailable_registry_instead_of_an_empty_list(start: Start) -> None:
     for names in ([], ["shop.Orders"]):
         running = start("services", *names, "--registry", "rpcfw://127.0.0.1:1", "--watch")
         line = running.wait_for("is unavailable: ")
@@ -255,7 +257,7 @@ def test_a_watch_of_a_registry_that_is_away_says_so_and_not_that_nobody_is_there
 
 
 @pytest.mark.slow
-def test_a_watch_prints_anew_what_has_changed(start: Start, shop: str, listed: Path) -> None:
+def test_a_watch_prints_again_after_a_change(start: Start, shop: str, listed: Path) -> None:
     running = start("services", "shop.Orders", "--registry", f"folder://{listed}", "--watch")
     running.wait_for("no server of shop.Orders is registered")
     enlist(listed, shop, "shop.Orders")
@@ -265,7 +267,7 @@ def test_a_watch_prints_anew_what_has_changed(start: Start, shop: str, listed: P
 
 
 @pytest.mark.slow
-def test_a_watch_for_programs_is_a_document_a_line(start: Start, shop: str, listed: Path) -> None:
+def test_a_json_watch_prints_one_document_per_line(start: Start, shop: str, listed: Path) -> None:
     enlist(listed, shop)
     running = start("services", "shop.Orders", "--registry", f"folder://{listed}", "--watch", "--json")
     (entry,) = json.loads(running.wait_for('"SERVING"'))

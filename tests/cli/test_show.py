@@ -95,7 +95,7 @@ def test_constraints_and_defaults_are_described_and_the_call_to_try_is_right(
 
 
 @pytest.mark.slow
-def test_a_schema_is_what_check_compares(at_shop: Rpcfw, rpcfw: Rpcfw, folder: Path) -> None:
+def test_the_printed_schema_can_be_used_by_check(at_shop: Rpcfw, rpcfw: Rpcfw, folder: Path) -> None:
     schema = at_shop("describe", "shop.Orders", "--schema").out
     assert at_shop("describe", "--schema").out == schema  # it is the only service
     services = json.loads(schema)["services"]
@@ -105,7 +105,7 @@ def test_a_schema_is_what_check_compares(at_shop: Rpcfw, rpcfw: Rpcfw, folder: P
     assert (same.code, same.err) == (0, "")
 
 
-def test_what_is_not_there_exits_with_4_and_names_what_is(at_shop: Rpcfw) -> None:
+def test_an_unknown_name_exits_with_4_and_lists_the_known_ones(at_shop: Rpcfw) -> None:
     for name, said in (
         ("shop.Nothing", "available services: shop.Orders"),
         ("shop.Orders.nope", "available methods: get, place"),
@@ -115,7 +115,7 @@ def test_what_is_not_there_exits_with_4_and_names_what_is(at_shop: Rpcfw) -> Non
         assert said in done.err
 
 
-def test_the_schema_of_one_method_is_refused(at_shop: Rpcfw) -> None:
+def test_the_schema_of_one_method_is_rejected(at_shop: Rpcfw) -> None:
     done = at_shop("describe", "shop.Orders.get", "--schema")
     assert done.code == 2
     assert "rpcfw describe shop.Orders --schema" in done.err

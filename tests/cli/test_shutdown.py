@@ -130,7 +130,7 @@ async def test_processes_of_handlers_end_with_their_server(start: Start, fifo: P
 
 
 @pytest.mark.slow
-async def test_a_worker_that_is_told_to_stop_by_itself_is_replaced(start: Start, fifo: Path) -> None:
+async def test_a_worker_that_is_stopped_individually_is_replaced(start: Start, fifo: Path) -> None:
     running = start("run", "jobs.py", *FREE_PORT, *WORKERS)
     _, pid = await asyncio.to_thread(running.serving)
     await asyncio.to_thread(running.wait_for, "2 workers serve")
@@ -156,7 +156,7 @@ def test_a_signal_during_the_import_ends_the_process(
 
 
 @pytest.mark.slow
-def test_a_process_hears_signals_before_it_imports_the_target(start: Start, folder: Path) -> None:
+def test_signal_handlers_are_installed_before_the_target_is_imported(start: Start, folder: Path) -> None:
     # PID 1 of a container never hears of a signal for which it has no handler.
     (folder / "shown.py").write_text(
         "import signal\nprint([signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)], flush=True)\n"
@@ -194,7 +194,7 @@ async def test_no_handler_keeps_the_process_beyond_the_grace(start: Start, fifo:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "workers"), [("wait", ()), ("compute", WORKERS)])
-async def test_what_a_handler_prints_appears_at_once_where_the_output_is_a_pipe(
+async def test_handler_output_is_not_buffered_in_a_pipe(
     start: Start, fifo: Path, method: str, workers: tuple[str, ...]
 ) -> None:
     running = start("run", "jobs.py", *FREE_PORT, *workers)

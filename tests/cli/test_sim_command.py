@@ -49,7 +49,7 @@ def cluster(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_seeds_that_pass_end_in_a_line_that_says_so(rpcfw: Rpcfw) -> None:
+def test_passing_seeds_print_a_summary_line(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "cluster.py:passes", "--seeds", "4", "--jobs", "2")
     assert (done.code, done.err) == (0, "")
     sum_of_all, last = done.out.splitlines()
@@ -58,7 +58,7 @@ def test_seeds_that_pass_end_in_a_line_that_says_so(rpcfw: Rpcfw) -> None:
 
 
 @pytest.mark.slow
-def test_a_scenario_that_simulates_nothing_is_not_said_to_have_lasted(rpcfw: Rpcfw) -> None:
+def test_no_duration_is_printed_for_a_scenario_without_simulated_time(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "cluster.py:calculates", "--seeds", "2", "--jobs", "1")
     assert re.fullmatch(r"it took \d+\.\d s\nseeds 2, violations 0\n", done.out)
     assert rpcfw("sim", "run", "cluster.py:calculates", "--seed", "1").out == "seed 1: passed\n"
@@ -82,7 +82,7 @@ def test_seeds_that_fail_are_listed_with_the_command_that_replays_them(rpcfw: Rp
 
 
 @pytest.mark.slow
-def test_the_sum_as_json_has_every_failure(rpcfw: Rpcfw) -> None:
+def test_the_json_summary_has_every_failure(rpcfw: Rpcfw) -> None:
     done = rpcfw("sim", "run", "cluster.py:fails", "--seeds", "3", "--jobs", "1", "--json")
     assert done.code == 1
     told = json.loads(done.out)
@@ -160,16 +160,14 @@ def test_a_replay_as_json_is_the_outcome_with_the_timeline_if_asked(rpcfw: Rpcfw
         (["cluster.py:passes", "--seeds", "0"], "--seeds"),
     ],
 )
-def test_wrong_usage_is_told_in_words_and_exits_with_2(
-    rpcfw: Rpcfw, arguments: list[str], problem: str
-) -> None:
+def test_wrong_usage_is_explained_and_exits_with_2(rpcfw: Rpcfw, arguments: list[str], problem: str) -> None:
     done = rpcfw("sim", "run", *arguments)
     assert (done.code, done.out) == (2, "")
     assert problem in done.err
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_a_scenario_that_hangs_and_tells_its_seed(start: Start, folder: Path) -> None:
+def test_ctrl_c_ends_a_scenario_that_hangs_and_reports_its_seed(start: Start, folder: Path) -> None:
     os.mkfifo(folder / "fifo")
     running = start("sim", "run", "cluster.py:hangs", "--first", "3", "--seeds", "1")
     with (folder / "fifo").open("w"):  # which waits for its reader

@@ -54,7 +54,7 @@ def test_a_method_is_called_at_a_server_that_the_registry_lists(at_list: Rpcfw) 
 
 
 @pytest.mark.slow
-def test_a_call_goes_round_a_server_that_cannot_be_reached(at_list: Rpcfw, listed: Path) -> None:
+def test_a_call_skips_an_unreachable_server(at_list: Rpcfw, listed: Path) -> None:
     enlist(listed, NOBODY)
     assert at_list("call", "shop.Orders.get", "order_id=7", "--json").code == 0
 
@@ -76,7 +76,7 @@ def test_services_of_a_registry_are_listed_and_described_by_their_servers(
     assert f"--endpoint folder://{listed}" in text
 
 
-def test_what_a_registry_does_not_list_exits_with_4_and_names_what_it_does(
+def test_an_unregistered_service_exits_with_4_and_lists_the_registered_ones(
     at_list: Rpcfw, listed: Path
 ) -> None:
     done = at_list("call", "shop.Stock.left")
@@ -93,7 +93,7 @@ def test_a_registry_without_names_is_asked_for_each_part_of_the_name(rpcfw: Rpcf
     assert rpcfw("call", "shop.Stock.left", "-e", url).code == 4
 
 
-def test_a_registry_that_is_away_exits_with_3(rpcfw: Rpcfw, listed: Path) -> None:
+def test_an_unavailable_registry_exits_with_3(rpcfw: Rpcfw, listed: Path) -> None:
     listed.rmdir()
     done = rpcfw("call", "shop.Orders.get", "order_id=7", "-e", f"folder://{listed}")
     assert done.code == 3
@@ -112,7 +112,7 @@ def test_a_url_that_cannot_be_used_exits_with_2(rpcfw: Rpcfw, url: str) -> None:
     assert rpcfw("list", "-e", url).code == 2
 
 
-def test_an_unknown_scheme_is_told_with_those_of_servers_and_registries(rpcfw: Rpcfw) -> None:
+def test_an_unknown_scheme_error_lists_server_and_registry_schemes(rpcfw: Rpcfw) -> None:
     done = rpcfw("list", "-e", "zerconf://")
     assert done.code == 2
     assert "invalid server or registry URL" in done.err
@@ -120,13 +120,13 @@ def test_an_unknown_scheme_is_told_with_those_of_servers_and_registries(rpcfw: R
     assert done.err.rstrip().endswith("for a registry; did you mean zeroconf://?")
 
 
-def test_a_registry_that_cannot_be_asked_is_told_once(rpcfw: Rpcfw, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unreachable_registry_is_reported_once(rpcfw: Rpcfw, caplog: pytest.LogCaptureFixture) -> None:
     done = rpcfw("list", "-e", "file:///nowhere/services.toml")
     assert done.err == "error: UNAVAILABLE: /nowhere/services.toml does not exist\n"
     assert not caplog.records
 
 
-def test_a_registry_of_ours_that_is_away_is_named_once_with_the_fix(rpcfw: Rpcfw) -> None:
+def test_an_unavailable_built_in_registry_is_reported_once_with_the_fix(rpcfw: Rpcfw) -> None:
     done = rpcfw("list", "-e", "rpcfw://127.0.0.1:1")
     assert done.err == (
         "error: UNAVAILABLE: the registry rpcfw://127.0.0.1:1 cannot be reached: connection refused; "
@@ -160,7 +160,7 @@ def test_files_for_tls_that_cannot_be_used_exit_with_2(rpcfw: Rpcfw, tmp_path: P
     assert "--key requires --cert" in rpcfw("list", "--key", str(nothing)).err
 
 
-def test_why_tells_on_stderr_who_decided_what(at_list: Rpcfw, shop: str) -> None:
+def test_the_why_option_prints_routing_decisions_to_stderr(at_list: Rpcfw, shop: str) -> None:
     done = at_list("call", "shop.Orders.nothing", "--why")
     assert done.out == "null\n"
     assert f"balancer  {shop}: only candidate" in done.err
@@ -171,7 +171,7 @@ def test_why_tells_on_stderr_who_decided_what(at_list: Rpcfw, shop: str) -> None
     ]
 
 
-def test_why_is_told_of_a_call_that_fails_as_well(at_list: Rpcfw, shop: str) -> None:
+def test_the_why_option_also_explains_a_failed_call(at_list: Rpcfw, shop: str) -> None:
     done = at_list("call", "shop.Orders.fail", "--why", "--json")
     notes, error = map(json.loads, done.err.splitlines())
     assert done.code == 1
@@ -179,13 +179,13 @@ def test_why_is_told_of_a_call_that_fails_as_well(at_list: Rpcfw, shop: str) -> 
     assert error["error"] == "UNKNOWN"
 
 
-def test_why_of_a_call_to_one_endpoint_is_that_there_was_nothing_to_decide(at_shop: Rpcfw) -> None:
+def test_the_why_option_reports_no_decisions_for_a_single_endpoint(at_shop: Rpcfw) -> None:
     done = at_shop("call", "shop.Orders.nothing", "--why")
     assert done.err == "no routing decisions were made: the call had only one endpoint\n"
     assert at_shop("call", "shop.Orders.nothing", "--why", "--json").err == "[]\n"
 
 
-def test_the_health_that_every_server_tells_can_be_called_and_is_not_listed(at_shop: Rpcfw) -> None:
+def test_the_health_service_can_be_called_but_is_not_listed(at_shop: Rpcfw) -> None:
     assert at_shop("call", "rpcfw.Health.check").out == "SERVING\n"
     assert at_shop("call", "rpcfw.Health.check", "service=shop.Orders").out == "SERVING\n"
     assert at_shop("call", "rpcfw.Health.check", "service=shop.Tea").code != 0
@@ -194,7 +194,7 @@ def test_the_health_that_every_server_tells_can_be_called_and_is_not_listed(at_s
 
 
 @pytest.mark.slow
-def test_files_of_options_take_the_place_of_those_in_the_url_one_by_one(tmp_path):
+def test_tls_file_options_override_those_in_the_url_individually(tmp_path):
     shop = write_certificate(trustme.CA(), tmp_path, "127.0.0.1")
     url = f"tls://127.0.0.1:7443?ca={shop.ca}&cert=other.pem&key=other.key"
     config = transports_of(None, shop.certificate, shop.key, url)["tls"]._config

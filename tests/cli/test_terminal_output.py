@@ -14,13 +14,13 @@ from rpcfw._cli.output import CommandError
 from rpcfw._cli.serve.app_loader import _import
 
 
-def test_an_error_shows_what_was_added_to_its_message() -> None:
+def test_an_error_shows_text_appended_to_its_message() -> None:
     error = RpcError(Code.UNAVAILABLE, "the connection was lost")
     error.message += " (not repeated: it may have run)"
     assert "(not repeated: it may have run)" in repr(error)
 
 
-def test_a_mistake_in_a_users_file_is_told_with_its_line_there(
+def test_an_error_in_a_users_file_is_reported_with_its_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.path", list(sys.path))
@@ -30,13 +30,13 @@ def test_a_mistake_in_a_users_file_is_told_with_its_line_there(
         _import(str(path))
 
 
-def test_a_long_example_is_cut_where_it_can_be_seen() -> None:
+def test_a_long_example_is_visibly_truncated() -> None:
     assert _cut("x" * _EXAMPLE) == "x" * _EXAMPLE
     cut = _cut("x" * 500)
     assert (len(cut), cut[-4:]) == (_EXAMPLE, " ...")
 
 
-def test_results_to_compare_with_that_are_not_there_are_an_error_and_no_traceback(
+def test_a_missing_baseline_file_is_an_error_without_a_traceback(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.argv", ["benchmarks", "--compare", "nothere.json"])

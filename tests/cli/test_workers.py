@@ -76,9 +76,7 @@ def test_workers_serve_the_server_of_a_module_and_a_signal_drains_them_all(
 
 
 @pytest.mark.slow
-def test_a_second_signal_ends_workers_that_still_drain_and_closes_what_they_have_open(
-    folder: Path, start: Start
-) -> None:
+def test_a_second_signal_ends_draining_workers_and_closes_their_resources(folder: Path, start: Start) -> None:
     (folder / "opening.py").write_text(OPENING)
     running = start("run", "opening.py:create", *FREE_PORT, "--workers", "2")
     endpoint, _ = serving(running, 2)
@@ -254,13 +252,15 @@ def test_a_target_that_cannot_be_served_ends_the_supervisor_with_its_code(folder
 
 
 @pytest.mark.parametrize("endpoint", ["unix:///run/shop.sock", "udp://127.0.0.1:0", "mem://shop"])
-def test_what_cannot_be_shared_is_refused_before_anything_starts(rpcfw: Rpcfw, endpoint: str) -> None:
+def test_an_endpoint_that_workers_cannot_share_is_rejected_before_startup(
+    rpcfw: Rpcfw, endpoint: str
+) -> None:
     done = rpcfw("run", "nothing.py", "--listen", endpoint, "--workers", "2")
     assert (done.code, done.out) == (2, "")
     assert f"{endpoint} cannot be shared by several processes" in done.err
 
 
-def test_a_taken_port_is_told_even_where_its_owner_would_share_it(rpcfw: Rpcfw) -> None:
+def test_a_taken_port_is_reported_even_where_its_owner_would_share_it(rpcfw: Rpcfw) -> None:
     with socket.socket() as taken:
         taken.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         taken.bind(("127.0.0.1", 0))

@@ -67,7 +67,7 @@ def test_the_text_has_a_line_for_each_change_in_columns_and_a_sum(versions: Proj
 
 
 @pytest.mark.slow
-def test_a_warning_stands_between_what_breaks_and_what_is_safe(versions: Project) -> None:
+def test_warnings_are_listed_between_breaking_and_safe_changes(versions: Project) -> None:
     versions.module(
         "old/contract.py", OLD.replace("order_id: int) -> None", "order_id: int, by: str = '') -> None")
     )
@@ -100,7 +100,7 @@ def test_the_document_is_json_with_every_finding(versions: Project) -> None:
 
 
 @pytest.mark.slow
-def test_a_schema_file_stands_for_the_code_it_was_made_from(versions: Project) -> None:
+def test_a_schema_file_is_equivalent_to_its_source_code(versions: Project) -> None:
     (versions.root / "old.json").write_text(schema_document("old", versions.root))
     assert check("old.json", "old", directory=versions.root).findings == ()
     one = schemas_of("old", versions.root)[0]

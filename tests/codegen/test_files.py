@@ -27,7 +27,9 @@ def test_writing_twice_changes_nothing_the_second_time(shop: Project) -> None:
     assert stale(shop.files("shop", "shop/stubs")) == []
 
 
-def test_missing_stale_and_left_over_files_are_told_apart_with_a_diff_and_the_command(shop: Project) -> None:
+def test_missing_stale_and_left_over_files_are_distinguished_with_a_diff_and_the_command(
+    shop: Project,
+) -> None:
     shop.module("shop/old.py", ORDERS.replace("Orders", "Old"))
     shop.write("shop", "shop/stubs")
     (shop.root / "shop/old.py").unlink()
@@ -46,7 +48,7 @@ def test_missing_stale_and_left_over_files_are_told_apart_with_a_diff_and_the_co
     assert all(line.startswith("-") for line in found[2].diff.splitlines()[3:])
 
 
-def test_writing_removes_what_is_left_over_and_nothing_else(shop: Project) -> None:
+def test_writing_removes_only_obsolete_generated_files(shop: Project) -> None:
     shop.module("shop/old.py", ORDERS.replace("Orders", "Old"))
     shop.write("shop", "shop/stubs")
     (shop.root / "shop/old.py").unlink()
@@ -73,7 +75,7 @@ def test_an_empty_init_may_be_overwritten(shop: Project) -> None:
     assert shop.write("shop", "shop/stubs") == ["shop/stubs/__init__.py", "shop/stubs/contract.py"]
 
 
-def test_one_folder_holds_what_is_made_from_one_target(shop: Project) -> None:
+def test_an_output_folder_belongs_to_one_target(shop: Project) -> None:
     shop.module("other.py", ORDERS)
     shop.write("shop", "stubs")
     with pytest.raises(CodegenError, match="because it was generated from shop; choose another folder"):

@@ -25,7 +25,7 @@ class Orders(Protocol):
 '''
 
 
-def test_the_committed_stubs_of_the_fixture_are_what_is_generated(project: Project) -> None:
+def test_the_committed_fixture_stubs_match_the_generated_ones(project: Project) -> None:
     committed = {path.name: path.read_text() for path in (FIXTURES / "bazaar/stubs").glob("*.py")}
     fixtures = dataclasses.replace(project, root=FIXTURES)
     assert fixtures.generate("bazaar", "bazaar/stubs") == committed
@@ -153,7 +153,7 @@ def test_a_package_that_imports_its_own_stubs_is_read_before_they_exist_and_when
     assert bazaar.generate("bazaar", "bazaar/stubs") == first
 
 
-def test_a_stand_in_for_stubs_is_forgotten_when_generating_is_over(bazaar: Project) -> None:
+def test_the_placeholder_for_stubs_is_removed_after_generation(bazaar: Project) -> None:
     bazaar.files("bazaar", "bazaar/stubs")
     left = [name for name in sys.modules if name.startswith("bazaar")]
     assert not any(type(sys.modules[name]).__name__ == "_StubModule" for name in left)
@@ -234,7 +234,7 @@ def test_names_of_constants_and_classes_stay_apart(project: Project) -> None:
         ("Later", "Later"),
     ],
 )
-def test_a_type_is_written_as_people_write_it_today(project: Project, declared: str, written: str) -> None:
+def test_types_are_written_in_modern_syntax(project: Project, declared: str, written: str) -> None:
     text = project.contract(f"""
         class Later(TypedDict):
             x: int
@@ -333,7 +333,7 @@ def test_a_class_of_another_package_is_imported_from_its_public_home(project: Pr
     assert "from vendor import Money\n" in project.generate("contract", "stubs")["contract.py"]
 
 
-def test_a_message_class_inside_a_function_is_refused_with_its_name(project: Project) -> None:
+def test_a_message_class_inside_a_function_is_rejected_with_its_name(project: Project) -> None:
     project.module(
         "contract.py",
         """
@@ -356,7 +356,7 @@ def test_a_message_class_inside_a_function_is_refused_with_its_name(project: Pro
         project.generate("contract", "stubs")
 
 
-def test_an_interface_inside_a_function_is_refused_with_its_name(project: Project) -> None:
+def test_an_interface_inside_a_function_is_rejected_with_its_name(project: Project) -> None:
     project.module(
         "contract.py",
         """
@@ -399,13 +399,13 @@ def test_an_interface_inside_a_function_is_refused_with_its_name(project: Projec
         ),
     ],
 )
-def test_what_cannot_be_generated_is_told_with_its_fix(project: Project, body: str, message: str) -> None:
+def test_a_generation_error_is_reported_with_its_fix(project: Project, body: str, message: str) -> None:
     project.module("contract.py", body)
     with pytest.raises(CodegenError, match=message):
         project.generate("contract", "stubs")
 
 
-def test_a_wrong_declaration_is_told_in_its_own_words(project: Project) -> None:
+def test_an_invalid_declaration_keeps_its_error_message(project: Project) -> None:
     project.module(
         "contract.py", "@rpcfw.service\nclass Bad(Protocol):\n    async def get(self, x) -> int: ...\n"
     )
@@ -426,7 +426,7 @@ def test_a_wrong_declaration_is_told_in_its_own_words(project: Project) -> None:
         ("shop", "gen-stubs", "'gen-stubs' is not a valid package name"),
     ],
 )
-def test_targets_and_folders_that_cannot_be_are_refused(
+def test_invalid_targets_and_folders_are_rejected(
     project: Project, target: str, output: str, message: str
 ) -> None:
     project.package("shop")
@@ -441,7 +441,7 @@ def test_an_interface_in_the_init_of_a_package_is_imported_from_the_package(proj
     assert "from .. import Order, Orders\n" in text
 
 
-def test_an_inherited_method_is_written_with_the_types_of_the_heir(project: Project) -> None:
+def test_an_inherited_method_is_written_with_the_types_of_the_subclass(project: Project) -> None:
     project.module(
         "base.py", "T = TypeVar('T')\nclass Store(Protocol[T]):\n    async def load(self) -> list[T]: ...\n"
     )
@@ -490,7 +490,7 @@ def test_metadata_that_cannot_be_written_is_left_out_of_annotated(project: Proje
     assert 'a: list[Annotated[int, Unit(name="kg", scale=1)]], b: list[int]' in text
 
 
-def test_a_module_that_is_hidden_by_another_of_its_name_is_told_apart(project: Project) -> None:
+def test_a_module_that_is_hidden_by_another_of_its_name_is_distinguished(project: Project) -> None:
     project.module("queue.py", ORDERS)
     import queue
 
@@ -518,7 +518,7 @@ def test_the_main_module_of_a_package_is_not_run(project: Project) -> None:
     assert "contract.py" in project.generate("shop", "shop/stubs")
 
 
-def test_two_interfaces_of_one_name_in_a_package_are_refused(project: Project) -> None:
+def test_two_interfaces_of_one_name_in_a_package_are_rejected(project: Project) -> None:
     project.package("shop")
     project.module("shop/one.py", ORDERS)
     project.module("shop/two.py", ORDERS)

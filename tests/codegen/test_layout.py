@@ -116,7 +116,7 @@ def without_layout(text: str) -> list[str]:
 
 
 @pytest.mark.integration
-def test_imports_stand_in_the_order_of_isort(tmp_path: Path) -> None:
+def test_imports_are_sorted_as_by_isort(tmp_path: Path) -> None:
     rng = seeded_rng()
     (tmp_path / "pyproject.toml").write_text('[tool.ruff]\nline-length = 88\nlint.select = ["I"]\n')
     (tmp_path / "own.py").touch()

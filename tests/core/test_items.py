@@ -40,13 +40,13 @@ async def test_batches_are_taken_apart_in_order() -> None:
     assert source.closed
 
 
-async def test_batches_are_handed_on_as_they_came() -> None:
+async def test_batches_are_forwarded_as_they_came() -> None:
     batches: list[Any] = [[1, 2], [3]]
     handed = [batch async for batch in batches_of(Items(Source(*batches).run()))]
     assert all(a is b for a, b in zip(handed, batches, strict=True))
 
 
-async def test_what_was_begun_item_by_item_goes_on_in_batches() -> None:
+async def test_iteration_can_switch_from_items_to_batches() -> None:
     items = Items(Source([1, 2, 3], [4]).run())
     assert await anext(items) == 1
     assert [batch async for batch in batches_of(items)] == [[2, 3], [4]]
@@ -99,7 +99,7 @@ async def test_a_layer_sees_batches_where_there_are_some_and_else_single_items()
     assert seen == [1, 2, [3, 4]]
 
 
-async def test_watched_items_tell_once_how_they_end() -> None:
+async def test_watched_items_report_their_end_once() -> None:
     ends: list[Any] = []
 
     def watched(*batches: Batch, error: Exception | None = None) -> WatchedItems:
@@ -124,7 +124,7 @@ async def test_watched_items_tell_once_how_they_end() -> None:
     assert isinstance(ends[-1], TypeError)
 
 
-async def test_watched_items_tell_once_that_they_have_begun() -> None:
+async def test_watched_items_report_their_start_once() -> None:
     told: list[str] = []
     items = WatchedItems(
         Source([1], [2]).run(), lambda error: told.append("over"), lambda: told.append("begun")

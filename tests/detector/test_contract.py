@@ -124,7 +124,7 @@ def test_a_heartbeat_after_an_outage_clears_all(make: Make) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("make", ALL)
 @given(intervals=INTERVALS, data=st.data())
-def test_a_heartbeat_told_again_or_late_is_no_news(
+def test_duplicate_and_late_heartbeats_are_ignored(
     make: Make, intervals: list[float], data: st.DataObject
 ) -> None:
     told_once, told_often, now = make(), make(), 50.0

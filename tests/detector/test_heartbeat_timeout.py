@@ -39,7 +39,7 @@ def test_how_regular_heartbeats_are_makes_no_difference() -> None:
         (1.0, 0, r"max_missed_heartbeats must be .*, got 0"),
     ],
 )
-def test_what_cannot_work_is_refused_with_its_value(
+def test_invalid_options_are_rejected_with_their_value(
     interval_s: float, max_missed_heartbeats: int, message: str
 ) -> None:
     with pytest.raises(ValueError, match=message):

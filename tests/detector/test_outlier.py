@@ -46,7 +46,7 @@ def test_five_failures_in_a_row_eject_a_node_for_thirty_seconds() -> None:
     assert not outlier.is_ejected("a", 31.0)
 
 
-def test_a_success_in_between_begins_the_count_anew() -> None:
+def test_a_success_resets_the_consecutive_failure_count() -> None:
     outlier = fleet(4)
     for _ in range(20):
         assert fail(outlier, "a", 1.0, 4) is None
@@ -61,7 +61,7 @@ def test_a_sweep_does_not_interrupt_a_row_of_failures() -> None:
     assert outlier.failed("a", 11.0) is not None
 
 
-def test_failures_in_a_row_can_be_left_out() -> None:
+def test_ejection_by_consecutive_failures_can_be_disabled() -> None:
     outlier = fleet(4, OutlierRules(consecutive=None))
     assert fail(outlier, "a", 1.0, 1000) is None
 
@@ -79,7 +79,7 @@ def test_calls_that_end_while_a_node_is_out_count_nothing() -> None:
 # coming back
 
 
-def test_a_sweep_tells_who_is_back() -> None:
+def test_a_sweep_returns_the_restored_nodes() -> None:
     outlier = fleet(4)
     fail(outlier, "a", 1.0)
     assert outlier.sweep(20.0) == []
@@ -102,7 +102,7 @@ def test_a_node_that_fails_at_once_again_stays_out_longer_each_time() -> None:
     assert times == [30, 60, 90, 120, 150, 180, 210, 240, 270, 300, 300, 300, 300, 300]
 
 
-def test_each_interval_in_which_it_answers_takes_one_ejection_off() -> None:
+def test_each_healthy_interval_decrements_the_ejection_count() -> None:
     outlier, now = fleet(4), 1.0
     for _ in range(3):
         decision = fail(outlier, "a", now)
@@ -150,7 +150,7 @@ def test_a_node_that_fails_before_the_sweep_is_ejected_twice_in_a_row() -> None:
         (4, 0.0, 1),
     ],
 )
-def test_no_more_than_the_share_is_out_at_a_time_but_always_one_of_two_and_never_the_last(
+def test_ejections_are_capped_but_allow_one_of_two_nodes_and_never_the_last(
     count: int, share: float, most: int
 ) -> None:
     outlier = fleet(count, OutlierRules(max_ejected=share))
@@ -167,7 +167,7 @@ def test_a_failing_node_is_ejected_as_soon_as_there_is_room() -> None:
     assert outlier.failed("b", 31.0) is not None
 
 
-def test_nodes_come_back_when_those_that_were_well_leave() -> None:
+def test_ejected_nodes_return_when_the_healthy_ones_leave() -> None:
     outlier = fleet(6)
     for number, node_id in enumerate("abc"):
         fail(outlier, node_id, 1.0 + number)
@@ -292,7 +292,7 @@ def test_a_node_that_is_out_is_not_compared() -> None:
     assert [decision.node_id for decision in outlier.sweep(10.0)] == ["a"]
 
 
-def test_success_rates_can_be_left_out() -> None:
+def test_ejection_by_success_rate_can_be_disabled() -> None:
     outlier = fleet(5, OutlierRules(success_rate_stdev=None))
     rates(outlier, {"a": (60, 40), **dict.fromkeys("bcde", (100, 0))})
     assert outlier.sweep(10.0) == []
@@ -367,7 +367,7 @@ def test_latencies_of_each_interval_are_judged_on_their_own() -> None:
 # a fleet in which one node is broken, told over time
 
 
-def test_what_a_broken_node_costs_over_ten_minutes() -> None:
+def test_a_broken_node_fails_a_bounded_number_of_calls_in_ten_minutes() -> None:
     """One of five nodes fails all calls for five minutes, 100 calls a second in round robin."""
     seed = 7
     print(f"seed {seed}")
@@ -412,6 +412,6 @@ def test_what_a_broken_node_costs_over_ten_minutes() -> None:
         (lambda: OutlierRules(slow_least_s=-1.0), r"slow_least_s must be .*, got -1\.0"),
     ],
 )
-def test_what_cannot_work_is_refused_with_its_value(make: Callable[[], object], message: str) -> None:
+def test_invalid_options_are_rejected_with_their_value(make: Callable[[], object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()

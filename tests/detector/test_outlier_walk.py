@@ -124,7 +124,7 @@ NODES = [f"tcp://10.0.0.{number}:7000" for number in range(12)]
 
 
 @pytest.mark.slow
-def test_a_long_walk_never_leaves_the_model() -> None:
+def test_a_long_random_walk_matches_the_model() -> None:
     seed = 20_006
     print(f"seed {seed}")
     for rules in RULES:

@@ -52,7 +52,7 @@ def bare(interval_s: float = 1.0, window: int = 100, threshold: float = 8.0) -> 
         (1000.0, 217150.6400),
     ],
 )
-def test_phi_is_the_nines_of_the_normal_distribution(deviations: float, phi: float) -> None:
+def test_phi_is_the_negative_log_of_the_normal_tail(deviations: float, phi: float) -> None:
     """Values from tables of its upper tail."""
     detector = bare(interval_s=40.0)
     detector.heartbeat(1000.0)  # the guess: mean 40, deviation 10
@@ -73,11 +73,11 @@ def test_the_deadline_is_where_phi_reaches_its_threshold(threshold: float) -> No
     assert detector.phi(detector.deadline()) == pytest.approx(threshold, rel=1e-9)
 
 
-def test_the_first_heartbeat_already_has_a_deadline_from_what_is_expected() -> None:
+def test_the_first_deadline_uses_the_expected_interval() -> None:
     assert patience_s(bare(interval_s=2.0), []) == pytest.approx(2.0 + 0.5 * EIGHT, rel=1e-4)
 
 
-def test_it_suspects_the_sooner_the_more_regular_heartbeats_were() -> None:
+def test_more_regular_heartbeats_lead_to_earlier_suspicion() -> None:
     seed = 4
     print(f"seed {seed}")
     rng = random.Random(seed)
@@ -135,9 +135,7 @@ def test_a_regular_node_is_never_suspected_by_the_defaults_when_its_loop_stalls_
     st.integers(2, 40),
     st.sampled_from([0.0, 1e6]),
 )
-def test_running_sums_give_what_counting_anew_gives(
-    intervals: list[float], window: int, start: float
-) -> None:
+def test_running_sums_match_a_recomputation(intervals: list[float], window: int, start: float) -> None:
     detector = PhiAccrual(1.0, window=window, min_std_s=0.001, acceptable_pause_s=10.0)
     kept, now = [0.75, 1.25], start
     detector.heartbeat(now)
@@ -151,7 +149,7 @@ def test_running_sums_give_what_counting_anew_gives(
         assert detector.deadline() == pytest.approx(expected, abs=1e-5)
 
 
-def test_what_rounding_leaves_behind_goes() -> None:
+def test_rounding_errors_do_not_accumulate() -> None:
     """Huge intervals, once out of the window, leave no trace in the deviation of tiny ones."""
     seed = 6
     print(f"seed {seed}")
@@ -178,6 +176,6 @@ def test_it_remembers_no_more_than_its_window() -> None:
         (lambda: PhiAccrual(1.0, acceptable_pause_s=-1.0), r"acceptable_pause_s must be .*, got -1\.0"),
     ],
 )
-def test_what_cannot_work_is_refused_with_its_value(make: Callable[[], object], message: str) -> None:
+def test_invalid_options_are_rejected_with_their_value(make: Callable[[], object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         make()

@@ -22,7 +22,7 @@ for package, names, _ in table("docs/reference/api.md", "from"):
 
 
 @pytest.mark.parametrize("package", API)
-def test_a_package_exports_what_is_documented(package: str) -> None:
+def test_package_exports_match_the_documentation(package: str) -> None:
     module: Any = importlib.import_module(package)
     assert sorted(API[package]) == sorted(exported(module))
 

@@ -32,7 +32,7 @@ def check(*command: str | Path) -> None:
 
 
 @pytest.mark.integration
-def test_the_dockerfile_is_one_that_hadolint_has_nothing_to_say_about(tmp_path: Path) -> None:
+def test_the_dockerfile_passes_hadolint(tmp_path: Path) -> None:
     path = tmp_path / "Dockerfile"
     path.write_text(FILES["Dockerfile"])
     check(Path(sys.executable).with_name("hadolint"), path)

@@ -143,7 +143,7 @@ def test_every_policy_is_listed(page: str, header: str, package: Any) -> None:
     assert listed == policies
 
 
-def test_every_middleware_is_told_of() -> None:
+def test_every_middleware_is_documented() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in pages() if page.parent.name != "reference")
     # in memory is what `IdempotencyCache` has unless it is given a store
     untold = [
@@ -178,7 +178,7 @@ def test_the_table_of_balancers_is_that_of_the_committed_results() -> None:
 
 
 @pytest.mark.slow
-def test_the_committed_results_are_what_the_benchmark_gives() -> None:
+def test_the_committed_results_match_the_benchmark() -> None:
     document = json.loads(plots.RESULTS.read_text(encoding="utf-8"))
     setting = balancers.Setting(**document["setting"])
     assert [result["policy"] for result in document["results"]] == list(balancers.POLICIES)

@@ -42,7 +42,7 @@ def test_an_older_argument_sets_the_same(old: str, new: str, place: str) -> None
     ("older", "place"),
     [[cell.strip("`") for cell in row] for row in table("docs/reference/deprecated-names.md", "older place")],
 )
-def test_an_older_place_has_the_same_object(older: str, place: str) -> None:
+def test_a_deprecated_import_path_has_the_same_object(older: str, place: str) -> None:
     name = older.rpartition(".")[2]
     assert pkgutil.resolve_name(older) is getattr(pkgutil.resolve_name(place), name)
 

@@ -45,7 +45,7 @@ def marks_of(page: Path) -> list[pytest.MarkDecorator]:
     [pytest.param(page, marks=marks_of(page)) for page in pages() if any(blocks_of(page))],
     ids=name_of,
 )
-async def test_the_snippets_of_a_page_run_and_print_what_it_says(page: Path) -> None:
+async def test_the_snippets_of_a_page_run_and_print_the_documented_output(page: Path) -> None:
     paths = [str(ROOT), str(ROOT / "codegen"), os.environ.get("PYTHONPATH", "")]
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     process = await asyncio.create_subprocess_exec(
@@ -97,7 +97,5 @@ def test_few_snippets_are_not_run() -> None:
         ("", "a\n", False),
     ],
 )
-def test_three_dots_stand_for_what_changes_and_nothing_else_does(
-    expected: str, actual: str, same: bool
-) -> None:
+def test_only_an_ellipsis_matches_variable_output(expected: str, actual: str, same: bool) -> None:
     assert matches(expected, actual) is same

@@ -78,7 +78,7 @@ async def test_no_server_process_is_left_when_the_demo_is_cancelled_even_if_one_
 
 
 @pytest.mark.slow
-async def test_a_server_that_ends_by_itself_is_named_with_its_last_words(setting: SharedOptions) -> None:
+async def test_a_server_that_exits_is_reported_with_its_last_output(setting: SharedOptions) -> None:
     async with running({"a": 100}, setting) as (server,):
         await start_all([server])
         await server.check()
@@ -152,13 +152,13 @@ async def test_where_multicast_does_not_work_the_demo_says_so_and_starts_a_regis
         assert await real(found.url) == "", "and what is told there is heard"
 
 
-async def test_a_registry_that_cannot_be_used_is_found_out(tmp_path: Path) -> None:
+async def test_an_unusable_registry_is_detected(tmp_path: Path) -> None:
     services = tmp_path / "services.toml"
     services.write_text("")
     assert await problem_of(f"file://{services}") != ""
 
 
-async def test_a_registry_that_is_wanted_is_taken_as_it_is() -> None:
+async def test_an_explicit_registry_is_used_unchanged() -> None:
     async with meeting_place("etcd://127.0.0.1:1") as found:
         assert found.url == "etcd://127.0.0.1:1"
 
@@ -208,7 +208,7 @@ class Shown:
         return file.getvalue()
 
 
-async def test_where_there_is_no_terminal_each_thing_is_a_line_as_it_happens() -> None:
+async def test_without_a_terminal_each_event_is_printed_as_a_line() -> None:
     lines = (await Shown(terminal=False).show()).splitlines()
     texts = [line.split(" s  ")[1] for line in lines if line]
     assert texts[:3] == ["A part", ". a at mem://a: up: connected", "> something is done"]
@@ -274,7 +274,7 @@ async def test_the_demo_loses_no_call_and_prints_its_tables() -> None:
 
 
 @pytest.mark.slow
-async def test_the_demo_ends_with_its_servers_when_it_is_told_to() -> None:
+async def test_the_demo_and_its_servers_stop_on_a_signal() -> None:
     demo = await start(sys.executable, "-m", "examples.search.demo", "--files", "100")
     assert demo.stdout is not None
     async for line in demo.stdout:
@@ -316,7 +316,7 @@ def in_venv(command: str) -> list[str]:
     return [sys.executable, "-m", "rpcfw", *arguments]
 
 
-def test_after_the_demo_one_goes_on_where_others_can_be_met_too() -> None:
+def test_the_demo_suggests_a_registry_that_other_processes_can_join() -> None:
     assert registry_to_try(FoundRegistry("zeroconf://127.0.0.1?group=demo-1", "")) == "zeroconf://"
     assert registry_to_try(FoundRegistry("etcd://10.0.0.5:2379", "")) == "etcd://10.0.0.5:2379"
     own = registry_to_try(FoundRegistry("rpcfw://127.0.0.1:45678", ""))

@@ -121,7 +121,7 @@ def random_terms(corpus: Corpus, rng: random.Random, count: int) -> list[Term]:
 
 
 @pytest.mark.long
-def test_finds_what_reading_every_word_of_the_standard_library_finds(stdlib: Corpus) -> None:
+def test_results_match_a_full_scan_of_the_standard_library(stdlib: Corpus) -> None:
     for term in random_terms(stdlib, seeded_rng(), 12):
         expected = lines_by_reading(stdlib, term)
         matches = stdlib.index.search(Query((term,)))
@@ -204,7 +204,7 @@ def test_a_phrase_may_repeat_a_word() -> None:
     assert [(match.document.path, match.occurrences) for match in search(index, '"no no"')] == [("a", 2)]
 
 
-def test_a_phrase_longer_than_what_stands_before_its_rarest_word_matches_nothing() -> None:
+def test_a_phrase_that_would_start_before_the_document_matches_nothing() -> None:
     assert search(index_of(a="rare common common"), '"common rare"') == []
 
 
@@ -270,7 +270,7 @@ def test_a_search_of_an_empty_index_finds_nothing() -> None:
     assert Index().search(Query()) == []
 
 
-def test_an_index_that_was_dumped_and_loaded_answers_as_before_and_goes_on() -> None:
+def test_an_index_that_was_dumped_and_loaded_answers_as_before_and_continues() -> None:
     index = index_of(a="old text", b="class Größe:\n    text = 1", empty="")
     index.add("a", "new text\ntext")
     loaded = Index.load(index.dump())
@@ -290,7 +290,7 @@ def test_an_index_that_was_dumped_and_loaded_answers_as_before_and_goes_on() -> 
         ]
 
 
-def test_what_is_no_index_is_not_loaded() -> None:
+def test_invalid_index_data_is_rejected() -> None:
     with pytest.raises(msgspec.DecodeError):
         Index.load(b"\x93\x01\x02\x03")
 
@@ -325,7 +325,7 @@ def test_a_query_is_narrowed_and_widened_by_terms() -> None:
         ('a ""', 'has a term that contains no word: ""; remove it'),
     ],
 )
-def test_a_query_that_cannot_be_read_says_what_is_wrong_and_how_to_mend_it(text: str, problem: str) -> None:
+def test_an_invalid_query_is_reported_with_the_fix(text: str, problem: str) -> None:
     with pytest.raises(QueryError) as caught:
         Query.parse(text)
     assert problem in str(caught.value)

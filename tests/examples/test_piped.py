@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 
-def test_a_program_ends_quietly_when_nobody_reads_on():
+def test_a_program_exits_quietly_when_its_output_pipe_closes():
     code = "from examples import piped; piped.run(lambda: [print('line' * 99) for _ in range(9999)] and 0)"
     with subprocess.Popen(
         [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE

@@ -106,7 +106,7 @@ async def test_find_ends_at_its_limit(stub: SearchStub, limit: int, expected: in
     assert len([hit async for hit in stub.find("animal", limit)]) == expected
 
 
-async def test_an_uploaded_document_is_found_while_the_upload_goes_on(stub: SearchStub) -> None:
+async def test_an_uploaded_document_is_found_while_the_upload_continues(stub: SearchStub) -> None:
     found_after: list[int] = []
 
     async def documents() -> AsyncIterator[Document]:
@@ -156,7 +156,7 @@ async def test_every_reply_says_which_node_gave_it(stub: SearchStub) -> None:
         assert about == {"node": "a"}, question.method.path
 
 
-async def test_status_tells_what_the_server_holds(stub: SearchStub) -> None:
+async def test_status_reports_the_contents_of_the_server(stub: SearchStub) -> None:
     status = await stub.status()
     assert (status.node, status.pid, status.documents) == ("a", os.getpid(), 3)
     assert status.size_bytes == sum(map(len, TEXTS.values()))
@@ -354,7 +354,7 @@ def test_percentiles_are_those_of_the_nearest_rank() -> None:
 # the trouble that is made for a server
 
 
-async def test_a_server_does_as_it_is_told_line_by_line() -> None:
+async def test_a_server_executes_control_commands_line_by_line() -> None:
     trouble, lines = Trouble(), asyncio.StreamReader()
     following = asyncio.create_task(trouble.follow(lines))
     question = count_question("animal", [Count(2, 5)])

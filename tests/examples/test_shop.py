@@ -22,7 +22,7 @@ def lines(text: str) -> set[str]:
     return {re.sub(r"\d+", "0", line).strip("│├└─ ") for line in text.splitlines()}
 
 
-async def test_a_program_that_cannot_start_is_named_with_its_last_words(tmp_path):
+async def test_a_program_that_cannot_start_is_reported_with_its_last_output(tmp_path):
     command = [sys.executable, "-Sc", "raise SystemExit('no database')"]
     async with running("cart", command, {}, tmp_path) as cart:
         with pytest.raises(ProgramEnded, match="cart exited with status 1:\nno database"):
@@ -30,7 +30,7 @@ async def test_a_program_that_cannot_start_is_named_with_its_last_words(tmp_path
 
 
 @pytest.mark.slow
-async def test_the_tour_goes_well_and_sigterm_ends_all_processes():
+async def test_the_tour_succeeds_and_sigterm_ends_all_processes():
     shop = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "examples.shop", "--stay"),
         cwd=PROJECT, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT, env={**os.environ, "COLUMNS": "120"},

@@ -61,7 +61,7 @@ def test_the_assortment_has_20_000_different_products():
     assert len({product.name for product in assortment}) == 20_000
 
 
-async def test_a_search_wants_all_words_and_gives_the_cheapest_first(catalog):
+async def test_a_search_requires_all_words_and_returns_the_cheapest_first(catalog):
     assert await catalog.search("RED") == [LAMP, TEAPOT]
     assert await catalog.search("red teapot") == [TEAPOT]
     assert await catalog.search("", limit=1) == [LAMP]
@@ -89,7 +89,7 @@ async def test_a_new_price_outlives_the_service(catalog, tmp_path):
     assert (await again.product("P1")).price_cents == 5
 
 
-def test_an_order_is_what_was_in_the_cart(tmp_path):
+def test_an_order_contains_the_items_of_the_cart(tmp_path):
     orders = Orders(tmp_path / "cart.db")
     orders.put("ada", TEAPOT, 1)
     orders.put("ada", TEAPOT, 3)
@@ -143,7 +143,7 @@ async def test_a_customer_buys_at_the_price_that_the_product_had_in_the_cart(car
         await cart.place_order()
 
 
-async def test_what_the_catalog_does_not_know_is_not_put_in_the_cart(cart):
+async def test_an_unknown_product_is_not_added_to_the_cart(cart):
     with pytest.raises(UnknownProduct):
         await cart.put("P3")
     assert await cart.contents() == []

@@ -68,7 +68,7 @@ async def log_in(browser: httpx.AsyncClient) -> None:
     browser.headers["Authorization"] = f"Bearer {answer.json()}"
 
 
-async def test_everybody_may_browse(browser):
+async def test_browsing_requires_no_authentication(browser):
     answer = await browser.get("/products", params={"text": "red"})
     assert answer.json() == [{"sku": "P1", "name": "small red tin teapot", "price_cents": 900}]
     assert len(answer.headers["X-Request-ID"]) == 32
@@ -88,7 +88,7 @@ async def test_a_customer_logs_in_and_buys(browser, hops):
     assert hops.seen[-2:] == 2 * [("charge", "ada", paid.headers["X-Request-ID"])]
 
 
-async def test_who_is_not_logged_in_or_lacks_the_role_is_refused(browser):
+async def test_anonymous_and_unauthorized_callers_are_rejected(browser):
     assert (await browser.get("/cart")).status_code == 401
     for name, password in (("ada", "duchess"), ("eve", "countess")):
         answer = await browser.post("/login", json={"name": name, "password": password})
@@ -100,7 +100,7 @@ async def test_who_is_not_logged_in_or_lacks_the_role_is_refused(browser):
     assert (await browser.get("/cart")).status_code == 401
 
 
-async def test_what_is_unknown_or_out_of_bounds_is_told_with_its_name(browser):
+async def test_unknown_and_out_of_range_values_are_reported_by_name(browser):
     await log_in(browser)
     unknown = await browser.put("/cart/P9", json={"quantity": 1})
     assert (unknown.status_code, unknown.json()) == (404, {"error": "UnknownProduct", "sku": "P9"})

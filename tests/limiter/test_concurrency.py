@@ -26,7 +26,7 @@ def test_no_more_than_the_limit_enter() -> None:
     assert [slots.enter() for _ in range(2)] == [True, False]
 
 
-def test_sheddable_ones_get_four_fifths_and_the_last_tenth_is_for_critical_ones_once_there_are_any() -> None:
+def test_sheddable_calls_get_four_fifths_and_critical_calls_reserve_the_last_tenth() -> None:
     slots = Concurrency(10)
     assert [slots.enter(SHEDDABLE) for _ in range(9)] == [True] * 8 + [False]
     assert [slots.enter(NORMAL) for _ in range(3)] == [True, True, False]
@@ -36,14 +36,14 @@ def test_sheddable_ones_get_four_fifths_and_the_last_tenth_is_for_critical_ones_
     assert slots.enter(CRITICAL)
 
 
-def test_a_limit_of_one_is_for_everyone() -> None:
+def test_a_limit_of_one_admits_every_priority() -> None:
     slots = Concurrency(1)
     for priority in Priority:
         assert slots.enter(priority)
         slots.leave()
 
 
-def test_those_that_wait_come_in_their_order_and_nobody_passes_them() -> None:
+def test_waiters_are_admitted_in_order() -> None:
     slots = Concurrency(1, queue=3)
     assert slots.enter()
     tickets = [waits(slots) for _ in range(3)]
@@ -67,7 +67,7 @@ def test_the_highest_class_is_next() -> None:
     assert got == [[True, False, False], [True, True, False], [True, True, True]]
 
 
-def test_a_full_queue_turns_out_the_last_of_the_lowest_class_for_a_higher_one() -> None:
+def test_a_full_queue_evicts_the_last_lowest_priority_waiter_for_a_higher_one() -> None:
     slots = Concurrency(1, queue=2)
     assert slots.enter()
     first, last = waits(slots, SHEDDABLE), waits(slots, SHEDDABLE)
@@ -78,7 +78,7 @@ def test_a_full_queue_turns_out_the_last_of_the_lowest_class_for_a_higher_one() 
     assert slots.waiting == 2
 
 
-def test_one_that_gives_up_makes_room_and_a_slot_it_got_meanwhile_goes_on() -> None:
+def test_a_cancelled_waiter_frees_its_place_and_passes_on_its_slot() -> None:
     slots = Concurrency(1, queue=2)
     assert slots.enter()
     first, second = waits(slots), waits(slots)
@@ -90,7 +90,7 @@ def test_one_that_gives_up_makes_room_and_a_slot_it_got_meanwhile_goes_on() -> N
     assert (slots.running, slots.waiting) == (0, 0)
 
 
-def test_the_expected_wait_is_that_of_the_pace_of_late_and_forgotten_with_the_queue() -> None:
+def test_the_expected_wait_follows_the_recent_rate_and_resets_with_the_queue() -> None:
     slots = Concurrency(1, queue=10)
     assert slots.enter()
     slots.leave(0.0)
@@ -108,7 +108,7 @@ def test_the_expected_wait_is_that_of_the_pace_of_late_and_forgotten_with_the_qu
     assert tickets[-1].granted
 
 
-def test_a_limit_that_shrinks_lets_nobody_in_until_it_is_met() -> None:
+def test_a_lowered_limit_admits_no_call_until_it_is_met() -> None:
     slots = Concurrency(4)
     for _ in range(4):
         assert slots.enter()
@@ -120,7 +120,7 @@ def test_a_limit_that_shrinks_lets_nobody_in_until_it_is_met() -> None:
     assert slots.enter()
 
 
-def test_a_limit_that_grows_lets_in_who_waits_and_nobody_before_them() -> None:
+def test_a_raised_limit_admits_waiters_first() -> None:
     slots = Concurrency(1, queue=5)
     assert slots.enter()
     tickets = [waits(slots) for _ in range(3)]
@@ -130,7 +130,7 @@ def test_a_limit_that_grows_lets_in_who_waits_and_nobody_before_them() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_the_limit_holds_and_nobody_is_forgotten(seed: int) -> None:
+def test_random_operations_keep_the_limit_and_lose_no_waiter(seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     slots = Concurrency(rng.randint(1, 6), queue=rng.randint(0, 5))
@@ -168,6 +168,6 @@ def test_whatever_happens_the_limit_holds_and_nobody_is_forgotten(seed: int) -> 
 
 
 @pytest.mark.parametrize(("limit", "queue", "word"), [(0, 0, "limit"), (1, -1, "queue")])
-def test_what_cannot_be_is_refused_by_name(limit: int, queue: int, word: str) -> None:
+def test_invalid_options_are_rejected_by_name(limit: int, queue: int, word: str) -> None:
     with pytest.raises(ValueError, match=word):
         Concurrency(limit, queue)

@@ -7,7 +7,7 @@ import pytest
 from rpcfw.limiter.durations import KEPT, LEAST, MAX_AGE_S, Durations
 
 
-def test_nothing_is_expected_before_enough_is_known() -> None:
+def test_there_is_no_estimate_without_enough_samples() -> None:
     durations = Durations()
     for number in range(LEAST):
         assert durations.expected_s(number) == 0
@@ -15,7 +15,7 @@ def test_nothing_is_expected_before_enough_is_known() -> None:
     assert durations.expected_s(LEAST) == 2.0
 
 
-def test_it_is_the_median_and_follows_a_change() -> None:
+def test_the_estimate_is_the_median_and_follows_a_change() -> None:
     durations = Durations()
     for number in range(KEPT):
         durations.add(0.0, 100.0 if number % 3 == 0 else 1.0)
@@ -25,7 +25,7 @@ def test_it_is_the_median_and_follows_a_change() -> None:
     assert durations.expected_s(1.0) == 5.0
 
 
-def test_what_is_old_or_forgotten_is_expected_no_more() -> None:
+def test_old_or_cleared_samples_give_no_estimate() -> None:
     durations = Durations()
     for _ in range(LEAST):
         durations.add(0.0, 2.0)

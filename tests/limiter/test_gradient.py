@@ -86,14 +86,14 @@ def test_the_limit_grows_for_as_long_as_more_calls_at_a_time_are_as_fast() -> No
     assert outcome.latency_s(0.99, 0.0, 30.0) == pytest.approx(0.05)
 
 
-def test_a_limit_that_nothing_comes_near_to_stays() -> None:
+def test_an_underused_limit_does_not_change() -> None:
     gradient = Gradient(40)
     play(Workload(100, 0.02, lambda now: 0.05, spread=False), gradient, until=20.0, seed=SEED)
     assert gradient.limit == 40
 
 
 @pytest.mark.long
-def test_it_is_never_below_its_least_nor_above_its_most() -> None:
+def test_the_limit_stays_within_its_bounds() -> None:
     gradient = Gradient(20, min_limit=5, max_limit=30, probe_s=5.0)
     loads = Workload(1, 0.01, lambda now: 5.0)
     limits = play(loads, gradient, until=45.0, seed=SEED).limits(0.0, 45.0)
@@ -102,7 +102,7 @@ def test_it_is_never_below_its_least_nor_above_its_most() -> None:
     assert max(play(easy, Gradient(20, max_limit=30), until=30.0, seed=SEED).limits(0.0, 30.0)) == 30
 
 
-def test_when_calls_become_slower_for_good_it_learns_so_within_seconds() -> None:
+def test_the_limit_adapts_to_a_lasting_slowdown_within_seconds() -> None:
     workload = Workload(10, 0.02, lambda now: 3.0, spread=False, slower=lambda now: 3.0 if now > 20 else 1.0)
     gradient = Gradient()
     outcome = play(workload, gradient, until=40.0, seed=SEED)
@@ -112,7 +112,7 @@ def test_when_calls_become_slower_for_good_it_learns_so_within_seconds() -> None
     assert gradient.floor_s() == pytest.approx(0.06, rel=0.2)
 
 
-def test_after_an_overload_nothing_is_refused_within_seconds() -> None:
+def test_after_an_overload_nothing_is_rejected_within_seconds() -> None:
     workload = Workload(10, 0.02, lambda now: 4.0 if 10 < now < 30 else 0.5)
     gradient = Gradient()
     whole = play(workload, gradient, until=33.0, seed=SEED)
@@ -147,7 +147,7 @@ def test_calls_cut_off_at_their_deadline_shrink_it() -> None:
 
 
 @pytest.mark.slow
-def test_slow_and_fast_methods_in_changing_shares_are_no_overload() -> None:
+def test_a_changing_mix_of_slow_and_fast_methods_is_not_overload() -> None:
     gradient = Gradient(100, max_limit=200)
     now = 0.0
     for turn in range(10):
@@ -173,7 +173,7 @@ def test_measuring_the_latency_without_load_takes_a_few_round_trips_and_comes_se
     assert spent_s < 60.0 * 0.05
 
 
-def test_kinds_without_end_take_no_memory_without_end() -> None:
+def test_memory_is_bounded_for_any_number_of_call_kinds() -> None:
     gradient = Gradient()
     for number in range(5000):
         gradient.sample(number / 1000, 0.01, 1, kind=str(number))
@@ -191,6 +191,6 @@ def test_kinds_without_end_take_no_memory_without_end() -> None:
         ({"probe_s": float("nan")}, "probe_s"),
     ],
 )
-def test_what_cannot_be_is_refused_by_name(options: dict[str, float], word: str) -> None:
+def test_invalid_options_are_rejected_by_name(options: dict[str, float], word: str) -> None:
     with pytest.raises(ValueError, match=word):
         Gradient(**options)  # type: ignore[arg-type]

@@ -96,7 +96,7 @@ async def test_stopping_leaves_no_timer_and_forgets() -> None:
 
 
 @virtual_time
-async def test_touched_it_measures_until_nothing_touches_it_any_more() -> None:
+async def test_the_meter_runs_only_while_it_is_touched() -> None:
     meter = LagMeter(0.05)
     for _ in range(10):
         meter.touch()
@@ -131,6 +131,6 @@ def test_a_loop_that_ended_does_not_keep_it_from_measuring_the_next() -> None:
 
 
 @pytest.mark.parametrize("interval_s", [0, -1.0, float("inf"), float("nan")])
-def test_an_interval_that_is_none_is_refused(interval_s: float) -> None:
+def test_an_invalid_interval_is_rejected(interval_s: float) -> None:
     with pytest.raises(ValueError, match="interval_s"):
         LagMeter(interval_s)

@@ -30,7 +30,7 @@ def test_it_does_not_drift_over_a_million_calls() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_does_what_exact_arithmetic_does(seed: int) -> None:
+def test_the_bucket_matches_exact_arithmetic(seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     rate, burst = rng.choice([0.5, 3.0, 100.0, 12_345.0]), rng.randint(1, 20)
@@ -48,7 +48,7 @@ def test_it_does_what_exact_arithmetic_does(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_who_waits_as_long_as_it_says_is_let_in(seed: int) -> None:
+def test_a_call_is_admitted_after_the_suggested_wait(seed: int) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     bucket, now = TokenBucket(rng.uniform(0.1, 1e4), rng.uniform(1, 50)), rng.uniform(0, 1e6)
@@ -60,7 +60,7 @@ def test_who_waits_as_long_as_it_says_is_let_in(seed: int) -> None:
         assert bucket.take(now)
 
 
-def test_more_than_it_holds_is_never_there() -> None:
+def test_a_request_above_the_capacity_is_never_admitted() -> None:
     bucket = TokenBucket(10, 5)
     assert not bucket.take(1.0, 6)
     assert bucket.wait_s(1.0, 6) == math.inf
@@ -76,12 +76,12 @@ def test_a_slow_rate_still_gives_one_at_once() -> None:
 
 
 @pytest.mark.parametrize("rate", [0, -1, math.inf, math.nan])
-def test_a_rate_that_is_none_is_refused(rate: float) -> None:
+def test_an_invalid_rate_is_rejected(rate: float) -> None:
     with pytest.raises(ValueError, match="rate_per_s"):
         TokenBucket(rate)
 
 
 @pytest.mark.parametrize("burst", [0, 0.5, math.inf, math.nan])
-def test_a_burst_that_lets_nothing_in_is_refused(burst: float) -> None:
+def test_a_burst_that_lets_nothing_in_is_rejected(burst: float) -> None:
     with pytest.raises(ValueError, match="burst"):
         TokenBucket(1, burst)

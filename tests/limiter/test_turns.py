@@ -31,7 +31,7 @@ async def turn(turns: Turns, calls: int, call_s: float, tolerance: float = 1.0) 
 
 
 @virtual_time
-async def test_one_long_turn_lets_all_in() -> None:
+async def test_a_single_long_turn_admits_all_calls() -> None:
     turns = Turns(TARGET_S, INTERVAL_S)
     assert await turn(turns, 90, 0.001) == 90
 
@@ -56,7 +56,7 @@ async def test_once_no_turn_was_short_for_the_interval_calls_begin_within_the_ta
 
 
 @virtual_time
-async def test_a_short_turn_or_a_pause_makes_it_generous_again() -> None:
+async def test_a_short_turn_or_a_pause_ends_shedding() -> None:
     for pause in (False, True):
         turns = Turns(TARGET_S, INTERVAL_S)
         for _ in range(10):
@@ -69,7 +69,7 @@ async def test_a_short_turn_or_a_pause_makes_it_generous_again() -> None:
 
 
 @virtual_time
-async def test_an_empty_turn_is_no_pause() -> None:
+async def test_an_empty_turn_does_not_count_as_a_pause() -> None:
     turns = Turns(TARGET_S, INTERVAL_S)
     for _ in range(10):
         await turn(turns, 40, 0.001)
@@ -86,7 +86,7 @@ async def test_calls_longer_than_the_target_come_at_least_two_in_a_turn() -> Non
 
 
 @virtual_time
-async def test_what_matters_more_is_let_in_later() -> None:
+async def test_higher_priorities_are_admitted_later_in_a_turn() -> None:
     counts = []
     for tolerance in (0.5, 1.0, 2.0):
         turns = Turns(TARGET_S, INTERVAL_S)
@@ -98,7 +98,7 @@ async def test_what_matters_more_is_let_in_later() -> None:
 
 
 @virtual_time
-async def test_at_nine_tenths_of_what_the_loop_can_do_next_to_nothing_is_refused() -> None:
+async def test_almost_nothing_is_rejected_at_90_percent_load() -> None:
     seed = 7
     print(f"seed {seed}")
     turns, loop, rng = Turns(TARGET_S, INTERVAL_S), running(), random.Random(seed)

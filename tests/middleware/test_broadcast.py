@@ -24,13 +24,13 @@ async def test_every_node_gets_the_call_and_the_first_result_is_the_callers() ->
 
 
 @virtual_time
-async def test_all_results_are_to_be_had_by_address() -> None:
+async def test_all_results_can_be_returned_by_address() -> None:
     fleet = Fleet(a=answers("A"), b=answers("B"))
     assert await Broadcast(result="all")(fleet)(call_of("place", 1)) == {"a": "A", "b": "B"}
 
 
 @virtual_time
-async def test_it_fails_where_any_node_fails_and_tells_of_all() -> None:
+async def test_a_broadcast_fails_if_any_node_fails_and_reports_all_outcomes() -> None:
     async def gone(call: Any) -> Any:
         raise Gone(7)
 
@@ -56,7 +56,7 @@ async def test_the_error_is_safe_to_repeat_only_where_no_node_ran_it() -> None:
 
 
 @virtual_time
-async def test_many_failures_are_told_in_few_words_and_in_full() -> None:
+async def test_many_failures_are_summarized_and_available_in_full() -> None:
     fleet = Fleet(**{f"n{number}": fails() for number in range(20)})
     error = await outcome(Broadcast()(fleet), call_of("place", 1))
     assert error.message.endswith("; and 15 more")
@@ -91,7 +91,7 @@ async def test_a_stream_passes_untouched() -> None:
 
 
 @virtual_time
-async def test_a_route_of_the_caller_is_told_and_stays_as_it_is() -> None:
+async def test_the_callers_route_gets_notes_and_is_otherwise_unchanged() -> None:
     route = CallRoute()
     await Broadcast()(Fleet(a=answers("A"), b=answers("B")))(call_of("place", 1, route=route))
     assert told(route) == ["broadcast: sent to 2 nodes, 0 failed"]

@@ -18,7 +18,7 @@ def spend(budget: RetryBudget, now: float) -> int:
     return count
 
 
-def test_the_reserve_is_there_at_the_start_and_each_call_brings_in_its_share() -> None:
+def test_the_budget_starts_with_its_reserve_and_each_call_deposits_its_share() -> None:
     budget = RetryBudget(0.1, reserve=5)
     assert spend(budget, 0.0) == 5
     for _ in range(30):
@@ -26,14 +26,14 @@ def test_the_reserve_is_there_at_the_start_and_each_call_brings_in_its_share() -
     assert spend(budget, 0.0) == 3
 
 
-def test_it_holds_no_more_than_the_calls_of_the_window_brought_in() -> None:
+def test_the_balance_is_limited_to_the_deposits_in_the_window() -> None:
     budget = RetryBudget(0.1, reserve=5, window_s=10.0)
     for call in range(1000):
         budget.deposit(call * 0.1)  # ten calls a second, a hundred in the window
     assert 9 <= spend(budget, 100.0) <= 12
 
 
-def test_what_the_window_holds_falls_to_the_reserve_when_calls_cease() -> None:
+def test_the_balance_falls_to_the_reserve_when_calls_stop() -> None:
     budget = RetryBudget(0.1, reserve=5, window_s=10.0)
     for _ in range(1000):
         budget.deposit(0.5)
@@ -43,7 +43,7 @@ def test_what_the_window_holds_falls_to_the_reserve_when_calls_cease() -> None:
     assert budget.tokens(1e9) == pytest.approx(5)
 
 
-def test_what_reached_no_server_is_given_back_but_never_more_than_it_can_hold() -> None:
+def test_unsent_attempts_are_refunded_up_to_the_capacity() -> None:
     budget = RetryBudget(reserve=2)
     assert budget.withdraw(0.0)
     assert budget.withdraw(0.0)
@@ -53,7 +53,7 @@ def test_what_reached_no_server_is_given_back_but_never_more_than_it_can_hold() 
     assert spend(budget, 0.0) == 2
 
 
-def test_a_budget_without_limit_never_refuses() -> None:
+def test_a_budget_without_limit_never_rejects() -> None:
     budget = RetryBudget(reserve=math.inf)
     budget.deposit(0.0)
     assert all(budget.withdraw(0.0) for _ in range(10_000))
@@ -61,7 +61,7 @@ def test_a_budget_without_limit_never_refuses() -> None:
     assert budget.withdraw(100.0)
 
 
-def test_a_sum_of_many_small_shares_buys_what_it_should() -> None:
+def test_many_small_deposits_add_up_correctly() -> None:
     budget = RetryBudget(0.1, reserve=0)
     bought = 0
     for call in range(10_000):
@@ -71,7 +71,7 @@ def test_a_sum_of_many_small_shares_buys_what_it_should() -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_in_an_outage_of_any_shape_servers_see_less_than_a_fifth_more_than_is_offered(seed: int) -> None:
+def test_retries_add_less_than_20_percent_load_in_any_outage(seed: int) -> None:
     """Every call fails and is repeated twice if it may be, at a load that jumps about."""
     print(f"seed={seed}")
     rng = random.Random(seed)
@@ -89,6 +89,6 @@ def test_in_an_outage_of_any_shape_servers_see_less_than_a_fifth_more_than_is_of
 @pytest.mark.parametrize(
     "wrong", [{"ratio": -1}, {"ratio": math.nan}, {"reserve": -1}, {"window_s": 0}, {"window_s": math.inf}]
 )
-def test_a_wrong_figure_is_named(wrong: dict[str, float]) -> None:
+def test_an_invalid_option_is_named(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         RetryBudget(**wrong)

@@ -16,7 +16,7 @@ def forgetful(handler):
         return await handler(call)
 
 
-def test_a_middleware_without_its_return_is_told_by_name():
+def test_a_middleware_without_its_return_is_reported_by_name():
     @rpcfw.service
     class Greeter:
         async def hello(self) -> str:
@@ -71,7 +71,7 @@ def raising(handler: rpcfw.Handler) -> rpcfw.Handler:
     return refuse
 
 
-async def test_a_middleware_that_gives_no_result_back_is_told_at_the_first_call():
+async def test_a_middleware_that_gives_no_result_back_is_reported_at_the_first_call():
     async with in_memory(Numbers(), client_middleware=[lossy]) as client:
         numbers = client.stub(Numbers)
         assert await numbers.nothing() is None
@@ -83,14 +83,14 @@ async def test_a_middleware_that_gives_no_result_back_is_told_at_the_first_call(
                 await call
 
 
-async def test_a_server_tells_it_too():
+async def test_a_server_also_reports_a_missing_return():
     async with in_memory(Numbers(), middleware=[lossy]) as client:
         await client.stub(Numbers).nothing()
         with pytest.raises(rpcfw.RpcError, match="the middleware lossy does not return the result"):
             await client.stub(Numbers).one()
 
 
-def test_a_plain_function_that_returns_nothing_is_told_when_it_is_built():
+def test_a_plain_function_that_returns_nothing_is_reported_when_it_is_built():
     def plain(handler):
         def logged(call):
             handler(call)
@@ -101,7 +101,7 @@ def test_a_plain_function_that_returns_nothing_is_told_when_it_is_built():
         rpcfw.connect("mem://x", middleware=[plain])
 
 
-def test_others_are_left_as_they_are():
+def test_valid_middleware_is_left_unchanged():
     async def bottom(call):
         return 1
 
@@ -123,6 +123,6 @@ def test_others_are_left_as_they_are():
         (lambda: rpcfw.with_options(None, timeout=5), "did you mean timeout_s=5"),
     ],
 )
-def test_a_wrong_name_is_told_with_the_right_one(make, words):
+def test_a_wrong_name_is_reported_with_the_right_one(make, words):
     with pytest.raises(TypeError, match=words):
         make()

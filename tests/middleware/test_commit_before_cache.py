@@ -98,7 +98,7 @@ def test_a_call_that_has_timed_out_still_commits_the_result_that_its_retry_waits
     assert (events, service.runs) == (["commit"], 1)
 
 
-def test_a_call_that_nobody_waits_for_is_cancelled_without_a_commit():
+def test_a_call_without_waiters_is_cancelled_without_a_commit():
     events = []
 
     async def scenario(_):

@@ -36,7 +36,7 @@ async def test_a_call_that_fails_is_queued_and_delivered_later() -> None:
 
 
 @virtual_time
-async def test_waits_double_and_after_the_last_attempt_a_call_is_given_up_with_a_word(
+async def test_delays_double_and_a_call_is_dropped_and_logged_after_the_last_attempt(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     fleet = Fleet(a=refuses())
@@ -85,7 +85,7 @@ async def test_a_delivery_carries_no_route_and_no_reply_metadata_but_says_so_on_
         ("watch", refuses(), False),
     ],
 )
-def test_only_what_returns_nothing_and_may_run_again_is_queued(name: str, act: Any, queued: bool) -> None:
+def test_only_retryable_calls_without_a_result_are_queued(name: str, act: Any, queued: bool) -> None:
     @virtual_time
     async def scenario() -> None:
         middleware = failback()
@@ -97,7 +97,7 @@ def test_only_what_returns_nothing_and_may_run_again_is_queued(name: str, act: A
 
 
 @virtual_time
-async def test_what_finds_the_queue_full_fails_and_says_so() -> None:
+async def test_a_call_fails_if_the_queue_is_full() -> None:
     async with failback(max_queued=2) as middleware:
         handler = middleware(Fleet(a=refuses()))
         for _ in range(2):
@@ -110,7 +110,7 @@ async def test_what_finds_the_queue_full_fails_and_says_so() -> None:
 
 
 @virtual_time
-async def test_an_error_that_another_delivery_cannot_mend_gives_the_call_up(
+async def test_a_permanent_error_drops_the_call(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def broken(call: Call) -> Any:
@@ -126,7 +126,7 @@ async def test_an_error_that_another_delivery_cannot_mend_gives_the_call_up(
 
 
 @virtual_time
-async def test_closing_reports_and_returns_what_is_left_and_leaves_no_task(
+async def test_closing_reports_and_returns_undelivered_calls_and_leaves_no_task(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     fleet = Fleet(a=each(refuses(), refuses(), hangs))
@@ -169,6 +169,6 @@ async def test_one_slow_delivery_does_not_hold_up_the_others() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"attempts": 0}, {"every_s": 0.0}, {"max_queued": 0}])
-def test_a_wrong_figure_is_named(wrong: dict[str, Any]) -> None:
+def test_an_invalid_option_is_named(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Failback(**wrong)

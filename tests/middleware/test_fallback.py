@@ -58,7 +58,7 @@ async def test_a_call_that_succeeds_or_has_no_fallback_passes_untouched() -> Non
 
 
 @pytest.mark.parametrize("code", list(Code))
-def test_only_a_service_that_does_badly_is_replaced(code: Code) -> None:
+def test_only_service_failures_trigger_the_fallback(code: Code) -> None:
     @virtual_time
     async def scenario() -> None:
         result = await outcome(
@@ -71,7 +71,7 @@ def test_only_a_service_that_does_badly_is_replaced(code: Code) -> None:
 
 
 @virtual_time
-async def test_a_function_may_say_which_failures_are_answered() -> None:
+async def test_a_predicate_can_select_the_failures_to_handle() -> None:
     def when(call: Call, error: RpcError) -> bool:
         return error.code is Code.INTERNAL and call.argument("number") == 1
 
@@ -100,7 +100,7 @@ async def test_an_error_of_the_fallback_has_the_failure_as_its_context() -> None
 
 
 @virtual_time
-async def test_forced_it_answers_all_kinds_of_call_and_the_service_is_never_called() -> None:
+async def test_a_forced_fallback_answers_all_call_kinds_without_calling_the_service() -> None:
     fleet = Fleet()
     handler = Fallback({"tests.Fleet": Local()}, force=True)(fleet)
     assert await handler(call_of("get", 7)) == "local 7"
@@ -120,7 +120,7 @@ async def test_a_stub_of_another_service_may_answer() -> None:
 
 
 @virtual_time
-async def test_through_a_client_a_mock_is_what_the_stub_returns() -> None:
+async def test_a_stub_returns_the_result_of_the_fallback() -> None:
     client = rpcfw.connect("mem://nowhere", middleware=[Fallback({"tests.Fleet": Local()}, force=True)])
     async with client:
         stub = client.stub(Service)
@@ -129,14 +129,14 @@ async def test_through_a_client_a_mock_is_what_the_stub_returns() -> None:
 
 
 @virtual_time
-async def test_a_route_of_the_caller_is_told() -> None:
+async def test_the_fallback_is_noted_on_the_callers_route() -> None:
     route = CallRoute()
     await Fallback({"tests.Fleet.get": local_get})(Fleet(a=fails()))(call_of("get", 1, route=route))
     assert told(route) == ["fallback: called local_get after UNAVAILABLE: unavailable"]
 
 
 @virtual_time
-async def test_a_value_is_no_fallback() -> None:
+async def test_a_value_is_rejected_as_a_fallback() -> None:
     with pytest.raises(TypeError, match="must be callable, got 'none'; use Failsafe"):
         await Fallback({"tests.Fleet.get": "none"})(Fleet(a=fails()))(call_of("get", 1))
 
@@ -145,7 +145,7 @@ async def test_a_value_is_no_fallback() -> None:
 
 
 @virtual_time
-async def test_failsafe_gives_a_value_or_what_a_function_says_and_never_raises_rpc_errors() -> None:
+async def test_failsafe_returns_a_value_or_a_functions_result_instead_of_rpc_errors() -> None:
     for code in Code:
         assert await Failsafe("none")(Fleet(a=fails(code)))(call_of("get", 1)) == "none"
     assert await Failsafe()(Fleet(a=fails()))(call_of("get", 1)) is None

@@ -48,7 +48,7 @@ async def test_when_all_fail_an_answer_is_raised_before_a_failure() -> None:
     ("name", "route"),
     [("place", None), ("watch", None), ("get", CallRoute(pinned="a")), ("get", CallRoute(every=True))],
 )
-def test_what_must_go_to_one_node_once_passes_untouched(name: str, route: CallRoute | None) -> None:
+def test_calls_that_must_run_once_on_one_node_are_not_forked(name: str, route: CallRoute | None) -> None:
     @virtual_time
     async def scenario() -> None:
         fleet, call = Fleet(a=answers("A")), call_of(name, route=route)
@@ -59,7 +59,7 @@ def test_what_must_go_to_one_node_once_passes_untouched(name: str, route: CallRo
 
 
 @virtual_time
-async def test_told_so_it_makes_copies_of_any_unary_call() -> None:
+async def test_forking_can_be_enabled_for_any_unary_call() -> None:
     fleet = Fleet(a=answers("A", 0.01), b=answers("B"))
     await Forking(only_idempotent=False)(fleet)(call_of("place", 1))
     assert fleet.asked == ["a", "b"]
@@ -93,6 +93,6 @@ async def test_reply_metadata_is_that_of_the_attempt_that_answered() -> None:
     assert metadata == {"by": "b"}
 
 
-def test_one_fork_is_refused() -> None:
+def test_one_fork_is_rejected() -> None:
     with pytest.raises(ValueError, match="forks must be at least 2, got 1"):
         Forking(1)

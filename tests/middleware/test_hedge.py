@@ -110,7 +110,7 @@ def test_a_hedge_may_be_used_on_one_loop_after_the_other() -> None:
     ],
     ids=["not idempotent", "one-way", "stream", "pinned", "broadcast"],
 )
-def test_what_must_go_to_one_node_once_passes_untouched(
+def test_calls_that_must_run_once_on_one_node_are_not_hedged(
     name: str, arguments: tuple[Any, ...], route: CallRoute | None
 ) -> None:
     @virtual_time
@@ -193,7 +193,7 @@ async def test_a_hedge_that_fails_makes_the_next_one_at_once() -> None:
 
 
 @virtual_time
-async def test_no_more_hedges_than_there_may_be_each_after_the_same_time() -> None:
+async def test_hedges_are_limited_in_number_and_evenly_spaced() -> None:
     fleet = Fleet(a=hangs, b=hangs, c=hangs, d=answers("D"))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):
@@ -234,7 +234,7 @@ async def test_a_hedge_that_no_server_got_to_see_costs_nothing() -> None:
 
 
 @virtual_time
-async def test_a_route_of_the_caller_is_told() -> None:
+async def test_a_hedge_is_noted_on_the_callers_route() -> None:
     route = CallRoute()
     await Hedge(0.05)(Fleet(a=hangs, b=answers("B")))(call_of("get", 1, route=route))
     assert told(route) == ["hedge: no reply after 0.050 s; sending another attempt"]
@@ -353,7 +353,7 @@ async def test_a_first_attempt_that_does_not_let_itself_be_interrupted_answers()
 
 
 @virtual_time
-async def test_nothing_is_hedged_before_enough_is_known_and_then_the_slowest_twentieth() -> None:
+async def test_the_slowest_five_percent_are_hedged_once_there_are_enough_samples() -> None:
     rng = random.Random(3)
     print("seed=3")
 
@@ -409,13 +409,13 @@ async def test_a_given_time_holds_until_the_percentile_is_known() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"after_s": -1}, {"percentile": 0}, {"percentile": 1}, {"max_hedges": 0}])
-def test_a_wrong_figure_is_named(wrong: dict[str, Any]) -> None:
+def test_an_invalid_option_is_named(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Hedge(**wrong)
 
 
 @virtual_time
-async def test_a_route_says_why_a_call_is_not_hedged() -> None:
+async def test_a_route_reports_the_reason_a_call_is_not_hedged() -> None:
     for name, why in (
         ("place", "the method is not idempotent"),
         ("watch", "the call is streaming or one-way"),

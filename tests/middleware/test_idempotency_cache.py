@@ -53,7 +53,7 @@ def counted() -> Act:
 
 
 @virtual_time
-async def test_a_key_that_comes_again_gets_the_first_result_and_nothing_runs() -> None:
+async def test_a_repeated_key_returns_the_first_result_without_running_again() -> None:
     fleet = Fleet(a=counted())
     handler = IdempotencyCache()(fleet)
     assert await handler(keyed(b"k")) == "run 1"
@@ -92,7 +92,7 @@ async def test_a_key_that_comes_while_the_first_runs_waits_for_it() -> None:
 
 
 @virtual_time
-async def test_an_error_is_remembered_as_well_and_each_caller_gets_one_of_its_own() -> None:
+async def test_errors_are_cached_and_each_caller_gets_its_own_copy() -> None:
     async def gone(call: Call) -> Any:
         await asyncio.sleep(0.1)
         raise Gone(number=7)
@@ -110,7 +110,7 @@ async def test_an_error_is_remembered_as_well_and_each_caller_gets_one_of_its_ow
 
 
 @virtual_time
-async def test_an_error_that_no_caller_sees_as_itself_is_remembered_without_its_text() -> None:
+async def test_an_undeclared_error_is_cached_without_its_text() -> None:
     async def broken(call: Call) -> Any:
         raise LookupError("secret")
 
@@ -122,7 +122,7 @@ async def test_an_error_that_no_caller_sees_as_itself_is_remembered_without_its_
 
 
 @virtual_time
-async def test_a_result_is_what_it_was_when_the_handler_returned_it() -> None:
+async def test_a_cached_result_is_unaffected_by_later_mutation() -> None:
     basket = ["tea"]
 
     async def act(call: Call) -> Any:
@@ -136,7 +136,7 @@ async def test_a_result_is_what_it_was_when_the_handler_returned_it() -> None:
 
 @pytest.mark.parametrize("result", [object(), None], ids=["object", "None"])
 @virtual_time
-async def test_a_result_that_cannot_travel_is_an_error_when_asked_for_again(result: Any) -> None:
+async def test_a_result_that_cannot_be_serialized_is_an_error_when_asked_for_again(result: Any) -> None:
     fleet = Fleet(a=answers(result))
     handler = IdempotencyCache()(fleet)
     await handler(keyed("k"))  # the server finds out itself
@@ -145,7 +145,7 @@ async def test_a_result_that_cannot_travel_is_an_error_when_asked_for_again(resu
 
 
 @virtual_time
-async def test_a_key_that_is_too_long_is_refused() -> None:
+async def test_a_key_that_is_too_long_is_rejected() -> None:
     error = await outcome(IdempotencyCache()(Fleet(a=counted())), keyed("k" * 257))
     assert (error.code, error.executed) == (Code.INVALID_ARGUMENT, False)
 
@@ -168,7 +168,7 @@ async def test_an_outcome_is_forgotten_after_its_time_without_any_timer() -> Non
 
 
 @virtual_time
-async def test_no_more_than_so_many_outcomes_and_bytes_are_kept_and_the_oldest_go_first() -> None:
+async def test_the_oldest_outcomes_are_evicted_at_the_count_and_byte_limits() -> None:
     memory = MemoryIdempotencyStore(max_entries=6)  # half of it for calls that come again
     handler = IdempotencyCache(store=memory)(Fleet(a=counted()))
     for key in "abcd":
@@ -184,7 +184,7 @@ async def test_no_more_than_so_many_outcomes_and_bytes_are_kept_and_the_oldest_g
 
 
 @virtual_time
-async def test_a_result_too_large_to_keep_is_told_as_such_and_nothing_runs_again() -> None:
+async def test_a_result_too_large_to_keep_is_reported_and_nothing_runs_again() -> None:
     fleet = Fleet(a=answers("x" * 4000))
     handler = IdempotencyCache(max_bytes=4000)(fleet)
     await handler(keyed("k"))
@@ -198,7 +198,7 @@ async def test_a_result_too_large_to_keep_is_told_as_such_and_nothing_runs_again
 
 
 @virtual_time
-async def test_a_key_that_comes_with_other_arguments_is_refused_and_nothing_runs() -> None:
+async def test_a_key_that_comes_with_other_arguments_is_rejected_and_nothing_runs() -> None:
     fleet = Fleet(a=counted())
     handler = IdempotencyCache()(fleet)
     assert await handler(keyed("order 4711")) == "run 1"
@@ -212,7 +212,7 @@ async def test_a_key_that_comes_with_other_arguments_is_refused_and_nothing_runs
 
 
 @virtual_time
-async def test_also_while_the_first_still_runs_and_after_it_failed_or_was_too_large_to_keep() -> None:
+async def test_other_arguments_are_rejected_for_running_failed_and_oversized_outcomes() -> None:
     for act in (counted(), fails(Code.NOT_FOUND, "none", after_s=0.1), answers("x" * 4000, 0.1)):
         fleet = Fleet(a=act)
         handler = IdempotencyCache(max_bytes=4000)(fleet)
@@ -244,7 +244,7 @@ async def test_equal_arguments_are_the_same_in_whatever_order_they_came(one: Any
 
 
 @virtual_time
-async def test_arguments_that_the_handler_changes_are_those_that_came() -> None:
+async def test_arguments_are_compared_as_received_even_if_the_handler_mutates_them() -> None:
     async def act(call: Call) -> str:
         call.arguments[0].append("milk")
         return "done"
@@ -255,7 +255,7 @@ async def test_arguments_that_the_handler_changes_are_those_that_came() -> None:
 
 
 @virtual_time
-async def test_a_store_that_keeps_no_digest_answers_as_it_can() -> None:
+async def test_a_store_without_digests_still_replays_outcomes() -> None:
     class Forgetful(MemoryIdempotencyStore):
         async def finish(self, key: bytes, method: MethodSpec, outcome: Outcome) -> None:
             await super().finish(key, method, Outcome(outcome.result, outcome.error))
@@ -269,7 +269,7 @@ async def test_a_store_that_keeps_no_digest_answers_as_it_can() -> None:
 
 
 @virtual_time
-async def test_a_repeated_call_that_never_came_runs() -> None:
+async def test_a_retry_runs_if_its_first_attempt_never_arrived() -> None:
     cache = IdempotencyCache()
     handler = cache(Fleet(a=counted()))
     assert await handler(keyed("k", again=cache.memory, span="10.000")) == "run 1"
@@ -278,7 +278,7 @@ async def test_a_repeated_call_that_never_came_runs() -> None:
 
 
 @virtual_time
-async def test_a_repeated_call_of_another_memory_never_runs() -> None:
+async def test_a_retry_addressed_to_another_store_never_runs() -> None:
     fleet = Fleet(a=counted())
     cache = IdempotencyCache()
     assert cache.memory != IdempotencyCache().memory
@@ -292,7 +292,7 @@ async def test_a_repeated_call_of_another_memory_never_runs() -> None:
 
 
 @virtual_time
-async def test_a_repeated_call_that_may_have_been_forgotten_never_runs() -> None:
+async def test_a_retry_whose_record_may_have_been_evicted_never_runs() -> None:
     cache = IdempotencyCache(max_entries=2)
     fleet = Fleet(a=counted())
     handler = cache(fleet)
@@ -310,7 +310,7 @@ async def test_a_repeated_call_that_may_have_been_forgotten_never_runs() -> None
 
 
 @pytest.mark.parametrize("span", ["", "soon", "nan", "inf", "-1", "1e999"])
-def test_a_repeated_call_that_does_not_say_since_when_runs_only_if_nothing_was_ever_forgotten(
+def test_a_retry_without_an_age_runs_only_if_nothing_was_evicted(
     span: str,
 ) -> None:
     @virtual_time
@@ -329,7 +329,7 @@ def test_a_repeated_call_that_does_not_say_since_when_runs_only_if_nothing_was_e
 
 
 @virtual_time
-async def test_a_first_attempt_that_comes_after_its_repetition_gets_the_outcome_of_that() -> None:
+async def test_a_first_attempt_that_arrives_after_its_retry_gets_the_retrys_outcome() -> None:
     cache = IdempotencyCache(max_entries=4)
     fleet = Fleet(a=counted())
     handler = cache(fleet)
@@ -341,7 +341,7 @@ async def test_a_first_attempt_that_comes_after_its_repetition_gets_the_outcome_
 
 
 @virtual_time
-async def test_where_too_many_calls_came_again_another_one_does_not_run() -> None:
+async def test_a_retry_does_not_run_if_too_many_retries_are_recorded() -> None:
     cache = IdempotencyCache(max_entries=4)
     fleet = Fleet(a=counted())
     handler = cache(fleet)
@@ -354,7 +354,7 @@ async def test_where_too_many_calls_came_again_another_one_does_not_run() -> Non
 
 
 @virtual_time
-async def test_the_result_of_a_call_that_came_again_is_dropped_before_its_memory_is() -> None:
+async def test_the_result_of_a_retried_call_is_evicted_before_its_key() -> None:
     cache = IdempotencyCache(max_bytes=20_000)
     fleet = Fleet(a=answers("x" * 4000))
     handler = cache(fleet)
@@ -385,7 +385,7 @@ async def test_a_caller_that_gives_up_cancels_the_run_and_its_outcome_is_unknown
 
 
 @virtual_time
-async def test_a_run_goes_on_as_long_as_anybody_waits_for_it() -> None:
+async def test_a_run_continues_while_any_caller_waits_for_it() -> None:
     fleet = Fleet(a=counted())
     handler = IdempotencyCache()(fleet)
     first, second = (asyncio.ensure_future(handler(keyed("k"))) for _ in range(2))
@@ -396,7 +396,7 @@ async def test_a_run_goes_on_as_long_as_anybody_waits_for_it() -> None:
 
 
 @virtual_time
-async def test_when_only_the_connection_broke_the_run_goes_on_for_the_caller_that_comes_again() -> None:
+async def test_a_run_continues_for_a_retry_if_only_the_connection_was_lost() -> None:
     fleet, link = Fleet(a=answers("A", 3.0)), Link()
     handler = IdempotencyCache()(fleet)
     first = asyncio.ensure_future(handler(keyed("k", exchange=link)))
@@ -424,7 +424,7 @@ async def test_a_run_without_a_connection_ends_at_its_deadline() -> None:
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-def test_a_server_that_insists_ends_a_run_without_a_connection(at_once: bool) -> None:
+def test_a_forced_cancellation_ends_a_run_without_a_connection(at_once: bool) -> None:
     @virtual_time
     async def scenario() -> None:
         fleet, link = Fleet(a=hangs), Link()
@@ -458,7 +458,7 @@ async def test_a_handler_counts_as_running_until_its_cancellation_has_ended_it()
 
 
 @virtual_time
-async def test_who_waits_for_a_run_that_cancels_itself_is_told() -> None:
+async def test_waiters_are_notified_if_a_run_cancels_itself() -> None:
     async def cancels_itself(call: Call) -> Any:
         await asyncio.sleep(0.1)
         raise asyncio.CancelledError
@@ -506,7 +506,7 @@ async def test_servers_that_share_a_store_answer_each_others_calls() -> None:
 
 
 @virtual_time
-async def test_a_store_that_is_away_refuses_before_a_run_and_costs_only_the_memory_after_it(
+async def test_a_store_outage_rejects_new_calls_but_only_loses_the_record_of_a_finished_one(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     shelf = Shelf()
@@ -524,7 +524,7 @@ async def test_a_store_that_is_away_refuses_before_a_run_and_costs_only_the_memo
 
 
 @pytest.mark.parametrize("wrong", [{"keep_s": 29.0}, {"max_entries": 1}, {"max_bytes": 799}])
-def test_a_wrong_figure_is_named(wrong: dict[str, Any]) -> None:
+def test_an_invalid_option_is_named(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         MemoryIdempotencyStore(**wrong)
 

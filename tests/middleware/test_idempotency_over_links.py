@@ -91,7 +91,7 @@ def test_a_call_that_a_crash_cut_off_is_not_run_by_the_next_server(seed: int) ->
     simulate(scenario, seed=seed)
 
 
-def test_a_server_that_does_not_remember_is_not_asked_again() -> None:
+def test_a_call_is_not_retried_on_a_server_without_a_cache() -> None:
     async def scenario(simulation: Simulation) -> None:
         taken: Counter[int] = Counter()
         till(simulation, "shop", taken)
@@ -107,7 +107,7 @@ def test_a_server_that_does_not_remember_is_not_asked_again() -> None:
 
 
 @virtual_time
-async def test_a_drain_ends_what_still_runs_for_a_caller_whose_connection_broke() -> None:
+async def test_a_drain_ends_calls_whose_connection_was_lost() -> None:
     transports = {"mem": MemoryTransport()}
 
     @rpcfw.service("tests.Slow")
@@ -141,7 +141,7 @@ async def test_a_drain_ends_what_still_runs_for_a_caller_whose_connection_broke(
 
 
 @pytest.mark.parametrize("names", [("one",), ("one", "two")])
-def test_an_outage_as_long_as_the_deadline_allows_is_outlasted_by_a_call_with_a_key(
+def test_a_call_with_a_key_survives_an_outage_within_its_deadline(
     names: tuple[str, ...],
 ) -> None:
     async def scenario(simulation: Simulation) -> None:
@@ -163,7 +163,7 @@ def test_an_outage_as_long_as_the_deadline_allows_is_outlasted_by_a_call_with_a_
     simulate(scenario, seed=1)
 
 
-def test_a_key_of_ones_own_is_refused_to_another_call_through_a_real_server() -> None:
+def test_a_real_server_rejects_an_explicit_key_reused_for_another_call() -> None:
     async def scenario(simulation: Simulation) -> None:
         taken: Counter[int] = Counter()
         till(simulation, "shop", taken, IdempotencyCache)
@@ -180,7 +180,7 @@ def test_a_key_of_ones_own_is_refused_to_another_call_through_a_real_server() ->
     simulate(scenario, seed=1)
 
 
-def test_a_key_of_ones_own_is_not_sent_to_a_server_that_remembers_nothing() -> None:
+def test_an_explicit_key_is_not_sent_to_a_server_without_a_cache() -> None:
     async def scenario(simulation: Simulation) -> None:
         taken: Counter[int] = Counter()
         till(simulation, "shop", taken)

@@ -200,7 +200,7 @@ def test_no_call_runs_twice(seed: int, max_entries: int, client_checks: bool) ->
 
 
 @virtual_time
-async def test_a_lost_reply_costs_nothing_where_the_server_remembers() -> None:
+async def test_a_lost_reply_is_recovered_from_the_servers_cache() -> None:
     """Where links break and servers stay, nearly every call succeeds in the end, and still none runs twice."""
     rng = random.Random(5)
     print("seed=5")
@@ -250,7 +250,7 @@ async def answer(call: Call) -> str:
 
 
 @virtual_time
-async def test_the_repetition_has_the_same_key_names_the_memory_and_goes_to_the_same_node_only() -> None:
+async def test_a_retry_has_the_same_key_names_the_store_and_goes_to_the_same_node() -> None:
     result, (first, second) = await lose_then(answer, key=True, memory="m1")
     assert result == "A"
     assert second.metadata == {**first.metadata, MEMORY: "m1", SPAN: "10.000"}
@@ -269,9 +269,7 @@ async def test_the_repetition_has_the_same_key_names_the_memory_and_goes_to_the_
         (True, {"memory": ""}),
     ],
 )
-def test_without_a_key_or_a_server_that_remembers_the_call_is_not_repeated(
-    key: bool, details: dict[str, Any]
-) -> None:
+def test_a_call_is_not_retried_without_a_key_and_a_server_cache(key: bool, details: dict[str, Any]) -> None:
     @virtual_time
     async def scenario() -> None:
         result, calls = await lose_then(answer, key=key, **details)
@@ -284,7 +282,7 @@ def test_without_a_key_or_a_server_that_remembers_the_call_is_not_repeated(
 
 
 @virtual_time
-async def test_a_refusal_by_another_memory_says_that_nobody_knows() -> None:
+async def test_a_rejection_by_another_store_is_an_unknown_outcome() -> None:
     async def refuse(call: Call) -> Any:
         raise RpcError(Code.ABORTED, "restarted", {"outcome": "unknown"}, origin=Origin.REMOTE, executed=True)
 
@@ -293,7 +291,7 @@ async def test_a_refusal_by_another_memory_says_that_nobody_knows() -> None:
 
 
 @virtual_time
-async def test_once_it_may_have_run_a_call_stays_with_its_server_whatever_comes() -> None:
+async def test_a_call_that_may_have_run_stays_pinned_to_its_server() -> None:
     result, calls = await lose_then(unreachable, key=True, memory="m1")
     assert [call.route and call.route.pinned for call in calls] == [None, *["a"] * (len(calls) - 1)]
     assert len(calls) > 3
@@ -301,7 +299,7 @@ async def test_once_it_may_have_run_a_call_stays_with_its_server_whatever_comes(
 
 
 @virtual_time
-async def test_the_error_of_a_lost_call_says_once_that_its_server_does_not_remember() -> None:
+async def test_the_error_of_a_lost_call_mentions_the_missing_cache_once() -> None:
     hint = "the server does not deduplicate calls; configure the server with middleware=[IdempotencyCache()]"
     result, _ = await lose_then(answer, key=True)
     assert result.message.count(hint) == 1
@@ -328,7 +326,7 @@ async def unreachable(call: Call) -> Any:
 
 
 @virtual_time
-async def test_what_may_have_run_is_asked_for_until_the_deadline_however_many_attempts_that_takes() -> None:
+async def test_a_call_that_may_have_run_is_retried_until_its_deadline() -> None:
     back_at = asyncio.get_running_loop().time() + 100.0
 
     async def away_for_long(call: Call) -> Any:
@@ -345,7 +343,7 @@ async def test_what_may_have_run_is_asked_for_until_the_deadline_however_many_at
 
 
 @virtual_time
-async def test_what_may_have_run_is_not_asked_for_without_a_pause() -> None:
+async def test_a_call_that_may_have_run_is_retried_only_after_a_delay() -> None:
     async def refuse(call: Call) -> Any:
         raise RpcError(Code.UNAVAILABLE, "not connected", origin=Origin.CONNECTION, executed=False)
 
@@ -355,9 +353,7 @@ async def test_what_may_have_run_is_not_asked_for_without_a_pause() -> None:
 
 
 @virtual_time
-async def test_the_number_bounds_attempts_without_a_deadline_or_a_memory_and_where_there_is_only_one() -> (
-    None
-):
+async def test_the_attempt_limit_applies_without_a_deadline_or_a_cache_or_if_it_is_one() -> None:
     for attempts, timeout_s, expected in ((4, math.inf, 4), (1, 10.0, 1)):
         _, calls = await lose_then(
             unreachable, key=True, timeout_s=timeout_s, retry_=Retry(attempts), memory="m1"
@@ -376,7 +372,7 @@ async def test_the_number_bounds_attempts_without_a_deadline_or_a_memory_and_whe
 
 
 @virtual_time
-async def test_a_route_says_that_attempts_go_on_until_the_deadline() -> None:
+async def test_a_route_says_that_attempts_continue_until_the_deadline() -> None:
     route = CallRoute()
     await lose_then(unreachable, key=True, route=route, memory="m1")
     notes = told(route)
@@ -396,7 +392,7 @@ def wrapped(handler: Handler) -> Handler:
 
 
 @pytest.mark.parametrize("between", [[], [Hedge()], [wrapped], [wrapped, Hedge()]])
-def test_keys_behind_the_retries_are_refused_as_they_would_protect_nothing(between: list[Middleware]) -> None:
+def test_idempotency_keys_must_come_before_retry(between: list[Middleware]) -> None:
     with pytest.raises(
         ValueError,
         match=r"IdempotencyKeys must come before Retry, as in middleware=\[IdempotencyKeys\(\), Retry",

@@ -65,7 +65,7 @@ async def test_metadata_goes_over_all_hops() -> None:
                 await asyncio.to_thread(blocking.close)
 
 
-async def test_what_a_server_has_made_of_the_metadata_is_what_is_handed_on() -> None:
+async def test_metadata_is_propagated_with_the_servers_changes() -> None:
     def known(handler: rpcfw.Handler) -> rpcfw.Handler:
         def replace(call: Call) -> Any:
             return handler(call.with_metadata({"user": None if "user" in call.metadata else "nobody"}))
@@ -85,7 +85,7 @@ async def test_what_a_server_has_made_of_the_metadata_is_what_is_handed_on() -> 
         assert await stub.ask(["call"]) == {"user": "nobody"}
 
 
-async def test_metadata_that_cannot_be_read_is_not_handed_on() -> None:
+async def test_metadata_that_cannot_be_read_is_not_forwarded() -> None:
     seen: list[rpcfw.Metadata] = []
 
     async def look(call: Call) -> None:
@@ -107,6 +107,6 @@ async def test_metadata_that_cannot_be_read_is_not_handed_on() -> None:
         (("tenant", "on-behalf-of"), r"impersonate any user; use rpcfw.auth.OnBehalf\(\)"),
     ],
 )
-def test_a_name_that_cannot_be_handed_on_is_refused(names: tuple[str, ...], words: str) -> None:
+def test_a_name_that_cannot_be_forwarded_is_rejected(names: tuple[str, ...], words: str) -> None:
     with pytest.raises(ValueError, match=words):
         Propagate(*names)

@@ -84,7 +84,7 @@ def patient(handler: rpcfw.Handler) -> rpcfw.Handler:
     ],
 )
 @virtual_time
-async def test_middleware_never_costs_the_retries(given: dict[str, Any], attempts: int) -> None:
+async def test_adding_middleware_keeps_the_default_retries(given: dict[str, Any], attempts: int) -> None:
     async with busy_server() as (busy, transports):
         async with rpcfw.connect("mem://x", transports=transports, **given) as client:
             with pytest.raises(RpcError, match="busy"):
@@ -103,12 +103,12 @@ async def test_middleware_sees_a_call_once_however_often_it_is_made() -> None:
 
 
 @pytest.mark.parametrize("middleware", [[Retry()], [patient]])
-def test_retries_in_two_places_are_refused(middleware: list[rpcfw.Middleware]) -> None:
+def test_retries_in_two_places_are_rejected(middleware: list[rpcfw.Middleware]) -> None:
     with pytest.raises(ValueError, match=r"Retry was passed in both the retry and middleware arguments"):
         rpcfw.connect("mem://x", retry=Retry(), middleware=middleware)
 
 
-def test_retries_for_some_calls_only_do_not_cost_the_others_theirs() -> None:
+def test_scoped_retries_keep_the_default_for_other_calls() -> None:
     with pytest.raises(
         ValueError,
         match=r'use retry=Retry\(per_method={"shop.Orders": 5}\)\. To disable .* also pass retry=None',
@@ -116,6 +116,6 @@ def test_retries_for_some_calls_only_do_not_cost_the_others_theirs() -> None:
         rpcfw.connect("mem://x", middleware=[only_for(Hello, Retry(5))])
 
 
-def test_a_number_of_attempts_is_told_as_what_to_write() -> None:
+def test_a_number_in_place_of_a_retry_is_rejected_with_the_fix() -> None:
     with pytest.raises(TypeError, match=r"retry=5 is not an instance of Retry; use Retry\(5\)"):
         rpcfw.blocking.connect("mem://x", retry=5)  # type: ignore[arg-type]

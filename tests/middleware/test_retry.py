@@ -123,7 +123,7 @@ def test_both_shapes_of_reply_use_all_their_attempts(name: str, result: Any, fir
 
 
 @virtual_time
-async def test_a_stream_is_not_made_again_once_an_item_was_delivered() -> None:
+async def test_a_stream_is_not_retried_once_an_item_was_delivered() -> None:
     script = Script(refused(), lost_amid, answer)
     assert await outcome(script, "out") == "lost"
     assert len(script.called) == 2
@@ -132,7 +132,7 @@ async def test_a_stream_is_not_made_again_once_an_item_was_delivered() -> None:
 @pytest.mark.parametrize(
     ("name", "arguments", "result"), [("into", ("ada",), 6), ("both", (), [1, 2, 3])], ids=["into", "both"]
 )
-def test_a_call_whose_stream_was_not_touched_is_made_again_and_loses_no_item(
+def test_a_call_whose_stream_was_not_touched_is_retried_and_loses_no_item(
     name: str, arguments: tuple[Any, ...], result: Any
 ) -> None:
     @virtual_time
@@ -164,7 +164,7 @@ async def test_a_middleware_below_may_read_the_stream_as_an_iterator() -> None:
 
 
 @virtual_time
-async def test_what_is_no_stream_is_handed_on_to_be_refused() -> None:
+async def test_a_non_stream_argument_is_passed_on_for_validation() -> None:
     async def arguments(call: Call) -> Any:
         return call.arguments
 
@@ -199,7 +199,7 @@ def test_a_call_that_would_wait_too_long_fails_at_once(asked_s: float, max_wait_
 
 
 @pytest.mark.parametrize("asked", ["soon", -1, float("nan"), None, [1]])
-def test_a_wait_that_is_no_number_is_passed_over(asked: Any) -> None:
+def test_a_non_numeric_retry_delay_is_ignored(asked: Any) -> None:
     @virtual_time
     async def scenario() -> None:
         script = Script(refused(retry_after_s=asked), answer)
@@ -223,7 +223,7 @@ async def test_a_client_of_one_endpoint_waits_for_the_next_attempt_to_connect() 
 
 
 @virtual_time
-async def test_a_handler_with_an_attribute_of_that_name_is_a_handler_as_any_other() -> None:
+async def test_a_handler_with_an_attempt_attribute_is_retried_like_any_other() -> None:
     script: Any = Script(lost, answer)
     script.attempt = 0
     assert await outcome(script, "one") == 1
@@ -231,7 +231,7 @@ async def test_a_handler_with_an_attribute_of_that_name_is_a_handler_as_any_othe
 
 
 @virtual_time
-async def test_each_call_is_in_the_budget_when_another_asks_for_it() -> None:
+async def test_each_call_is_deposited_before_the_budget_is_next_used() -> None:
     budget = RetryBudget(0.1, reserve=0)
     handler, clock = Retry(budget=budget)(Script(answer)), asyncio.get_running_loop().time
     for number in range(1, 101):
@@ -240,7 +240,7 @@ async def test_each_call_is_in_the_budget_when_another_asks_for_it() -> None:
 
 
 @virtual_time
-async def test_calls_of_long_ago_are_not_in_the_budget_any_more() -> None:
+async def test_old_calls_expire_from_the_budget() -> None:
     budget = RetryBudget(0.1, reserve=0, window_s=10)
     handler, clock = Retry(budget=budget)(Script(answer)), asyncio.get_running_loop().time
     for _ in range(1000):

@@ -41,7 +41,7 @@ async def test_the_next_attempt_goes_to_a_node_that_was_not_tried() -> None:
 
 
 @virtual_time
-async def test_a_route_of_the_caller_is_used_and_told_what_was_decided() -> None:
+async def test_the_callers_route_is_used_and_records_the_decisions() -> None:
     fleet, route = Fleet(a=lost, b=refuses(), c=answers("C")), CallRoute()
     assert await retry()(fleet)(call_of("get", 1, route=route)) == "C"
     assert (route.tried, fleet.asked) == (["a", "b", "c"], ["a", "b", "c"])
@@ -84,14 +84,14 @@ def test_a_route_learns_why_a_call_is_not_repeated(
 
 
 @virtual_time
-async def test_the_last_attempt_is_told_as_such() -> None:
+async def test_the_last_attempt_is_noted_on_the_route() -> None:
     route = CallRoute()
     await outcome(retry(2)(Fleet(a=lost)), call_of("get", 1, route=route))
     assert told(route)[-1] == "retry: not retried: this was the last of 2 attempts"
 
 
 @virtual_time
-async def test_a_call_that_idempotence_would_have_repeated_says_so_once() -> None:
+async def test_an_error_suggests_marking_the_method_idempotent_once() -> None:
     error = await outcome(retry()(retry()(Fleet(a=lost))), call_of("place", 1))
     assert error.message == f"lost (not retried: {HINT})"
     assert (await outcome(retry()(Fleet(a=lost)), call_of("get", 1))).message == "lost"
@@ -109,7 +109,7 @@ async def test_an_error_says_that_the_budget_ended_the_retries() -> None:
 
 
 @virtual_time
-async def test_what_this_process_refuses_is_repeated_only_where_it_says_when() -> None:
+async def test_a_local_rejection_is_retried_only_if_it_has_a_retry_delay() -> None:
     fleet = Fleet(a=each(TOO_LARGE, answers("A")))
     assert (await outcome(retry()(fleet), call_of("get", 1))).message == "too large"
     later = fails(Code.RESOURCE_EXHAUSTED, executed=False, details={"retry_after_s": 0.2})
@@ -138,7 +138,7 @@ async def test_an_error_does_not_say_that_a_call_never_ran_when_an_earlier_attem
 
 
 @virtual_time
-async def test_repetitions_that_reached_a_server_are_paid_for_and_others_are_not() -> None:
+async def test_only_retries_that_reached_a_server_use_the_budget() -> None:
     budget = RetryBudget(ratio=0, reserve=10)
     await outcome(retry(budget=budget)(Fleet(a=refuses())), call_of("get", 1))
     assert budget.tokens(now()) == 8
@@ -159,7 +159,7 @@ async def test_each_retry_has_a_budget_of_its_own_unless_one_is_given() -> None:
 
 
 @virtual_time
-async def test_in_a_total_outage_the_servers_see_less_than_a_fifth_more_than_is_offered() -> None:
+async def test_retries_add_less_than_20_percent_load_in_a_total_outage() -> None:
     fleet, middleware = Fleet(a=lost, b=lost, c=lost), retry()
     handler = middleware(fleet)
 
@@ -198,7 +198,7 @@ async def test_cancelling_a_call_that_waits_for_its_next_attempt_ends_it() -> No
 
 
 @virtual_time
-async def test_a_stream_is_made_again_at_another_node() -> None:
+async def test_a_stream_is_retried_at_another_node() -> None:
     async def items(call: Call) -> Any:
         async def numbers() -> Any:
             yield 1
@@ -212,6 +212,6 @@ async def test_a_stream_is_made_again_at_another_node() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"attempts": 0}, {"per_method": {"tests.Fleet.get": 0}}])
-def test_less_than_one_attempt_is_refused(wrong: dict[str, Any]) -> None:
+def test_less_than_one_attempt_is_rejected(wrong: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match="must be at least 1"):
         Retry(**wrong)

@@ -94,16 +94,16 @@ async def test_only_the_chosen_calls_pass_the_middleware_on_both_sides(
         (lambda: only_for(Audited, Log(), methods=["place"]), TypeError, r"with a marker class \(Audited\)"),
     ],
 )
-def test_a_mistake_is_told_when_it_is_built(make: Any, error: type[Exception], words: str) -> None:
+def test_an_invalid_scope_is_rejected_at_construction(make: Any, error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words):
         make()
 
 
-def test_keys_for_one_interface_must_stand_before_the_retries_too() -> None:
+def test_scoped_idempotency_keys_must_also_come_before_retry() -> None:
     with pytest.raises(ValueError, match="IdempotencyKeys must come before Retry"):
         rpcfw.connect("mem://x", middleware=[Retry(), only_for(Orders, IdempotencyKeys())])
 
 
-def test_a_server_remembers_calls_of_all_methods_or_none() -> None:
+def test_the_idempotency_cache_cannot_be_scoped_to_some_methods() -> None:
     with pytest.raises(ValueError, match=r"covers the whole server; add IdempotencyCache\(\) directly"):
         rpcfw.serve(Shop(), middleware=[only_for(Orders, IdempotencyCache())])

@@ -66,7 +66,7 @@ async def test_the_client_of_a_stub_that_was_looked_up_is_closed_at_the_end(url:
             await orders.who()
 
 
-async def test_an_unknown_name_is_not_found_and_those_like_it_are_told(url: str) -> None:
+async def test_an_unknown_name_is_not_found_and_similar_names_are_suggested(url: str) -> None:
     await refuses(
         naming.lookup(f"{url}/orders", Shop),
         Code.NOT_FOUND,
@@ -84,13 +84,13 @@ async def test_an_unknown_name_is_not_found_and_those_like_it_are_told(url: str)
         assert caught.value.details == {"near": ["Shop orders"]}
 
 
-async def test_a_name_of_another_service_is_refused_with_both(url: str) -> None:
+async def test_a_name_of_another_service_is_rejected_with_both(url: str) -> None:
     async with rpcfw.serve(Stock()) as server, naming.bind(f"{url}/stock", server):
         why = "'stock' is bound to shop.Stock at tcp://127.0.0.1:.*, not to shop.Orders"
         await refuses(naming.lookup(f"{url}/stock", Shop), Code.FAILED_PRECONDITION, why)
 
 
-async def test_a_registry_that_is_away_is_told_as_such() -> None:
+async def test_an_unavailable_registry_is_reported() -> None:
     url = "rpcfw://127.0.0.1:1/orders?timeout_s=0.2"
     actions: list[Callable[[], Awaitable[object]]] = [
         lambda: naming.lookup(url, Shop).__aenter__(),
@@ -122,7 +122,7 @@ async def test_a_name_that_is_bound_is_not_bound_again_until_it_is_free(url: str
             assert await orders.who() == "two"
 
 
-async def test_rebinding_takes_a_name_and_who_had_it_hears_of_it(url: str) -> None:
+async def test_rebinding_takes_over_a_name_and_notifies_its_previous_owner(url: str) -> None:
     async with (
         rpcfw.serve(Shop("one")) as one,
         rpcfw.serve(Shop("two")) as two,
@@ -138,7 +138,7 @@ async def test_rebinding_takes_a_name_and_who_had_it_hears_of_it(url: str) -> No
         assert await naming.names(url) == {}  # and does not come back
 
 
-async def test_leaving_does_not_touch_who_has_taken_the_name(url: str) -> None:
+async def test_leaving_does_not_unbind_the_new_owner_of_a_name(url: str) -> None:
     async with (
         rpcfw.serve(Shop("one")) as one,
         rpcfw.serve(Shop("two")) as two,
@@ -152,7 +152,7 @@ async def test_leaving_does_not_touch_who_has_taken_the_name(url: str) -> None:
             ]
 
 
-async def test_anybody_may_unbind(url: str) -> None:
+async def test_any_client_may_unbind_a_name(url: str) -> None:
     async with rpcfw.serve(Shop()) as server, naming.bind(f"{url}/orders", server) as binding:
         await naming.unbind(f"{url}/orders")
         while not binding.lost:
@@ -211,7 +211,7 @@ async def test_of_several_services_one_is_chosen(url: str) -> None:
             pass
 
 
-async def test_a_server_that_listens_everywhere_is_bound_where_it_is_said_to_be(url: str) -> None:
+async def test_a_wildcard_server_is_bound_at_its_advertised_address(url: str) -> None:
     async with rpcfw.serve(Shop("one"), listen="tcp://0.0.0.0:0") as server:
         await refuses(
             naming.bind(f"{url}/orders", server),
@@ -290,7 +290,7 @@ def test_a_registry_that_was_restarted_knows_a_name_by_the_time_it_is_looked_up(
 
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.slow
-def test_who_lost_a_name_does_not_take_it_back_after_a_restart_of_the_registry(seed: int) -> None:
+def test_a_previous_owner_does_not_reclaim_a_name_after_a_registry_restart(seed: int) -> None:
     async def scenario(simulation: Simulation) -> None:
         names = simulation.host("names", serve_names)
         lost: list[str] = []
@@ -338,7 +338,7 @@ def test_who_lost_a_name_does_not_take_it_back_after_a_restart_of_the_registry(s
         ("tcp://h:1/orders", "expected a URL that starts with rpcfw://"),
     ],
 )
-def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:
+def test_an_invalid_url_is_rejected_by_name(url: str, why: str) -> None:
     with pytest.raises(ValueError, match=why) as caught:
         naming.bind(url, "tcp://127.0.0.1:7000", Shop)
     assert "secret" not in str(caught.value)
@@ -359,7 +359,7 @@ def test_a_url_may_name_several_registries_and_no_port() -> None:
     assert endpoint.scheme == "tls"
 
 
-async def test_the_scheme_is_known_to_all_who_open_registries() -> None:
+async def test_the_scheme_works_wherever_registries_are_opened() -> None:
     assert is_registry_url("rpcfw://127.0.0.1:7400")
     registry = open_registry("rpcfw://127.0.0.1:7400")
     assert isinstance(registry, NamingRegistry)

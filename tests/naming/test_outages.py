@@ -92,7 +92,7 @@ async def calling(url: str) -> AsyncIterator[list[str]]:
 
 @SEEDS
 @pytest.mark.slow
-def test_a_restart_takes_nobody_off_any_list(seed: int) -> None:
+def test_a_restart_removes_no_server_from_any_list(seed: int) -> None:
     async def scenario(simulation: Simulation) -> None:
         names = simulation.host("names1", serve_names)
         for shop in ("one", "two"):
@@ -130,7 +130,7 @@ def test_servers_are_known_again_within_two_seconds_of_a_restart(seed: int) -> N
 
 
 @SEEDS
-def test_who_died_while_the_registry_was_away_goes_when_it_has_settled(seed: int) -> None:
+def test_a_server_that_died_during_an_outage_is_removed_once_the_registry_settles(seed: int) -> None:
     async def scenario(simulation: Simulation) -> None:
         names = simulation.host("names1", serve_names)
         for shop in ("one", "two"):
@@ -147,7 +147,7 @@ def test_who_died_while_the_registry_was_away_goes_when_it_has_settled(seed: int
     simulate(scenario, seed=seed)
 
 
-def test_a_new_registry_does_not_say_that_nobody_is_there_before_it_can_know() -> None:
+def test_a_new_registry_does_not_report_an_empty_list_before_it_settles() -> None:
     async def scenario(simulation: Simulation) -> None:
         simulation.host("names1", serve_names)
         async with Watcher(simulation, "rpcfw://names1") as watcher:
@@ -158,7 +158,7 @@ def test_a_new_registry_does_not_say_that_nobody_is_there_before_it_can_know() -
 
 
 @SEEDS
-def test_a_partition_longer_than_a_lease_costs_no_call(seed: int) -> None:
+def test_a_partition_longer_than_a_lease_fails_no_call(seed: int) -> None:
     async def scenario(simulation: Simulation) -> None:
         simulation.host("names1", serve_names)
         for shop in ("one", "two"):
@@ -229,7 +229,7 @@ def test_one_of_two_registries_may_be_killed_at_any_time(seed: int) -> None:
 
 
 @SEEDS
-def test_with_one_of_two_away_changes_are_seen_and_none_is_late(seed: int) -> None:
+def test_changes_arrive_promptly_while_one_of_two_registries_is_down(seed: int) -> None:
     async def scenario(simulation: Simulation) -> None:
         names = [simulation.host(name, serve_names) for name in ("names1", "names2")]
         one = simulation.host("one", shop_at(BOTH))
@@ -272,7 +272,7 @@ def test_servers_that_reach_one_registry_are_seen_by_clients_that_reach_both(see
     simulate(scenario, seed=seed)
 
 
-def test_one_registry_away_is_no_problem_and_both_are() -> None:
+def test_a_problem_is_reported_only_if_both_registries_are_down() -> None:
     async def scenario(simulation: Simulation) -> None:
         names = [simulation.host(name, serve_names) for name in ("names1", "names2")]
         registry = NamingRegistry.from_url(BOTH)
@@ -296,7 +296,7 @@ def test_one_registry_away_is_no_problem_and_both_are() -> None:
 # ------------------------------------------------------------------------------------------------ refusals
 
 
-def test_a_full_registry_refuses_one_server_and_keeps_the_others() -> None:
+def test_a_full_registry_rejects_one_server_and_keeps_the_others() -> None:
     async def scenario(simulation: Simulation) -> None:
         async def full(host: Host) -> None:
             bounds = RegistryLimits(max_registrations=2, per_client=1.0)
@@ -327,7 +327,7 @@ def test_a_full_registry_refuses_one_server_and_keeps_the_others() -> None:
     simulate(scenario)
 
 
-def test_what_is_no_registry_is_named() -> None:
+def test_a_server_that_is_not_a_registry_is_reported() -> None:
     async def scenario(simulation: Simulation) -> None:
         async def other(host: Host) -> None:
             limits = Limits(block_threshold_s=None)

@@ -105,7 +105,7 @@ async def test_one_of_two_registries_is_killed_and_a_server_that_comes_meanwhile
 
 
 @pytest.mark.slow
-async def test_of_three_that_agree_the_leader_is_killed_and_the_others_go_on() -> None:
+async def test_a_replicated_registry_survives_killing_its_leader() -> None:
     with owned(MemberProcess()) as one, owned(MemberProcess()) as two, owned(MemberProcess()) as three:
         members = one, two, three
         for member in members:
@@ -154,7 +154,7 @@ async def command(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-async def test_a_signal_ends_the_command_although_somebody_watches(number: signal.Signals) -> None:
+async def test_a_signal_ends_the_command_despite_an_open_watch(number: signal.Signals) -> None:
     async with command("--listen", "tcp://127.0.0.1:0", "--lease", "3") as process:
         assert process.stdout is not None
         serving = (await process.stdout.readline()).decode()

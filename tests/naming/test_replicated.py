@@ -61,7 +61,7 @@ async def with_an_empty_disk(host: Host) -> None:
     "fault",
     ["pause", pytest.param("crash", marks=pytest.mark.slow), pytest.param("disk", marks=pytest.mark.slow)],
 )
-def test_a_leader_that_dies_or_stops_costs_no_call_and_no_registration(fault: str) -> None:
+def test_a_leader_that_dies_or_stops_fails_no_call_and_no_registration(fault: str) -> None:
     async def scenario(simulation: Simulation) -> None:
         async with registry(simulation):
             simulation.host("one", shop_at(ALL))
@@ -86,7 +86,7 @@ def test_a_leader_that_dies_or_stops_costs_no_call_and_no_registration(fault: st
     simulate(scenario, seed=1)
 
 
-def test_a_leader_that_is_told_to_end_hands_over_at_once() -> None:
+def test_a_leader_that_shuts_down_hands_over_at_once() -> None:
     async def scenario(simulation: Simulation) -> None:
         told, ended = {peer: asyncio.Event() for peer in PEERS}, asyncio.Event()
 
@@ -109,7 +109,7 @@ def test_a_leader_that_is_told_to_end_hands_over_at_once() -> None:
 
 
 @pytest.mark.slow
-def test_renewals_write_nothing_and_who_stops_renewing_goes_after_a_lease() -> None:
+def test_renewals_write_nothing_and_an_unrenewed_lease_expires() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with registry(simulation):
             for shop in ("one", "two"):
@@ -131,7 +131,7 @@ def test_renewals_write_nothing_and_who_stops_renewing_goes_after_a_lease() -> N
     simulate(scenario, seed=1)
 
 
-def test_a_member_that_has_lost_the_others_shows_an_old_list_and_changes_nothing() -> None:
+def test_an_isolated_member_serves_a_stale_list_and_changes_nothing() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with registry(simulation):
             simulation.host("one", shop_at(ALL))
@@ -157,7 +157,7 @@ def test_a_member_that_has_lost_the_others_shows_an_old_list_and_changes_nothing
 
 
 @pytest.mark.slow
-def test_clients_of_all_members_do_not_believe_one_that_has_lost_the_others_for_long() -> None:
+def test_clients_stop_trusting_a_member_that_stays_isolated() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with registry(simulation):
             for shop in ("one", "two"):
@@ -208,7 +208,7 @@ def test_a_name_has_one_owner_although_members_cannot_reach_each_other() -> None
 
 
 @pytest.mark.slow
-def test_all_lose_their_power_and_know_everything_afterwards() -> None:
+def test_all_state_survives_a_power_loss_of_every_member() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with registry(simulation):
             simulation.host("one", shop_at(ALL))
@@ -229,7 +229,7 @@ def test_all_lose_their_power_and_know_everything_afterwards() -> None:
     simulate(scenario, seed=1)
 
 
-async def test_a_member_that_cannot_follow_its_leader_answers_with_what_it_has(
+async def test_a_member_that_cannot_follow_its_leader_answers_from_local_state(
     virtual_clock: VirtualClock,
 ) -> None:
     class Ahead:
@@ -271,7 +271,7 @@ async def test_a_member_that_cannot_follow_its_leader_answers_with_what_it_has(
         ),
     ],
 )
-async def test_what_cannot_be_a_member_is_told_why(
+async def test_invalid_member_options_are_rejected_with_the_reason(
     listen: str, changes: dict[str, Any], message: str, tmp_path: Path
 ) -> None:
     peers = ["mem://a", "mem://b", "mem://c"]
@@ -322,7 +322,7 @@ def test_a_member_that_starts_from_a_snapshot_has_the_same_state_as_the_others(s
         assert other.save() == machine.save()
 
 
-def test_what_a_newer_version_has_written_stops_a_member_and_is_not_passed_over() -> None:
+def test_data_from_a_newer_version_stops_a_member_instead_of_being_skipped() -> None:
     machine = RegistryMachine()
     for command in (encode(Lead(0.0, 5.0, RegistryLimits(), FORMAT + 1)), b"\x81\xa4type\xa5merge"):
         for _ in range(2):

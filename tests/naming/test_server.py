@@ -52,7 +52,7 @@ async def test_a_watch_shows_the_state_at_once_and_each_change(virtual_clock: Vi
             assert await stub.services() == [ORDERS]
 
 
-async def test_a_registration_goes_by_itself_and_watchers_hear_of_it(virtual_clock: VirtualClock) -> None:
+async def test_an_expired_registration_is_reported_to_watchers(virtual_clock: VirtualClock) -> None:
     async with in_memory(NameServer(lease_s=4.0)) as client:
         stub = client.stub(NameService)
         await stub.register("a", 1, [text(7001)], [])
@@ -69,7 +69,7 @@ async def test_a_registration_goes_by_itself_and_watchers_hear_of_it(virtual_clo
             assert await stub.renew("a", 1) is None
 
 
-async def test_changes_that_come_quickly_come_as_one(virtual_clock: VirtualClock) -> None:
+async def test_rapid_changes_are_coalesced(virtual_clock: VirtualClock) -> None:
     async with in_memory(NameServer()) as client:
         stub = client.stub(NameService)
         async with watching(stub, ORDERS) as snapshots:
@@ -83,7 +83,7 @@ async def test_changes_that_come_quickly_come_as_one(virtual_clock: VirtualClock
             assert len(seen) <= 3
 
 
-async def test_a_slow_watcher_is_owed_a_few_snapshots_only_and_the_last_is_true(
+async def test_a_slow_watcher_has_a_bounded_backlog_that_ends_with_the_current_state(
     virtual_clock: VirtualClock,
 ) -> None:
     async with in_memory(NameServer(lease_s=1000.0)) as client:
@@ -102,7 +102,7 @@ async def test_a_slow_watcher_is_owed_a_few_snapshots_only_and_the_last_is_true(
             assert last == 8300
 
 
-async def test_who_comes_back_is_not_told_again_what_it_knows(virtual_clock: VirtualClock) -> None:
+async def test_a_resumed_watch_does_not_resend_known_state(virtual_clock: VirtualClock) -> None:
     async with in_memory(NameServer()) as client:
         stub = client.stub(NameService)
         async with contextlib.aclosing(stub.session()) as session:  # type: ignore[type-var]
@@ -119,7 +119,7 @@ async def test_who_comes_back_is_not_told_again_what_it_knows(virtual_clock: Vir
                 assert ports(await anext(snapshots)) == [7001, 7002]
 
 
-async def test_a_registry_says_for_how_long_it_may_not_know_all(virtual_clock: VirtualClock) -> None:
+async def test_a_registry_reports_how_long_its_data_may_be_incomplete(virtual_clock: VirtualClock) -> None:
     async with in_memory(NameServer(lease_s=8.0)) as client:
         stub = client.stub(NameService)
         assert 7.9 < (await stub.find("x")).settling_s <= 8.0
@@ -150,7 +150,7 @@ async def test_a_flood_of_watches_leaves_room_for_others(virtual_clock: VirtualC
     assert not server._streams._notifier
 
 
-async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: VirtualClock) -> None:
+async def test_removed_services_leave_no_state(virtual_clock: VirtualClock) -> None:
     server = NameServer(lease_s=5.0)
     async with in_memory(server) as client:
         stub = client.stub(NameService)
@@ -200,7 +200,7 @@ async def test_what_is_not_known_any_more_is_not_remembered(virtual_clock: Virtu
         ),
     ],
 )
-async def test_what_is_none_is_refused_and_changes_nothing(
+async def test_an_invalid_request_is_rejected_and_changes_nothing(
     arguments: tuple[Any, ...], code: Code, why: str, virtual_clock: VirtualClock
 ) -> None:
     async with in_memory(NameServer()) as client:
@@ -229,19 +229,19 @@ async def test_a_drain_ends_watches_and_sessions_at_once() -> None:
 
 
 @pytest.mark.parametrize("lease_s", [0.0, -1.0, float("nan"), 1e6])
-def test_a_lease_that_cannot_be_is_refused(lease_s: float) -> None:
+def test_an_invalid_lease_is_rejected(lease_s: float) -> None:
     with pytest.raises(ValueError, match=r"between 0\.1 and 86400 seconds"):
         NameServer(lease_s=lease_s)
 
 
 @pytest.mark.parametrize(("name", "value"), [("max_names", 0), ("per_client", 0.0), ("per_client", 1.5)])
-def test_bounds_that_cannot_be_are_refused(name: str, value: float) -> None:
+def test_invalid_limits_are_rejected(name: str, value: float) -> None:
     with pytest.raises(ValueError, match=name):
         RegistryLimits(**{name: value})  # type: ignore[arg-type]
 
 
 @virtual_time
-async def test_a_registry_that_stood_still_forgets_nobody_who_could_not_renew_meanwhile() -> None:
+async def test_a_registry_pause_does_not_expire_leases() -> None:
     loop = cast(VirtualLoop, asyncio.get_running_loop())
     server = NameServer(lease_s=4.0)
     await server.register("a", 1, [text(7001)], [])

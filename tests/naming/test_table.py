@@ -72,7 +72,7 @@ def test_a_registration_goes_when_its_lease_ends_and_not_before(place: Place) ->
     assert place.table.next_end() == math.inf
 
 
-def test_a_renewal_begins_the_lease_anew_and_tells_nobody(place: Place) -> None:
+def test_a_renewal_restarts_the_lease_without_a_notification(place: Place) -> None:
     place.register("a", ONE)
     place.register("b", OTHER)
     place.news.clear()
@@ -92,7 +92,7 @@ def test_a_lease_that_is_not_known_is_not_renewed(place: Place) -> None:
     assert place.table.renew(11.0, "a", 4) is None
 
 
-def test_what_is_not_mentioned_any_more_goes(place: Place) -> None:
+def test_entries_omitted_from_an_update_are_removed(place: Place) -> None:
     stock = registration(7001, service=STOCK)
     place.register("a", ONE, stock)
     assert place.table.services() == [ORDERS, STOCK]
@@ -120,7 +120,7 @@ def test_the_same_request_twice_is_one_change(place: Place) -> None:
     assert place.news == [ORDERS]
 
 
-def test_the_last_to_register_has_the_place_and_the_former_does_not_take_it_back(place: Place) -> None:
+def test_the_latest_registration_of_an_endpoint_wins(place: Place) -> None:
     place.register("a", ONE)
     place.register("b", LIGHTER)
     assert place.shown() == {LIGHTER}
@@ -132,7 +132,7 @@ def test_the_last_to_register_has_the_place_and_the_former_does_not_take_it_back
     assert place.shown() == {LIGHTER, OTHER}
 
 
-def test_a_place_that_becomes_free_is_given_back_to_who_still_wants_it_when_that_one_renews(
+def test_a_displaced_registration_returns_on_renewal_once_its_endpoint_is_free(
     place: Place,
 ) -> None:
     place.register("a", ONE)
@@ -143,7 +143,7 @@ def test_a_place_that_becomes_free_is_given_back_to_who_still_wants_it_when_that
     assert place.shown() == {ONE}
 
 
-def test_a_dead_one_never_comes_back_when_its_successor_goes(place: Place) -> None:
+def test_an_expired_registration_does_not_return_when_its_successor_leaves(place: Place) -> None:
     place.register("dead", ONE)
     place.register("next", LIGHTER)
     place.register("next")
@@ -162,7 +162,7 @@ def test_revisions_differ_between_states_even_when_a_service_was_gone_in_between
 # ------------------------------------------------------------------------------------------------ names
 
 
-def test_a_name_belongs_to_who_bound_it_first(place: Place) -> None:
+def test_a_name_belongs_to_its_first_binder(place: Place) -> None:
     assert place.register("a", names=[claim("orders", 7001)]) == []
     (refusal,) = place.register("b", names=[claim("orders", 7002)])
     assert (refusal.what, refusal.code) == ("orders", Code.ALREADY_EXISTS)
@@ -180,7 +180,7 @@ def test_a_name_lives_as_long_as_the_lease_of_its_binder(place: Place) -> None:
     assert place.register("b", names=[claim("orders", 7002)], now=15.0) == []
 
 
-def test_who_lost_a_name_hears_of_it_and_never_takes_it_back(place: Place) -> None:
+def test_a_previous_owner_is_notified_and_never_reclaims_the_name(place: Place) -> None:
     place.register("a", names=[claim("orders", 7001, replace=True)])
     assert place.register("b", names=[claim("orders", 7002, replace=True)]) == []
     (lost,) = place.renew("a", 1.0) or []
@@ -195,7 +195,7 @@ def test_who_lost_a_name_hears_of_it_and_never_takes_it_back(place: Place) -> No
     assert place.name("orders") == "tcp://127.0.0.1:7003"
 
 
-def test_an_unbound_name_is_free_and_its_binder_hears_of_it(place: Place) -> None:
+def test_an_unbound_name_is_free_and_its_binder_is_notified(place: Place) -> None:
     place.register("a", names=[claim("orders", 7001)])
     assert place.table.unbind("orders")
     assert not place.table.unbind("orders")
@@ -204,7 +204,7 @@ def test_an_unbound_name_is_free_and_its_binder_hears_of_it(place: Place) -> Non
     assert place.register("b", names=[claim("orders", 7002)]) == []
 
 
-def test_leaving_gives_back_only_ones_own_names(place: Place) -> None:
+def test_leaving_releases_only_the_leases_own_names(place: Place) -> None:
     place.register("a", names=[claim("orders", 7001), claim("stock", 7001)])
     place.register("b", names=[claim("orders", 7002, replace=True)])
     place.register("a")
@@ -238,7 +238,7 @@ def test_a_client_does_not_gain_by_many_leases() -> None:
     assert place.register("lease 5", registration(7009), client="10.0.0.66", now=10.0) == []
 
 
-def test_what_is_refused_does_not_harm_what_is_kept() -> None:
+def test_a_rejected_request_does_not_affect_existing_entries() -> None:
     place = Place(max_registrations=2, per_client=1.0)
     place.register("a", ONE)
     (refusal,) = place.register("a", ONE, OTHER, registration(7003))
@@ -268,7 +268,7 @@ def test_names_are_bounded_for_one_client_and_for_all() -> None:
     assert "the registry has reached its limit of 4 names" in refusal.message
 
 
-def test_nothing_is_left_of_who_has_come_and_gone_in_any_order() -> None:
+def test_joining_and_leaving_in_any_order_leaves_no_state() -> None:
     rng, place, now = seeded_rng(), Place(max_registrations=40, max_names=6, per_client=0.4), 0.0
     ports = range(7000, 7012)
     for number in range(1, 2000):

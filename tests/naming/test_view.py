@@ -15,7 +15,7 @@ def entries(*registrations: Registration, put_at: float = 0.0) -> dict[str, tupl
     return {one.endpoint.address: (one, put_at) for one in registrations}
 
 
-def test_the_union_of_what_registries_say_is_what_is_there() -> None:
+def test_the_view_is_the_union_of_all_registries() -> None:
     view = View()
     view.update("a", entries(ONE), 0.0)
     view.update("b", entries(OTHER), 0.0)
@@ -23,7 +23,7 @@ def test_the_union_of_what_registries_say_is_what_is_there() -> None:
     assert view.next_change(1.0) == math.inf
 
 
-def test_nobody_is_not_believed_of_a_registry_that_has_just_started() -> None:
+def test_an_empty_list_from_a_newly_started_registry_is_not_trusted() -> None:
     view = View()
     view.update("a", {}, 10.0)
     assert view.merged(9.9) is None
@@ -31,14 +31,14 @@ def test_nobody_is_not_believed_of_a_registry_that_has_just_started() -> None:
     assert view.merged(10.0) == frozenset()
 
 
-def test_nobody_is_believed_when_another_registry_knows_it() -> None:
+def test_an_empty_list_is_trusted_if_another_registry_confirms_it() -> None:
     view = View()
     view.update("a", {}, 10.0)
     view.update("b", {}, 0.0)
     assert view.merged(1.0) == frozenset()
 
 
-def test_a_registry_that_has_lost_the_others_is_believed_for_a_while_once_another_knows_better() -> None:
+def test_an_isolated_registry_is_trusted_for_a_limited_time_if_another_is_current() -> None:
     view = View()
     view.update("a", entries(ONE, OTHER), 10.0, 15.0)
     view.update("a", None, 20.0, 25.0)  # it says so again and again
@@ -51,7 +51,7 @@ def test_a_registry_that_has_lost_the_others_is_believed_for_a_while_once_anothe
     assert view.merged(15.0) == frozenset({ONE, OTHER})
 
 
-def test_what_a_registry_knew_before_it_was_started_anew_stays_until_it_has_settled() -> None:
+def test_entries_from_before_a_restart_are_kept_until_the_registry_settles() -> None:
     view = View()
     view.update("a", entries(ONE, OTHER), 0.0)
     view.disconnected("a", 15.0)
@@ -61,7 +61,7 @@ def test_what_a_registry_knew_before_it_was_started_anew_stays_until_it_has_sett
     assert view.merged(20.0) == frozenset({ONE})
 
 
-def test_who_registered_anew_and_left_is_not_brought_back_by_what_was_known_before() -> None:
+def test_old_entries_do_not_restore_a_server_that_registered_again_and_left() -> None:
     view = View()
     view.update("a", entries(ONE, OTHER), 0.0)
     view.restarted("a")
@@ -81,14 +81,14 @@ def test_two_restarts_in_a_row_forget_nothing() -> None:
     assert view.merged(12.0) == frozenset()
 
 
-def test_the_only_registry_is_believed_for_as_long_as_it_is_away() -> None:
+def test_the_only_registry_is_trusted_throughout_its_outage() -> None:
     view = View()
     view.update("a", entries(ONE), 0.0)
     view.disconnected("a", 15.0)
     assert view.merged(1e6) == frozenset({ONE})
 
 
-def test_one_that_is_away_is_believed_for_a_lease_where_another_knows_better() -> None:
+def test_an_unavailable_registry_is_trusted_for_one_lease_if_another_is_current() -> None:
     view = View()
     view.update("a", entries(ONE), 0.0)
     view.update("b", entries(OTHER), 0.0)
@@ -102,7 +102,7 @@ def test_one_that_is_away_is_believed_for_a_lease_where_another_knows_better() -
     assert view.merged(1e6) == frozenset({ONE, OTHER})
 
 
-def test_of_two_words_about_one_server_the_later_counts_wherever_it_was_heard_first() -> None:
+def test_the_newer_of_two_entries_for_a_server_wins_in_any_arrival_order() -> None:
     lighter = registration(7001, weight=10)
     for first, then in (("a", "b"), ("b", "a")):
         view = View()

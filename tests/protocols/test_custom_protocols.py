@@ -134,7 +134,7 @@ async def test_another_protocol_serves_the_same_methods_through_the_dispatcher()
     assert not seen.refused
 
 
-async def test_what_does_not_fit_or_is_over_a_limit_is_refused() -> None:
+async def test_invalid_and_over_limit_requests_are_rejected() -> None:
     orders, seen = Orders(), Diary()
     connection = rpcfw.ConnectionLimits(max_metadata_bytes=100)
     server, protocol = serve(
@@ -233,7 +233,7 @@ async def test_a_protocol_that_cannot_start_keeps_the_server_from_starting() -> 
         rpcfw.serve(Orders(), protocols=[JsonLines])  # type: ignore[list-item]  # the mistake
 
 
-async def test_why_a_server_does_not_start_is_told_also_when_a_protocol_does_not_close(
+async def test_a_startup_error_is_reported_even_if_a_protocol_fails_to_close(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("rpcfw._server.server.ENDING_S", 0.0)

@@ -143,7 +143,7 @@ async def test_a_stream_is_retried_before_its_start_but_not_after(scheme):
 
 
 @both
-async def test_a_started_stream_is_retried_if_nobody_has_waited_for_it(scheme):
+async def test_a_started_stream_is_retried_if_its_start_was_not_awaited(scheme):
     async with running(scheme, middleware=[Retry()]) as (feed, stub):
         first = asyncio.ensure_future(anext(events := stub.watch()))
         for attempt, event in enumerate(["fail", "a"]):

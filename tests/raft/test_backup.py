@@ -12,7 +12,7 @@ from tests.raft.test_member import put_back
 
 
 @pytest.mark.parametrize("majority_is_lost", [False, True])
-def test_a_cluster_goes_on_from_a_backup_and_takes_new_members(majority_is_lost):
+def test_a_cluster_continues_from_a_backup_and_takes_new_members(majority_is_lost):
     async def scenario(simulation):
         old = Cluster(simulation)
         async with old.client() as client:

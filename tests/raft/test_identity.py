@@ -78,7 +78,7 @@ def released(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_id", [True, False])
-def test_a_folder_of_an_earlier_cluster_at_the_same_addresses_harms_nobody(has_id, caplog):
+def test_a_folder_of_an_earlier_cluster_at_the_same_addresses_is_harmless(has_id, caplog):
     async def scenario(simulation):
         cluster = Cluster(simulation)
         for _ in range(3):
@@ -136,7 +136,7 @@ def test_a_folder_of_another_member_is_rejected_at_startup():
     simulate(scenario)
 
 
-def test_a_released_folder_at_a_new_address_says_so(caplog):
+def test_a_released_folder_at_a_new_address_is_reported(caplog):
     async def scenario(simulation):
         await add(Cluster(simulation, "n1 n2"), "a")
         files = folder(simulation, "n1")

@@ -46,7 +46,7 @@ async def storage(request, tmp_path):
         yield files
 
 
-async def test_a_node_finds_what_it_wrote(storage):
+async def test_a_node_reads_back_its_writes(storage):
     journal, stored = await Journal.open(storage, FIRST)
     assert stored == FIRST
     joint = Configuration(("n1", "n2"), ("n1", "n2", "n3"), ("n4",))
@@ -83,7 +83,7 @@ async def test_a_snapshot_replaces_entries_and_their_segments(storage):
     assert await journal.load_state(stored.snapshot) == b"state at 30"
 
 
-async def test_a_snapshot_of_the_leader_begins_the_log_anew(storage):
+async def test_a_snapshot_of_the_leader_begins_the_log_again(storage):
     journal, _ = await Journal.open(storage, FIRST)
     assert await journal.load_state(FIRST.snapshot) is None
     await journal.write(ready(*(entry(index) for index in range(1, 9))))
@@ -227,7 +227,7 @@ async def test_a_crash_between_any_two_operations_loses_nothing_that_was_synced(
     assert operation > 30
 
 
-async def test_damage_to_what_was_synced_is_told():
+async def test_damage_to_synced_data_is_reported():
     _, storage = at_once()
     journal, _ = await Journal.open(storage, FIRST, segment_bytes=400)
     for index in range(1, 20):

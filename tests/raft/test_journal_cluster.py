@@ -164,7 +164,7 @@ def test_nothing_that_was_acknowledged_is_lost(seed):
 
 
 @pytest.mark.slow
-def test_nodes_that_do_not_wait_for_the_sync_are_found_out():
+def test_nodes_that_do_not_wait_for_the_sync_are_detected():
     def is_wrong(seed):
         try:
             _, lost, wrong = simulate(partial(play, syncs=False), seed)

@@ -31,7 +31,7 @@ def test_a_command_is_applied_by_every_member():
     simulate(scenario)
 
 
-def test_a_member_that_does_not_know_a_command_ends_and_goes_on_from_there_once_it_is_updated():
+def test_a_member_stops_at_an_unknown_command_and_resumes_after_an_upgrade():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         async with cluster.client() as client:
@@ -65,7 +65,7 @@ def test_the_first_leader_may_crash_though_a_member_was_started_late():
     simulate(scenario)
 
 
-def test_writes_survive_the_crash_of_the_leader_and_then_of_everybody():
+def test_writes_survive_a_crash_of_the_leader_and_then_of_all_members():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         async with cluster.client() as client:
@@ -83,7 +83,7 @@ def test_writes_survive_the_crash_of_the_leader_and_then_of_everybody():
     simulate(scenario)
 
 
-def test_a_member_that_was_away_for_long_is_sent_a_snapshot():
+def test_a_member_receives_a_snapshot_after_a_long_outage():
     async def scenario(simulation):
         cluster = Cluster(simulation, compact_after_bytes=1000, keep_entries=3)
         async with cluster.client() as client:
@@ -106,7 +106,7 @@ def test_a_member_that_was_away_for_long_is_sent_a_snapshot():
     simulate(scenario)
 
 
-def test_who_is_not_the_leader_says_who_is():
+def test_a_follower_names_the_leader():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         leader = await cluster.leader()
@@ -121,7 +121,7 @@ def test_who_is_not_the_leader_says_who_is():
     simulate(scenario)
 
 
-def test_a_member_without_a_majority_says_so():
+def test_a_member_without_a_majority_is_reported():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         await cluster.leader()
@@ -139,7 +139,7 @@ def test_a_member_without_a_majority_says_so():
     simulate(scenario)
 
 
-def test_who_has_lost_the_leadership_says_what_became_of_a_command_if_that_is_known():
+def test_a_deposed_leader_reports_the_outcome_of_a_command_if_it_is_known():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         old = await cluster.leader()
@@ -168,7 +168,7 @@ def test_who_has_lost_the_leadership_says_what_became_of_a_command_if_that_is_kn
     simulate(scenario)
 
 
-def test_commands_beyond_the_bounds_are_refused_with_a_hint():
+def test_commands_beyond_the_bounds_are_rejected_with_a_hint():
     async def scenario(simulation):
         cluster = Cluster(simulation, max_pending=10, max_command_bytes=100)
         leader = cluster.members[await cluster.leader()]
@@ -190,7 +190,7 @@ def test_commands_beyond_the_bounds_are_refused_with_a_hint():
 
 
 @pytest.mark.parametrize("paused", ["leader", "follower"])
-def test_a_member_that_hangs_holds_up_nobody_for_long(paused):
+def test_a_hung_member_does_not_block_the_others_for_long(paused):
     async def scenario(simulation):
         cluster = Cluster(simulation)
         async with cluster.client() as client:
@@ -275,7 +275,7 @@ def test_a_long_log_is_applied_in_turns_between_which_others_are_answered(monkey
 
 
 @pytest.mark.parametrize("conditions", [DiskConditions(failure=1.0), DiskConditions(capacity_bytes=0)])
-def test_a_member_whose_disk_fails_stops_and_says_why(conditions):
+def test_a_member_whose_disk_fails_stops_and_reports_the_reason(conditions):
     async def scenario(simulation):
         cluster = Cluster(simulation)
         async with cluster.client() as client:
@@ -323,7 +323,7 @@ def test_no_write_is_lost_where_a_member_that_has_forgotten_it_is_asked_for_its_
     simulate(scenario)
 
 
-def test_members_that_find_out_that_some_have_forgotten_what_they_had_confirmed_stop():
+def test_members_stop_if_they_detect_that_acknowledged_entries_were_lost():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         witness, other = await cluster.followers()
@@ -362,7 +362,7 @@ def put_back(disk, files):
             file.write(content)
 
 
-def test_nobody_leads_where_most_members_have_lost_their_disks():
+def test_no_leader_is_elected_if_most_members_have_lost_their_disks():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         async with cluster.client() as client:
@@ -395,7 +395,7 @@ def test_a_new_cluster_begins_when_all_its_voters_are_there():
     simulate(scenario)
 
 
-def test_a_term_that_cannot_be_is_refused():
+def test_an_invalid_term_is_rejected():
     async def scenario(simulation):
         cluster = Cluster(simulation)
         async with cluster.client() as client:
@@ -412,7 +412,7 @@ def test_a_term_that_cannot_be_is_refused():
     simulate(scenario)
 
 
-def test_members_log_in_and_users_are_kept_from_what_members_say():
+def test_members_authenticate_and_users_cannot_call_peer_methods():
     secrets = {
         hash_token("of members"): rpcfw.Principal("member", {"member"}),
         hash_token("of ada"): rpcfw.Principal("ada"),
@@ -430,7 +430,7 @@ def test_members_log_in_and_users_are_kept_from_what_members_say():
     simulate(scenario)
 
 
-def test_what_no_member_could_use_is_refused():
+def test_invalid_state_machines_commands_and_entries_are_rejected():
     class Late(Words):
         async def apply(self, command):
             """Waits."""

@@ -9,7 +9,7 @@ from tests.raft.members import WordService
 
 
 @pytest.mark.slow
-async def test_what_was_answered_survives_sigkill_of_a_leader(tmp_path):
+async def test_acknowledged_writes_survive_sigkill_of_a_leader(tmp_path):
     voters = sorted(free_url() for _ in range(3))
     command = "-m", "tests.raft.word_server"
     servers = {

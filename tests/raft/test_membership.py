@@ -57,7 +57,7 @@ def test_a_member_that_is_not_there_is_not_made_a_voter():
     simulate(scenario)
 
 
-def test_a_member_with_the_data_of_another_cluster_is_refused():
+def test_a_member_with_the_data_of_another_cluster_is_rejected():
     async def scenario(simulation):
         other = Cluster(simulation, "n4 n5")
         async with other.client() as client:

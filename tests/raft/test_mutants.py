@@ -19,7 +19,7 @@ WRITTEN = {
 
 
 @pytest.mark.parametrize(("mutant", "scenario"), WRITTEN.items())
-def test_a_scenario_notices(mutant, scenario):
+def test_a_scenario_detects_the_mutant(mutant, scenario):
     text = (SCENARIOS / f"{scenario}.txt").read_text(encoding="utf-8")
     with MUTANTS[mutant]():
         assert play(text) != text
@@ -27,5 +27,5 @@ def test_a_scenario_notices(mutant, scenario):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", ["ack_before_sync", "local_reads", "reads_before_the_no_op"])
-def test_random_seeds_notice(mutant):
+def test_random_seeds_detect_the_mutant(mutant):
     assert found_by(mutant, range(60))

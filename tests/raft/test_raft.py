@@ -39,7 +39,7 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-async def test_a_message_travels_as_it_is(message):
+async def test_a_message_survives_a_round_trip(message):
     class Peer:
         async def take(self, message):
             return message
@@ -67,7 +67,7 @@ def test_entries_of_before_a_leaders_snapshot_are_dropped():
     assert (log.start_index, log.last_index, log.last_term) == (3, 3, 2)
 
 
-def test_a_log_with_a_gap_is_refused():
+def test_a_log_with_a_gap_is_rejected():
     with pytest.raises(ValueError, match="entry 5 cannot follow entry 3"):
         start(Stored(HardState(3), Snapshot(3, 2), entries(2, first=5)))
 
@@ -77,12 +77,12 @@ def test_a_log_with_a_gap_is_refused():
     [{"heartbeat_ticks": 15}, {"heartbeat_ticks": 0}, {"max_in_flight": 0}, {"lease_drift": 0.9}],
     ids=str,
 )
-def test_options_that_cannot_work_are_refused(wrong):
+def test_options_that_cannot_work_are_rejected(wrong):
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Options(**wrong)
 
 
-def test_an_old_reply_of_a_disk_that_was_replaced_keeps_nobody_from_being_a_voter():
+def test_a_stale_reply_from_a_replaced_disk_does_not_block_promotion_to_voter():
     recoveries = Recoveries({}, first_index=1)
     recoveries.begin("n3", 7, ends_at=5, heard_in=4)
     assert not recoveries.hear("n3", 0, to_round=4)  # it may be from before the loss

@@ -33,7 +33,7 @@ class Purse:
         self.cents = json.loads(state)
 
 
-def test_a_command_that_comes_again_gets_the_same_answer_also_after_a_snapshot():
+def test_a_retried_command_gets_the_same_result_even_after_a_snapshot():
     purse = Purse()
     sessions = Sessions(purse, raises=[TooMuch])
     client = sessions.apply(Sessions.OPEN)
@@ -56,7 +56,7 @@ def test_a_command_that_comes_again_gets_the_same_answer_also_after_a_snapshot()
 @pytest.mark.parametrize(
     "outcome", [1j, TooMuch(left=1j), rpcfw.RpcError(rpcfw.Code.ABORTED, "no", {"left": 1j})]
 )
-def test_a_command_whose_outcome_cannot_be_kept_takes_effect_once_all_the_same(outcome):
+def test_a_command_whose_outcome_cannot_be_kept_takes_effect_once_anyway(outcome):
     class Odd(Purse):
         def apply(self, command):
             self.cents -= 1
@@ -75,7 +75,7 @@ def test_a_command_whose_outcome_cannot_be_kept_takes_effect_once_all_the_same(o
     assert purse.cents == 99
 
 
-def test_what_has_been_forgotten_is_refused_rather_than_run_again():
+def test_a_command_whose_outcome_was_evicted_is_rejected_instead_of_run_again():
     purse = Purse()
     sessions = Sessions(purse, max_bytes=20_000)
     quiet, busy = sessions.apply(Sessions.OPEN), sessions.apply(Sessions.OPEN)

@@ -185,7 +185,7 @@ async def test_a_silent_name_server_is_a_problem_within_the_timeout(own: OwnName
     assert await waiting is None
 
 
-async def test_closing_while_a_question_is_open_leaves_nothing(own: OwnNameServer) -> None:
+async def test_closing_during_a_query_leaks_nothing(own: OwnNameServer) -> None:
     own.silent.add("shop.test")
     registry = opened(own, "shop.test:7000?timeout_s=60")
     waiting = asyncio.ensure_future(anext(registry.watch(ORDERS), None))
@@ -196,7 +196,7 @@ async def test_closing_while_a_question_is_open_leaves_nothing(own: OwnNameServe
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_services_of_one_name_share_its_questions_and_the_last_watcher_ends_them(
+async def test_services_of_one_name_share_queries_until_the_last_watcher_leaves(
     own: OwnNameServer,
 ) -> None:
     await own.serve([("shop.test", "A", "127.0.0.1")])
@@ -341,7 +341,7 @@ async def _read(registry: DnsRegistry) -> list[frozenset[Registration]]:
 
 
 @pytest.mark.parametrize(("ttl_s", "pause_s"), [(60.0, 60.0), (1.0, 5.0), (86_400.0, 300.0)])
-async def test_it_is_asked_again_when_the_answer_runs_out_within_bounds(
+async def test_a_name_is_resolved_again_after_its_ttl_within_bounds(
     ttl_s: float, pause_s: float, virtual_clock: VirtualClock
 ) -> None:
     lookup = Planned()
@@ -352,7 +352,7 @@ async def test_it_is_asked_again_when_the_answer_runs_out_within_bounds(
     assert len(set(pauses)) > 1  # not all clients at once
 
 
-async def test_it_is_asked_again_ever_less_often_while_it_fails(virtual_clock: VirtualClock) -> None:
+async def test_failed_queries_back_off(virtual_clock: VirtualClock) -> None:
     lookup = Planned()
     lookup.hosts = {"shop.test": "no answer"}
     pauses = await asked_for(lookup, 300.0, DnsOptions())
@@ -390,7 +390,7 @@ async def test_the_same_failure_is_logged_once(
         ("dns:///shop.test:7000?weight=1.5", "weight must be a non-negative integer, got '1.5'"),
     ],
 )
-def test_a_wrong_url_is_refused_with_the_fix(url: str, message: str) -> None:
+def test_an_invalid_url_is_rejected_with_the_fix(url: str, message: str) -> None:
     with pytest.raises(ValueError, match="dns://") as caught:
         open_registry(url)
     assert message in str(caught.value)
@@ -402,7 +402,7 @@ def test_without_dnspython_the_error_says_what_to_install(monkeypatch: pytest.Mo
         open_registry("dns:///shop.test:7000")
 
 
-async def test_without_name_servers_of_this_system_it_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_system_name_servers_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     import dns.resolver
 
     def unconfigured(self: object, path: str) -> None:

@@ -125,9 +125,7 @@ async def test_a_key_that_was_deleted_is_put_again(place: ServerPlace, gateway: 
         await watch.close()
 
 
-async def test_a_lease_that_was_revoked_is_made_again(
-    place: ServerPlace, gateway: Gateway, prefix: str
-) -> None:
+async def test_a_revoked_lease_is_recreated(place: ServerPlace, gateway: Gateway, prefix: str) -> None:
     async with opened(place) as registry, registry.register(registration()):
         watch = Watch(place, registry)
         await watch.until(registration())
@@ -147,9 +145,7 @@ async def test_a_lease_that_was_revoked_is_made_again(
         (f"tcp://127.0.0.1:7000?note={'x' * 5000}", "exceeds the limit of 4,096"),
     ],
 )
-async def test_what_no_client_could_use_is_not_registered(
-    place: ServerPlace, endpoint: str, why: str
-) -> None:
+async def test_an_unusable_registration_is_rejected(place: ServerPlace, endpoint: str, why: str) -> None:
     async with opened(place) as registry:
         with pytest.raises(RpcError, match=why) as caught:
             async with registry.register(Registration("shop.Orders", Endpoint.parse(endpoint))):
@@ -160,7 +156,7 @@ async def test_what_no_client_could_use_is_not_registered(
 # ------------------------------------------------------------------------------------------------ the watch
 
 
-async def test_a_broken_watch_goes_on_where_it_was(place: ServerPlace, ranges: list[str]) -> None:
+async def test_a_broken_watch_resumes_at_its_revision(place: ServerPlace, ranges: list[str]) -> None:
     async with opened(place) as client, opened(place) as server:
         watch = Watch(place, client)
         await watch.until()
@@ -173,7 +169,7 @@ async def test_a_broken_watch_goes_on_where_it_was(place: ServerPlace, ranges: l
         await watch.close()
 
 
-async def test_after_a_compaction_the_range_is_read_anew(
+async def test_after_a_compaction_the_range_is_read_again(
     place: ServerPlace, gateway: Gateway, ranges: list[str]
 ) -> None:
     async with opened(place) as client, opened(place) as server:
@@ -194,9 +190,7 @@ async def test_after_a_compaction_the_range_is_read_anew(
         await watch.close()
 
 
-async def test_a_watch_that_is_silent_is_found_out(
-    place: ServerPlace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_silent_watch_is_detected(place: ServerPlace, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd_watch, "CHECK_S", 0.2)
     monkeypatch.setattr(etcd_watch.EtcdFollower, "_apply", lambda self, message: True)
     async with opened(place) as registry:
@@ -208,7 +202,7 @@ async def test_a_watch_that_is_silent_is_found_out(
 
 
 @pytest.mark.slow
-async def test_an_etcd_that_lost_its_data_costs_nobody_a_server(etcd: Etcd, prefix: str) -> None:
+async def test_clients_keep_their_servers_if_etcd_loses_its_data(etcd: Etcd, prefix: str) -> None:
     async with (
         place_of(etcd, prefix, forgets=True) as place,
         opened(place) as client,
@@ -231,7 +225,7 @@ async def test_an_etcd_that_lost_its_data_costs_nobody_a_server(etcd: Etcd, pref
         await watch.close()
 
 
-async def test_entries_that_are_none_are_left_out_and_told_once(
+async def test_invalid_entries_are_skipped_and_logged_once(
     place: ServerPlace, gateway: Gateway, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = registration(7009)
@@ -286,7 +280,7 @@ async def test_an_answer_that_is_too_long_is_not_read(
         assert caught.value.code is Code.UNAVAILABLE
 
 
-async def test_an_etcd_that_is_away_is_reported_with_the_fix() -> None:
+async def test_an_unavailable_etcd_is_reported_with_the_fix() -> None:
     registry = EtcdRegistry(["http://127.0.0.1:1"])
     said = "etcd at http://127.0.0.1:1 cannot be reached: connection refused; check that etcd is running"
     with pytest.raises(RpcError, match=said):
@@ -294,7 +288,7 @@ async def test_an_etcd_that_is_away_is_reported_with_the_fix() -> None:
     await registry.close()
 
 
-async def test_what_is_not_etcd_is_named() -> None:
+async def test_a_server_that_is_not_etcd_is_reported() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello")
@@ -321,7 +315,7 @@ async def test_what_is_not_etcd_is_named() -> None:
         ("etcd://ada@127.0.0.1:2379", "missing password for user 'ada'"),
     ],
 )
-def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:
+def test_an_invalid_url_is_rejected_by_name(url: str, why: str) -> None:
     with pytest.raises(ValueError, match=why) as caught:
         EtcdRegistry.from_url(url)
     assert "secret" not in str(caught.value)

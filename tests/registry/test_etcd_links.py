@@ -102,7 +102,7 @@ async def test_a_user_of_etcdctl_without_a_password_is_left_alone(monkeypatch: p
 
 
 @pytest.mark.integration
-async def test_a_user_is_no_trouble_where_etcd_has_none() -> None:
+async def test_credentials_are_harmless_if_etcd_has_no_authentication() -> None:
     with owned(Etcd()) as etcd:
         await etcd.start()
         registry = open_registry(f"etcd://ada:secret@127.0.0.1:{etcd.port}")
@@ -128,7 +128,7 @@ async def test_a_token_that_is_gone_is_replaced(guarded: Etcd) -> None:
 
 
 @pytest.mark.integration
-async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -> None:
+async def test_a_watch_whose_token_is_gone_continues_with_another(guarded: Etcd) -> None:
     url = f"etcd://ada:se%3Acr%40t@127.0.0.1:{guarded.port}"
     client, server = open_registry(url), open_registry(url)
     async with contextlib.aclosing(client.watch(ORDERS)) as snapshots, asyncio.timeout(PATIENCE_S):
@@ -154,7 +154,9 @@ async def test_a_watch_whose_token_is_gone_goes_on_with_another(guarded: Etcd) -
         ),
     ],
 )
-async def test_what_a_user_lacks_is_reported_with_the_fix(guarded: Etcd, login: str, why: str) -> None:
+async def test_missing_credentials_or_permissions_are_reported_with_the_fix(
+    guarded: Etcd, login: str, why: str
+) -> None:
     registry = open_registry(f"etcd://{login}127.0.0.1:{guarded.port}")
     with pytest.raises(RpcError, match=why):
         await registry.services()
@@ -193,7 +195,7 @@ async def test_an_etcd_with_tls_is_used_and_its_name_verified(certificates: Path
 
 
 @pytest.mark.integration
-async def test_a_failure_of_tls_is_told_as_one(certificates: Path) -> None:
+async def test_a_tls_failure_is_reported_as_a_tls_error(certificates: Path) -> None:
     with tls_etcd(certificates, "elsewhere.example") as (etcd, port):
         await etcd.start()
         for at, why in {
@@ -207,7 +209,7 @@ async def test_a_failure_of_tls_is_told_as_one(certificates: Path) -> None:
 
 
 @pytest.mark.parametrize("reset", [False, True], ids=["closes", "resets"])
-async def test_a_server_that_ends_the_handshake_is_told_so_whether_it_closes_or_resets(
+async def test_an_aborted_handshake_is_reported_for_both_close_and_reset(
     certificates: Path, reset: bool
 ) -> None:
     with hanging_up(reset=reset) as port:
@@ -239,7 +241,7 @@ async def test_an_etcd_that_asks_for_certificates_is_given_one(certificates: Pat
 
 
 @pytest.mark.integration
-async def test_a_gateway_that_is_off_is_told_with_its_setting() -> None:
+async def test_a_gateway_that_is_off_is_reported_with_its_setting() -> None:
     with owned(EtcdOfFile("--enable-grpc-gateway", "false")) as etcd:
         await etcd.start()
         registry = open_registry(f"etcd://127.0.0.1:{etcd.port}")

@@ -83,7 +83,7 @@ class Watched:
         await self._task
 
 
-async def test_a_file_written_where_it_lies_is_read_once_it_has_settled(
+async def test_a_file_written_in_place_is_read_once_it_has_settled(
     tmp_path: Path, virtual_clock: VirtualClock
 ) -> None:
     path = tmp_path / "services.toml"
@@ -102,9 +102,7 @@ async def test_a_file_written_where_it_lies_is_read_once_it_has_settled(
     await watched.close()
 
 
-async def test_a_file_put_in_place_is_read_at_the_next_look(
-    tmp_path: Path, virtual_clock: VirtualClock
-) -> None:
+async def test_a_replaced_file_is_read_at_the_next_poll(tmp_path: Path, virtual_clock: VirtualClock) -> None:
     path = tmp_path / "services.toml"
     put(path, LISTS_ONE)
     watched = Watched(path)
@@ -196,7 +194,7 @@ async def test_a_link_that_is_turned_to_another_file_is_followed(
         ),
     ],
 )
-async def test_a_broken_file_keeps_what_was_known_and_names_the_line(
+async def test_an_invalid_file_keeps_the_previous_entries_and_names_the_line(
     name: str,
     text: str,
     problem: str,
@@ -240,7 +238,7 @@ async def test_a_file_is_read_however_editors_save_it(
     await registry.close()
 
 
-async def test_a_file_may_say_its_format(tmp_path: Path, virtual_clock: VirtualClock) -> None:
+async def test_a_file_may_declare_its_format(tmp_path: Path, virtual_clock: VirtualClock) -> None:
     path = tmp_path / "services.toml"
     path.write_text(f"format = 1\n{LISTS_ONE}")
     assert await FileRegistry(path).services() == {ORDERS}
@@ -310,7 +308,7 @@ async def test_an_unchanged_file_is_not_read_again(
     await watched.close()
 
 
-async def test_nobody_watching_means_nobody_looking(tmp_path: Path, virtual_clock: VirtualClock) -> None:
+async def test_the_file_is_not_polled_without_watchers(tmp_path: Path, virtual_clock: VirtualClock) -> None:
     path = tmp_path / "services.toml"
     path.write_text(LISTS_ONE)
     registry = FileRegistry(path)
@@ -325,7 +323,7 @@ async def test_nobody_watching_means_nobody_looking(tmp_path: Path, virtual_cloc
     await registry.close()
 
 
-async def test_a_second_service_is_shown_what_was_read_already(
+async def test_a_second_service_uses_the_contents_already_read(
     tmp_path: Path, virtual_clock: VirtualClock
 ) -> None:
     path = tmp_path / "services.toml"
@@ -338,7 +336,7 @@ async def test_a_second_service_is_shown_what_was_read_already(
     await registry.close()
 
 
-async def test_services_are_read_anew_each_time_nobody_watches(
+async def test_without_watchers_each_service_listing_reads_the_file(
     tmp_path: Path, virtual_clock: VirtualClock
 ) -> None:
     path = tmp_path / "services.toml"
@@ -357,7 +355,7 @@ async def test_services_are_read_anew_each_time_nobody_watches(
     await registry.close()
 
 
-async def test_a_refused_registration_names_the_file_and_the_service(tmp_path: Path) -> None:
+async def test_a_rejected_registration_names_the_file_and_the_service(tmp_path: Path) -> None:
     with pytest.raises(RpcError) as caught:
         async with FileRegistry(tmp_path / "s.toml").register(registration()):
             pass
@@ -374,7 +372,7 @@ async def test_a_refused_registration_names_the_file_and_the_service(tmp_path: P
         ("file:///etc/services.toml?every=1", "'every' is not a valid option; only interval_s is supported"),
     ],
 )
-def test_a_wrong_url_is_refused_with_the_fix(url: str, message: str) -> None:
+def test_an_invalid_url_is_rejected_with_the_fix(url: str, message: str) -> None:
     with pytest.raises(ValueError, match="file://") as caught:
         open_registry(url)
     assert message in str(caught.value)

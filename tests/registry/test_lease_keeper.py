@@ -91,7 +91,7 @@ async def test_a_lease_is_renewed_three_times_in_its_time(
     await keeper.close()
 
 
-async def test_what_the_store_has_forgotten_is_put_again(
+async def test_an_entry_that_the_store_has_lost_is_written_again(
     keeper: LeaseKeeper, store: Script, virtual_clock: VirtualClock
 ) -> None:
     async with keeper.register(entry(7001)), keeper.register(entry(7002)):
@@ -104,7 +104,7 @@ async def test_what_the_store_has_forgotten_is_put_again(
 @pytest.mark.parametrize(
     "failure", [StoreUnavailable("gone fishing"), RuntimeError("a bug")], ids=["away", "fault"]
 )
-async def test_a_store_that_fails_is_tried_again_until_it_works(
+async def test_a_store_that_fails_is_retried_until_it_works(
     keeper: LeaseKeeper,
     store: Script,
     problems: list[str],
@@ -123,7 +123,7 @@ async def test_a_store_that_fails_is_tried_again_until_it_works(
         assert problems[-1] == ""
 
 
-async def test_who_registers_waits_for_a_store_that_comes_back(
+async def test_registering_waits_for_the_store_to_recover(
     keeper: LeaseKeeper, store: Script, virtual_clock: VirtualClock
 ) -> None:
     store.failure = StoreUnavailable("gone fishing")
@@ -133,7 +133,7 @@ async def test_who_registers_waits_for_a_store_that_comes_back(
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-async def test_who_registers_waits_no_longer_than_the_timeout(
+async def test_registering_waits_no_longer_than_the_timeout(
     keeper: LeaseKeeper, store: Script, hangs: bool, virtual_clock: VirtualClock
 ) -> None:
     store.failure, store.hangs = StoreUnavailable("gone fishing"), hangs
@@ -147,7 +147,7 @@ async def test_who_registers_waits_no_longer_than_the_timeout(
     await keeper.close()
 
 
-async def test_what_was_given_up_is_taken_back_although_it_was_done_after_all(
+async def test_an_abandoned_registration_is_removed_even_if_its_write_succeeded(
     keeper: LeaseKeeper, store: Script, virtual_clock: VirtualClock
 ) -> None:
     task = asyncio.create_task(keeper.register(entry()).__aenter__())
@@ -185,7 +185,7 @@ async def test_the_last_registration_of_a_key_counts_and_the_one_before_comes_ba
     assert not store.kept
 
 
-async def test_leaving_one_that_was_replaced_says_nothing(
+async def test_leaving_a_replaced_registration_writes_nothing(
     keeper: LeaseKeeper, store: Script, virtual_clock: VirtualClock
 ) -> None:
     before = contextlib.AsyncExitStack()
@@ -197,7 +197,7 @@ async def test_leaving_one_that_was_replaced_says_nothing(
     assert not store.kept
 
 
-async def test_closing_takes_everything_back_and_a_later_registration_is_refused(
+async def test_closing_removes_all_registrations_and_rejects_later_ones(
     keeper: LeaseKeeper, store: Script, virtual_clock: VirtualClock
 ) -> None:
     async with keeper.register(entry(7001)), keeper.register(entry(7002)):

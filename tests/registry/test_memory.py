@@ -63,7 +63,9 @@ async def test_an_unused_registry_has_no_timer_after_its_last_registration(
     assert len(virtual_clock.loop._timers) == 0
 
 
-async def test_renewals_keep_a_registration_for_hours_and_tell_nobody(virtual_clock: VirtualClock) -> None:
+async def test_renewals_keep_a_registration_for_hours_without_notifications(
+    virtual_clock: VirtualClock,
+) -> None:
     registry = MemoryRegistry(MemoryStore(lease_s=3.0))
     seen: list[frozenset[Registration]] = []
 
@@ -98,7 +100,7 @@ async def test_the_older_of_two_registrations_of_an_endpoint_does_not_come_back(
             assert await again is None
 
 
-async def test_what_is_closed_is_taken_back_at_once() -> None:
+async def test_closing_removes_registrations_at_once() -> None:
     store = MemoryStore()
     server = MemoryRegistry(store)
     async with server.register(registration()):
@@ -106,7 +108,7 @@ async def test_what_is_closed_is_taken_back_at_once() -> None:
         assert store.services() == frozenset()
 
 
-async def test_a_closed_registry_refuses_a_registration_and_says_why() -> None:
+async def test_a_closed_registry_rejects_a_registration_and_reports_the_reason() -> None:
     registry = MemoryRegistry()
     await registry.close()
     with pytest.raises(RpcError, match="this registry is closed") as caught:
@@ -115,7 +117,7 @@ async def test_a_closed_registry_refuses_a_registration_and_says_why() -> None:
     assert caught.value.code is Code.FAILED_PRECONDITION
 
 
-async def test_a_lease_must_last() -> None:
+async def test_a_lease_must_be_positive() -> None:
     with pytest.raises(ValueError, match="lease_s must be a positive number, got 0"):
         MemoryStore(lease_s=0)
 

@@ -55,7 +55,7 @@ def _installed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_installed")
-async def test_another_distribution_adds_a_scheme_but_takes_none() -> None:
+async def test_a_plugin_can_add_a_scheme_but_not_override_one() -> None:
     registry = open_registry("consul://10.0.0.1:8500")
     (entry,) = await anext(registry.watch("shop.Orders"))
     assert entry.endpoint.address == "tcp://10.0.0.1:8500"
@@ -74,7 +74,7 @@ def lacking(url: str) -> Registry:
     raise {"import": ModuleNotFoundError("No module named 'consul'"), "type": TypeError("no lease")}[url[9:]]
 
 
-def test_a_fault_in_what_another_distribution_brings_names_its_entry_point(
+def test_a_plugin_error_names_its_entry_point(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     points = [
@@ -105,13 +105,13 @@ def test_a_fault_in_what_another_distribution_brings_names_its_entry_point(
         ("memory://shop", "pass a MemoryRegistry(store) object instead of a URL"),
     ],
 )
-def test_an_unknown_scheme_is_refused_with_those_that_are_known(url: str, message: str) -> None:
+def test_an_unknown_scheme_is_rejected_with_those_that_are_known(url: str, message: str) -> None:
     with pytest.raises(ValueError, match="is not a registry") as caught:
         open_registry(url)
     assert message in str(caught.value)
 
 
-def test_urls_of_registries_are_told_from_those_of_endpoints() -> None:
+def test_registry_urls_are_distinguished_from_endpoint_urls() -> None:
     for scheme in BUILT_IN:
         assert is_registry_url(f"{scheme}://somewhere")
     assert is_registry_url("ETCD://somewhere")
@@ -141,7 +141,7 @@ def test_no_optional_library_is_imported_before_its_scheme_is_opened() -> None:
 @pytest.mark.parametrize(
     "url", ["static://10.0.0.1:7000, 10.0.0.2:7000", "Static://10.0.0.1:7000,10.0.0.2:7000"]
 )
-async def test_a_url_may_have_what_files_of_settings_leave_around_it(around: str, url: str) -> None:
+async def test_a_url_accepts_the_formatting_of_settings_files(around: str, url: str) -> None:
     written = around.format(url)
     assert is_registry_url(written)
     registry = open_registry(written)

@@ -84,7 +84,7 @@ async def test_nothing_of_dead_servers_stays_in_redis(place: ServerPlace, redis:
                 await asyncio.sleep(0.05)
 
 
-async def test_what_another_registered_at_the_same_endpoint_is_left_alone(place: ServerPlace) -> None:
+async def test_another_registration_of_the_same_endpoint_is_not_removed(place: ServerPlace) -> None:
     old, new = registration(weight=100), registration(weight=10)
     async with opened(place) as first, opened(place) as second, opened(place) as client:
         watch = Watch(place, client)
@@ -100,7 +100,7 @@ async def test_what_another_registered_at_the_same_endpoint_is_left_alone(place:
         await watch.close()
 
 
-async def test_who_leaves_is_gone_long_before_the_lease_is_over(
+async def test_deregistration_takes_effect_before_the_lease_expires(
     place: ServerPlace, redis: Redis, prefix: str
 ) -> None:
     registry = RedisRegistry(f"redis://127.0.0.1:{redis.port}/0", prefix=prefix, lease_s=3600.0)
@@ -112,7 +112,7 @@ async def test_who_leaves_is_gone_long_before_the_lease_is_over(
     await registry.close()
 
 
-async def test_a_flushed_redis_costs_nobody_a_server(place: ServerPlace, redis: Redis) -> None:
+async def test_clients_keep_their_servers_if_redis_is_flushed(place: ServerPlace, redis: Redis) -> None:
     one, new = registration(7001), registration(7002)
     async with opened(place) as server, opened(place) as other, opened(place) as client:
         watch = Watch(place, client)
@@ -130,7 +130,7 @@ async def test_a_flushed_redis_costs_nobody_a_server(place: ServerPlace, redis: 
         await watch.close()
 
 
-async def test_a_restarted_redis_costs_nobody_a_server(place: ServerPlace) -> None:
+async def test_clients_keep_their_servers_if_redis_restarts(place: ServerPlace) -> None:
     one, new = registration(7001), registration(7002)
     async with opened(place) as server, opened(place) as other, opened(place) as client:
         client._lease_s = 600.0  # it keeps lost registrations for this long, however slow the restart is
@@ -153,7 +153,7 @@ async def test_a_restarted_redis_costs_nobody_a_server(place: ServerPlace) -> No
 # ------------------------------------------------------------------------------------------------ the watch
 
 
-async def test_without_its_channel_a_watch_is_slower_and_no_less_true(
+async def test_without_its_channel_a_watch_is_slower_but_correct(
     place: ServerPlace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def silent(self: redis_store.Changes) -> None:
@@ -171,9 +171,7 @@ async def test_without_its_channel_a_watch_is_slower_and_no_less_true(
 
 
 @pytest.mark.slow
-async def test_a_silent_channel_is_asked_for_a_sign_of_life(
-    place: ServerPlace, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_silent_channel_is_pinged(place: ServerPlace, monkeypatch: pytest.MonkeyPatch) -> None:
     channels: list[None] = []
     changes = redis_store.RedisServer.changes
 
@@ -198,7 +196,7 @@ async def test_a_silent_channel_is_asked_for_a_sign_of_life(
     assert len(channels) == 1
 
 
-async def test_entries_that_are_none_are_left_out_and_told_once(
+async def test_invalid_entries_are_skipped_and_logged_once(
     place: ServerPlace, redis: Redis, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     bad = {
@@ -226,7 +224,7 @@ async def test_entries_that_are_none_are_left_out_and_told_once(
 # ------------------------------------------------------------------------------------------------ URLs
 
 
-async def test_a_password_is_never_told(place: ServerPlace, redis: Redis) -> None:
+async def test_a_password_is_never_shown(place: ServerPlace, redis: Redis) -> None:
     registry = RedisRegistry.from_url(f"redis://ada:secret@127.0.0.1:{redis.port}/0?timeout_s=0.3")
     with pytest.raises(RpcError) as caught:
         async with registry.register(registration()):
@@ -246,12 +244,12 @@ async def test_a_password_is_never_told(place: ServerPlace, redis: Redis) -> Non
         ("redis://127.0.0.1/0?ca=ca.pem", "ca requires TLS"),
     ],
 )
-def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:
+def test_an_invalid_url_is_rejected_by_name(url: str, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         RedisRegistry.from_url(url)
 
 
-async def test_a_redis_that_is_away_or_is_no_redis_is_reported_with_the_fix() -> None:
+async def test_an_unavailable_or_non_redis_server_is_reported_with_the_fix() -> None:
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1000)
         writer.close()

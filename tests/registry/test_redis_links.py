@@ -96,7 +96,7 @@ async def test_a_redis_that_asks_for_certificates_is_given_one(certificates: Pat
 
 
 @pytest.mark.integration
-async def test_a_certificate_for_another_host_is_refused_by_name(certificates: Path) -> None:
+async def test_a_certificate_for_another_host_is_rejected_by_name(certificates: Path) -> None:
     async with tls_redis(certificates, "elsewhere.example") as port:
         registry = open_registry(f"rediss://localhost:{port}?ca={certificates / 'ca.pem'}")
         with pytest.raises(
@@ -107,7 +107,7 @@ async def test_a_certificate_for_another_host_is_refused_by_name(certificates: P
 
 
 @pytest.mark.integration
-async def test_a_certificate_of_an_unknown_authority_is_told_with_the_option(certificates: Path) -> None:
+async def test_a_certificate_of_an_unknown_authority_is_reported_with_the_option(certificates: Path) -> None:
     async with tls_redis(certificates, "localhost") as port:
         registry = open_registry(f"rediss://localhost:{port}")
         with pytest.raises(RpcError, match=r"certificate verification failed: .*; pass the root certificate"):
@@ -162,7 +162,7 @@ def test_the_name_of_the_server_is_verified_whatever_redis_py_does_by_default(qu
     assert client.connection_pool.connection_kwargs["ssl_check_hostname"] is True
 
 
-def test_a_url_in_the_words_of_redis_py_may_leave_certificates_unverified() -> None:
+def test_redis_py_url_options_can_disable_certificate_verification() -> None:
     client = open_clients("rediss://localhost?ssl_cert_reqs=none", 1.0).redis
     assert client.connection_pool.make_connection().check_hostname is False
 
@@ -258,7 +258,7 @@ async def test_watchers_and_servers_follow_a_planned_failover(
 
 
 @pytest.mark.integration
-async def test_a_replica_is_left_for_the_primary_that_its_name_stands_for_now() -> None:
+async def test_a_client_leaves_a_replica_for_the_primary_that_its_name_now_resolves_to() -> None:
     async with primary_and_replica() as (old, new):
         name = Relay(
             old.port
@@ -287,7 +287,7 @@ async def test_a_server_that_is_only_a_replica_is_named() -> None:
 
 
 @pytest.mark.integration
-async def test_a_primary_that_no_sentinel_knows_is_told_with_the_name() -> None:
+async def test_a_primary_that_no_sentinel_knows_is_reported_with_the_name() -> None:
     with owned(Redis()) as primary, owned(RedisSentinel(primary.port)) as sentinel:
         await primary.start()
         await sentinel.start()
@@ -390,7 +390,7 @@ def test_a_replica_is_known_by_the_error_of_a_script_before_redis_7() -> None:
 
 
 @pytest.mark.integration
-async def test_without_the_channel_all_works_and_the_missing_permission_is_told(
+async def test_without_the_channel_all_works_and_the_missing_permission_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(redis_watch, "READ_S", 0.1)

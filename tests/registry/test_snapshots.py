@@ -15,7 +15,7 @@ ORDERS = "shop.Orders"
 ONE, TWO = registration(7001), registration(7002)
 
 
-async def test_a_watcher_waits_until_something_is_known_and_nothing_is_known_of_nobody() -> None:
+async def test_a_watcher_waits_for_the_first_snapshot_even_if_it_is_empty() -> None:
     hub = SnapshotHub()
     watch = hub.watch(ORDERS)
     waiting = asyncio.ensure_future(anext(watch))
@@ -29,7 +29,7 @@ async def test_a_watcher_waits_until_something_is_known_and_nothing_is_known_of_
     await watch.aclose()
 
 
-async def test_changes_that_nobody_took_come_as_one_and_a_change_taken_back_as_none() -> None:
+async def test_unread_changes_are_coalesced_and_a_reverted_change_is_dropped() -> None:
     hub = SnapshotHub()
     hub.publish(ORDERS, [ONE])
     watch = hub.watch(ORDERS)
@@ -51,7 +51,7 @@ async def test_changes_that_nobody_took_come_as_one_and_a_change_taken_back_as_n
     await watch.aclose()
 
 
-async def test_publishing_what_is_known_wakes_nobody() -> None:
+async def test_publishing_an_unchanged_snapshot_wakes_no_watcher() -> None:
     hub = SnapshotHub()
     hub.publish(ORDERS, [ONE])
     watch = hub.watch(ORDERS)
@@ -65,7 +65,7 @@ async def test_publishing_what_is_known_wakes_nobody() -> None:
     await asyncio.wait([waiting])
 
 
-async def test_the_registry_is_told_of_the_first_watcher_and_of_the_end_of_the_last() -> None:
+async def test_the_registry_is_notified_when_the_first_watcher_starts_and_the_last_ends() -> None:
     told: list[str] = []
     hub = SnapshotHub(
         first=lambda service: told.append(f"+{service}"), last=lambda service: told.append(f"-{service}")
@@ -139,7 +139,7 @@ async def test_a_closed_board_keeps_nothing() -> None:
     assert [snapshot async for snapshot in hub.watch(ORDERS)] == []
 
 
-async def test_what_is_forgotten_is_not_shown_to_the_next_watcher() -> None:
+async def test_a_discarded_snapshot_is_not_shown_to_the_next_watcher() -> None:
     hub = SnapshotHub()
     hub.publish(ORDERS, [ONE])
     hub.forget(ORDERS)

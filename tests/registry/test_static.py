@@ -76,13 +76,13 @@ async def test_a_mapping_has_a_list_for_each_service_and_one_for_the_others() ->
     assert await urls(other, "shop.Stock") == ["tcp://10.0.0.9:7000"]
 
 
-async def test_labels_that_name_files_of_this_host_are_kept_for_what_is_written_here() -> None:
+async def test_labels_that_name_local_files_are_kept_in_static_entries() -> None:
     assert await urls(StaticRegistry(["tls://10.0.0.1:7000?ca=/etc/ca.pem"]), "shop.Orders") == [
         "tls://10.0.0.1:7000?ca=%2Fetc%2Fca.pem"
     ]
 
 
-async def test_a_refused_registration_says_where_to_write() -> None:
+async def test_a_rejected_registration_says_where_to_write() -> None:
     with pytest.raises(RpcError) as caught:
         async with StaticRegistry([]).register(registration()):
             pass
@@ -115,13 +115,13 @@ async def test_a_url_lists_addresses() -> None:
         ),
     ],
 )
-def test_what_cannot_be_used_is_refused_by_name(listed: list[str], message: str) -> None:
+def test_invalid_entries_are_rejected_by_name(listed: list[str], message: str) -> None:
     with pytest.raises(ValueError, match=":") as caught:
         StaticRegistry(listed)
     assert message in str(caught.value)
 
 
-def test_a_url_without_addresses_is_refused() -> None:
+def test_a_url_without_addresses_is_rejected() -> None:
     with pytest.raises(
         ValueError, match=r"URL 'static://'; expected a list of addresses, such as static://10\.0\.0\.1"
     ):

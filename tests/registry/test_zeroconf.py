@@ -93,9 +93,7 @@ async def test_a_killed_process_is_forgotten_when_its_records_are_over(place: Ne
         await watch.close()
 
 
-async def test_who_leaves_says_so_and_is_gone_long_before_its_records_are_over(
-    place: NetworkPlace, group: str
-) -> None:
+async def test_deregistration_is_announced_before_the_records_expire(place: NetworkPlace, group: str) -> None:
     async with opened(place) as client:
         watch = Watch(place, client)
         server = ZeroconfRegistry(group=group, ttl_s=120.0)
@@ -141,7 +139,7 @@ async def test_groups_on_one_network_do_not_see_each_other(place: NetworkPlace, 
         await watch.close()
 
 
-async def test_the_name_of_a_host_is_told_as_its_address(place: NetworkPlace) -> None:
+async def test_a_host_name_is_announced_as_its_address(place: NetworkPlace) -> None:
     async with opened(place) as registry:
         endpoint = Endpoint.parse("tls://localhost:7000?zone=a&hostname=shop.example")
         async with registry.register(Registration("shop.Orders", endpoint)):
@@ -164,7 +162,9 @@ async def test_the_name_of_a_host_is_told_as_its_address(place: NetworkPlace) ->
         ),
     ],
 )
-async def test_what_does_not_fit_is_refused_by_name(place: NetworkPlace, endpoint: str, why: str) -> None:
+async def test_a_registration_that_does_not_fit_is_rejected_by_name(
+    place: NetworkPlace, endpoint: str, why: str
+) -> None:
     async with opened(place) as registry:
         with pytest.raises(RpcError, match=why) as caught:
             async with registry.register(Registration("shop.Orders", Endpoint.parse(endpoint))):
@@ -265,7 +265,7 @@ async def test_a_server_that_answers_late_or_only_when_asked_again_is_in_the_fir
         assert await first_snapshot(place) == three | {late}
 
 
-async def test_that_nobody_offers_a_service_is_not_said_because_others_have_answered(
+async def test_answers_for_other_services_do_not_imply_that_a_service_is_empty(
     place: NetworkPlace, three: frozenset[Registration], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "SETTLING_S", 1.0)
@@ -284,7 +284,7 @@ async def test_that_nobody_offers_a_service_is_not_said_because_others_have_answ
         assert await first_snapshot(place, "shop.Stock") == {only}
 
 
-async def test_who_is_known_already_does_not_answer_again(
+async def test_a_known_responder_does_not_answer_again(
     place: NetworkPlace, three: frozenset[Registration], group: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(place) as client:
@@ -379,7 +379,7 @@ async def test_an_interface_that_this_host_has_not_is_a_problem() -> None:
         ("zeroconf://?lease_s=3", "unknown option lease_s"),
     ],
 )
-def test_a_wrong_url_is_refused_by_name(url: str, why: str) -> None:
+def test_an_invalid_url_is_rejected_by_name(url: str, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         ZeroconfRegistry.from_url(url)
 
@@ -403,7 +403,7 @@ async def test_by_default_nothing_leaves_or_enters_loopback(place: NetworkPlace)
     await registry.close()
 
 
-async def test_what_is_not_dns_harms_nothing(place: NetworkPlace) -> None:
+async def test_packets_that_are_not_dns_are_harmless(place: NetworkPlace) -> None:
     rng = seeded_rng()
     async with opened(place) as registry, registry.register(registration()):
         assert isinstance(registry, ZeroconfRegistry)
@@ -455,7 +455,7 @@ def flood(count: int, group: str) -> Iterator[bytes]:
 
 
 @pytest.mark.long
-async def test_a_flood_costs_no_memory_and_little_time_and_forgets_nobody(
+async def test_a_flood_uses_bounded_memory_and_time_and_evicts_no_server(
     place: NetworkPlace, group: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place.url = place.url.replace("ttl_s=1&", "ttl_s=120&")  # so that only the flood could remove the server
@@ -533,5 +533,5 @@ async def test_a_flood_through_the_network_leaves_a_server_where_it_was(
             await watch.close()
 
 
-def test_bounds_are_those_that_are_told() -> None:
+def test_the_limits_match_the_documented_values() -> None:
     assert (MAX_OF_A_SERVICE, MAX_IN_ALL, MAX_PACKET_BYTES) == (1000, 4000, 2048)

@@ -33,7 +33,7 @@ def cache() -> RegistrationCache:
     return RegistrationCache("", credible("127.0.0.1"))
 
 
-def test_what_is_repeated_stays_and_what_is_not_goes(cache: RegistrationCache) -> None:
+def test_records_expire_unless_they_are_refreshed(cache: RegistrationCache) -> None:
     one, two = registration(7001), registration(7002)
     assert cache.update({"one": said(one), "two": said(two)}, 100.0) == {"shop.Orders"}
     assert cache.next_expiry() == 115.0
@@ -46,14 +46,14 @@ def test_what_is_repeated_stays_and_what_is_not_goes(cache: RegistrationCache) -
 
 
 @pytest.mark.parametrize(("told_s", "believed_s"), [(4_000_000.0, 120.0), (0.001, 1.0), (15.0, 15.0)])
-def test_how_long_something_lives_is_not_for_the_network_to_say(
+def test_record_lifetimes_from_the_network_are_bounded(
     cache: RegistrationCache, told_s: float, believed_s: float
 ) -> None:
     cache.update({"one": said(registration(), ttl_s=told_s)}, 100.0)
     assert cache.next_expiry() == 100.0 + believed_s
 
 
-def test_a_goodbye_is_heard_at_once(cache: RegistrationCache) -> None:
+def test_a_goodbye_takes_effect_at_once(cache: RegistrationCache) -> None:
     cache.update({"one": said(registration())}, 100.0)
     assert cache.update({"one": Announcement(goodbye=True)}, 100.0) == {"shop.Orders"}
     assert cache.update({"one": Announcement(goodbye=True)}, 100.0) == set()
@@ -68,7 +68,7 @@ def test_records_may_come_in_several_packets(cache: RegistrationCache) -> None:
     assert cache.of("shop.Orders") == {registration()}
 
 
-def test_a_change_under_a_label_replaces_what_was_there(cache: RegistrationCache) -> None:
+def test_a_change_under_a_label_replaces_the_previous_entry(cache: RegistrationCache) -> None:
     cache.update({"one": said(registration(weight=1))}, 100.0)
     assert cache.update({"one": said(registration(weight=2))}, 100.0) == {"shop.Orders"}
     assert cache.of("shop.Orders") == {registration(weight=2)}
@@ -93,7 +93,7 @@ def test_nothing_is_forgotten_while_packets_are_dropped(cache: RegistrationCache
     assert cache.expire(200.0) == {"shop.Orders"}
 
 
-def test_one_service_has_its_bound_and_what_is_known_stays(
+def test_entries_per_service_are_bounded_and_known_ones_are_kept(
     cache: RegistrationCache, caplog: pytest.LogCaptureFixture
 ) -> None:
     known = registration()
@@ -120,13 +120,13 @@ def test_all_services_have_a_bound_together(
     assert len(caplog.records) == 1
 
 
-def test_what_is_incomplete_has_a_bound(cache: RegistrationCache) -> None:
+def test_incomplete_entries_are_bounded(cache: RegistrationCache) -> None:
     for number in range(3 * MAX_INCOMPLETE):
         cache.update({f"flood-{number}": Announcement(Parts(port=7001), 15.0)}, 100.0)
     assert len(cache) == MAX_INCOMPLETE
 
 
-def test_bad_records_are_told_once_each_and_not_for_ever(
+def test_bad_records_are_logged_once_each_up_to_a_limit(
     cache: RegistrationCache, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING, logger="rpcfw.registry"):
@@ -192,12 +192,12 @@ def strings(**facts: str) -> bytes:
         (strings() + b"\xff" * 1300, "exceeds the limit of 1,300"),
     ],
 )
-def test_what_a_record_says_wrongly_is_named(txt: bytes, why: str) -> None:
+def test_the_invalid_part_of_a_record_is_named(txt: bytes, why: str) -> None:
     with pytest.raises(ValueError, match=why):
         registration_of(txt, HERE, 7001, "")
 
 
-def test_a_record_cannot_name_files_of_this_host_or_whom_to_trust() -> None:
+def test_a_record_cannot_name_local_files_or_trust_settings() -> None:
     found = registration_of(
         strings(scheme="tls", l_ca="/etc/evil.pem", l_hostname="evil", l_zone="a"), HERE, 7001, ""
     )
@@ -206,7 +206,7 @@ def test_a_record_cannot_name_files_of_this_host_or_whom_to_trust() -> None:
 
 
 @given(st.binary(max_size=1400), st.integers(-1, 70_000))
-def test_no_record_does_more_than_be_refused(txt: bytes, port: int) -> None:
+def test_arbitrary_records_cause_at_most_a_rejection(txt: bytes, port: int) -> None:
     with contextlib.suppress(ValueError):
         registration_of(txt, HERE, port, "")
 
@@ -216,7 +216,7 @@ names = st.text(min_size=1, max_size=12)
 
 @pytest.mark.slow
 @given(st.dictionaries(names, st.text(max_size=20), max_size=8), names, st.integers(0, 999_999_999))
-def test_what_is_said_is_heard_as_it_was(labels: dict[str, str], service: str, weight: int) -> None:
+def test_an_announcement_survives_a_round_trip(labels: dict[str, str], service: str, weight: int) -> None:
     trusted = {"ca", "cert", "key", "verify_client", "hostname"}
     kept = MappingProxyType({name: value for name, value in labels.items() if name not in trusted})
     entry = Registration(service, Endpoint("tcp", str(HERE), 7001, weight=weight, labels=kept), "2", "i", 0.1)

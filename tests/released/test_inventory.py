@@ -82,6 +82,6 @@ def parameters(text: str) -> list[list[str | None]]:
         ("**a", "a=1", "**a is missing"),
     ],
 )
-def test_a_parameter_may_be_added_or_renamed_and_not_taken_away(old: str, new: str, problem: str) -> None:
+def test_a_parameter_may_be_added_or_renamed_but_not_removed(old: str, new: str, problem: str) -> None:
     found = [*inventory.parameter_differences(parameters(old), parameters(new))]
     assert (problem in found) if problem else not found

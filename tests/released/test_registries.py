@@ -22,7 +22,7 @@ by_release = pytest.mark.parametrize("stored", STORED, ids=lambda stored: stored
 
 
 @by_release
-async def test_what_a_server_of_the_release_has_registered_is_found(stored: Path) -> None:
+async def test_a_registration_written_by_the_release_is_found(stored: Path) -> None:
     async with places(stored) as all_places:
         for place in all_places:
             held = json.loads((stored / place.file).read_text())
@@ -44,7 +44,7 @@ async def found_at(registry: Any) -> Any:
 
 
 @by_release
-async def test_what_a_server_of_today_registers_has_all_that_the_release_reads(stored: Path) -> None:
+async def test_a_current_registration_has_every_field_that_the_release_reads(stored: Path) -> None:
     async with places(stored) as all_places:
         for place in all_places:
             async with registered(place.url):

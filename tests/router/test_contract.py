@@ -44,7 +44,7 @@ def some(count: int, rng: random.Random, prefix: str = "n") -> list[FakeNode]:
 
 
 @pytest.mark.slow_cases
-def test_it_gives_some_of_the_nodes_each_once_and_leaves_what_it_got_alone(router: Router) -> None:
+def test_a_router_returns_a_subset_without_duplicates_and_does_not_modify_its_input(router: Router) -> None:
     print(f"seed {SEED}")
     rng = random.Random(SEED)
     for number in range(1_000):
@@ -57,7 +57,7 @@ def test_it_gives_some_of_the_nodes_each_once_and_leaves_what_it_got_alone(route
         assert nodes == before
 
 
-def test_no_nodes_are_routed_to_none(router: Router) -> None:
+def test_an_empty_node_list_stays_empty(router: Router) -> None:
     assert list(router.route([], keyed("ada"))) == []
 
 
@@ -69,7 +69,7 @@ def test_the_same_nodes_and_call_give_the_same_sequence_for_balancers_to_remembe
 
 
 @pytest.mark.usefixtures("small_heap")
-def test_nodes_that_are_gone_are_let_go(router: Router) -> None:
+def test_removed_nodes_are_freed(router: Router) -> None:
     nodes = some(8, rng := random.Random(SEED))
     gone = weakref.ref(nodes[0])
     for number in range(50):

@@ -38,7 +38,7 @@ MISTAKES: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any], str]] 
 
 
 @pytest.mark.parametrize(("make", "given", "named", "words"), MISTAKES, ids=[case[-1] for case in MISTAKES])
-def test_a_mistake_names_the_argument_the_value_and_the_fix(
+def test_an_error_names_the_argument_the_value_and_the_fix(
     make: Callable[..., Any], given: tuple[Any, ...], named: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(TypeError, match=re.escape(words)):

@@ -33,7 +33,7 @@ def test_a_tagged_call_goes_to_the_nodes_with_its_tag_and_others_do_not() -> Non
     assert names(router.route(nodes, PLAIN)) == "a c"
 
 
-def test_a_tag_that_no_node_has_falls_back_to_the_untagged_ones_unless_told_not_to() -> None:
+def test_an_unknown_tag_falls_back_to_untagged_nodes_unless_disabled() -> None:
     assert names(ByTag().route(tagged(), plain({"tag": "lost"}))) == "a c"
     assert names(ByTag(fallback=False).route(tagged(), plain({"tag": "lost"}))) == ""
 
@@ -70,7 +70,7 @@ def versions(*of: str) -> list[FakeNode]:
 @pytest.mark.parametrize(
     ("wanted", "expected"), [("2", "b c"), ("2.1", "c"), ("2.1.7", "c"), ("20.0", "d"), ("3", ""), ("2.", "")]
 )
-def test_a_version_admits_itself_and_what_begins_with_it(wanted: str, expected: str) -> None:
+def test_a_version_matches_itself_and_versions_with_its_prefix(wanted: str, expected: str) -> None:
     nodes = versions("1.0", "2.0", "2.1.7", "20.0", "")
     assert names(ByVersion(wanted).route(nodes, PLAIN)) == expected
     assert names(ByVersion(metadata="version").route(nodes, plain({"version": wanted}))) == expected
@@ -84,7 +84,7 @@ def test_a_call_may_ask_for_another_version_where_that_is_allowed() -> None:
     assert ByVersion(metadata="version").route(nodes, PLAIN) is nodes
 
 
-def test_a_version_that_admits_all_is_told() -> None:
+def test_by_version_requires_a_version_or_a_metadata_name() -> None:
     with pytest.raises(ValueError, match="requires either the version or the metadata argument"):
         ByVersion()
 
@@ -148,7 +148,7 @@ def test_a_canary_drained_by_weight_gets_no_calls() -> None:
 
 
 @pytest.mark.parametrize("wrong", [{}, {"2.0": 1.5}, {"2.0": -0.1}, {"2.0": 0.6, "3.0": 0.6}])
-def test_shares_that_cannot_be_are_refused(wrong: dict[str, float]) -> None:
+def test_invalid_shares_are_rejected(wrong: dict[str, float]) -> None:
     with pytest.raises(ValueError, match=r"the traffic share of version|shares must be a non-empty mapping"):
         Canary(wrong)
 
@@ -192,7 +192,7 @@ def test_a_zone_drained_by_weight_takes_no_calls() -> None:
     assert PreferZone("a").route(nodes, PLAIN) is nodes
 
 
-def test_measures_of_a_zone_that_cannot_be_are_refused() -> None:
+def test_invalid_zone_thresholds_are_rejected() -> None:
     with pytest.raises(ValueError, match="name of the zone"):
         PreferZone("")
     with pytest.raises(ValueError, match="min_nodes must be at least 1, got 0"):

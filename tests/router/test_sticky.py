@@ -43,7 +43,7 @@ def test_a_key_whose_node_is_gone_moves_once_and_stays_there() -> None:
     assert all(place(router, nodes, "ada") is other for _ in range(20))
 
 
-def test_new_keys_are_spread_and_go_where_there_is_less_to_do() -> None:
+def test_new_keys_are_spread_and_prefer_less_busy_nodes() -> None:
     router, nodes = new(), many(5)
     nodes[0].in_flight = 50
     counts = Counter(place(router, nodes, f"{number}") for number in range(1_000))
@@ -81,7 +81,7 @@ def test_the_keys_used_last_are_remembered() -> None:
     assert all(place(router, nodes, key) is home for key, home in homes.items() if key != "1")
 
 
-def test_a_key_has_a_place_for_each_service() -> None:
+def test_a_key_is_assigned_separately_for_each_service() -> None:
     router = Sticky(lambda call: b"always", rng=random.Random(1))
     here, there = many(3), many(3, "other")
     home = router.route(here, keyed("x"))
@@ -89,7 +89,7 @@ def test_a_key_has_a_place_for_each_service() -> None:
     assert router.route(here, keyed("x")) == home
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_invalid_options_are_rejected() -> None:
     with pytest.raises(TypeError, match="must be a function that takes a call"):
         Sticky("session")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="max_keys must be at least 1, got 0"):

@@ -17,7 +17,9 @@ FLEET = [f"tcp://10.0.{number // 250}.{number % 250}:7000" for number in range(2
 
 
 @given(st.lists(st.text(max_size=8)), st.text(max_size=8), st.integers(1, 12))
-def test_it_is_so_many_of_the_addresses_in_their_order(addresses: list[str], client: str, size: int) -> None:
+def test_a_subset_has_the_requested_size_and_keeps_the_order(
+    addresses: list[str], client: str, size: int
+) -> None:
     chosen = subset(addresses, client, size)
     assert len(chosen) == min(size, len(set(addresses)))
     assert chosen == [address for address in dict.fromkeys(addresses) if address in chosen]
@@ -69,7 +71,7 @@ def test_a_node_that_joins_pushes_out_at_most_one_other() -> None:
     assert changed == pytest.approx(20, abs=14)
 
 
-def test_the_router_gives_the_clients_subset_and_replaces_a_node_while_it_is_away() -> None:
+def test_the_router_returns_the_clients_subset_and_replaces_an_unavailable_node() -> None:
     nodes, router = many(30), Subset("me", 5)
     chosen = router.route(nodes, PLAIN)
     assert [node.endpoint.address for node in chosen] == subset([n.endpoint.address for n in nodes], "me", 5)
@@ -84,14 +86,14 @@ def test_few_nodes_pass_as_they_are() -> None:
     assert Subset("me", 5).route(nodes, PLAIN) is nodes
 
 
-def test_a_node_of_weight_0_takes_no_place() -> None:
+def test_a_node_of_weight_0_does_not_count_towards_the_subset() -> None:
     nodes = many(8)
     for node in nodes[:4]:
         node.reweigh(0)
     assert all(node.weight > 0 for client in range(50) for node in Subset(f"{client}", 3).route(nodes, PLAIN))
 
 
-def test_what_cannot_be_is_refused() -> None:
+def test_invalid_options_are_rejected() -> None:
     with pytest.raises(ValueError, match="size must be at least 1, got 0"):
         subset(FLEET, "x", 0)
     with pytest.raises(ValueError, match="size must be at least 1, got 0"):

@@ -60,7 +60,7 @@ async def test_code_that_computes_is_served_in_another_process() -> None:
 
 
 @pytest.mark.parametrize("decorate", [rpcfw.in_thread, rpcfw.in_process])
-def test_an_async_def_is_refused_as_blocking_code(decorate: Any) -> None:
+def test_an_async_def_is_rejected_as_blocking_code(decorate: Any) -> None:
     async def read(self: Any) -> None: ...
 
     with pytest.raises(

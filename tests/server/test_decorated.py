@@ -129,7 +129,7 @@ async def test_a_method_under_a_plain_decorator_works_and_runs_where_it_would_wi
         (implementation(unnamed(run_in_thread)), "thread"),
     ],
 )
-async def test_what_implements_a_method_need_not_be_a_function(made: Any, where: str) -> None:
+async def test_a_method_can_be_implemented_by_any_callable(made: Any, where: str) -> None:
     async with rpcfw.serve(made, limits=QUIET) as server, rpcfw.connect(server.endpoint) as client:
         stub: Any = client.stub(Number)  # type: ignore[type-abstract,unused-ignore]
         assert await stub.get(7) == (where, 7)

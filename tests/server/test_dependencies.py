@@ -141,7 +141,7 @@ class Heavy:
     def run(self, user: User) -> None: ...
 
 
-async def test_other_mistakes_are_explained():
+async def test_other_errors_are_explained():
     with pytest.raises(InterfaceError, match="another process, so it cannot have dependencies"):
         rpcfw.serve(Heavy())
     with pytest.raises(TypeError, match=r"not Depends\(get_session\(\)\)"):

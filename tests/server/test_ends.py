@@ -47,7 +47,7 @@ def assert_ended(server: rpcfw.Server) -> None:
         server._executors.threads().submit(int)
 
 
-async def test_a_handler_that_closes_its_server_does_not_stop_the_end_half_way() -> None:
+async def test_a_handler_that_closes_its_server_does_not_interrupt_the_shutdown() -> None:
     ending = Ending()
     ending.server = server = await rpcfw.serve(ending).start()
     async with rpcfw.connect(server.endpoint, middleware=[]) as client:
@@ -61,7 +61,7 @@ async def test_a_handler_that_closes_its_server_does_not_stop_the_end_half_way()
         assert_ended(server)
 
 
-async def test_any_number_of_cancelled_drains_reach_the_end() -> None:
+async def test_shutdown_completes_despite_cancelled_drains() -> None:
     place = Harness("tcp")
     service = Service()
     server = await place.serve(service, limits=rpcfw.Limits())
@@ -101,7 +101,7 @@ async def test_a_drain_that_another_has_cut_short_ends_without_an_error() -> Non
 
 
 @virtual_time
-async def test_closing_amid_a_drain_closes_at_once() -> None:
+async def test_closing_during_a_drain_closes_at_once() -> None:
     place = Harness("mem")
     service = Service()
     server = await place.serve(service)
@@ -117,7 +117,7 @@ async def test_closing_amid_a_drain_closes_at_once() -> None:
     await place.close()
 
 
-async def test_a_client_amid_its_tls_handshake_is_not_served_once_the_server_has_ended(
+async def test_a_client_during_its_tls_handshake_is_not_served_once_the_server_has_ended(
     tmp_path: Path,
 ) -> None:
     authority = trustme.CA()
@@ -148,7 +148,7 @@ async def test_a_client_amid_its_tls_handshake_is_not_served_once_the_server_has
 
 
 @pytest.mark.parametrize("reason", ["idle", "age"])
-def test_a_client_that_was_asked_to_go_and_stays_is_cut_off_when_its_last_call_has_ended(reason: str) -> None:
+def test_a_client_that_ignores_goaway_is_disconnected_after_its_last_call(reason: str) -> None:
     @virtual_time
     async def scenario() -> None:
         place = Harness("mem")

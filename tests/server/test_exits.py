@@ -79,7 +79,7 @@ async def first_error(stub: Any, where: str, what: str) -> RpcError:
 @pytest.mark.both_loops
 @pytest.mark.parametrize("remembering", [False, True], ids=["plain", "in a task of a middleware"])
 @pytest.mark.parametrize("where", ["in_thread", "inline", "on_loop", "stream"])
-async def test_whatever_a_handler_raises_ends_its_call_and_not_the_server(
+async def test_any_exception_in_a_handler_ends_only_its_call(
     where: str, remembering: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     place = Harness("tcp")

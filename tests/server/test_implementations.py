@@ -65,7 +65,7 @@ async def refusal(implementation: Any) -> str:
 
 
 @pytest.mark.parametrize(("attribute", "owner"), METHODS.items())
-async def test_a_method_left_to_its_interface_is_refused_by_name(attribute: str, owner: str) -> None:
+async def test_a_method_left_to_its_interface_is_rejected_by_name(attribute: str, owner: str) -> None:
     half = type("Half", (Orders,), {name: vars(Whole)[name] for name in METHODS if name != attribute})
     assert await refusal(half()) == (
         f"Half does not implement the method {attribute!r} of tests.Orders: the definition in {owner} has no body; "
@@ -100,7 +100,7 @@ class Abstract:
         return 1
 
 
-async def test_an_abstract_method_is_refused_where_python_does_not_refuse_it() -> None:
+async def test_an_abstract_method_is_rejected_where_python_does_not_reject_it() -> None:
     lax: Any = type("Lax", (Abstract,), {})  # Abstract is no ABC, so Python makes an instance
     assert "does not implement the method 'get' of tests.Abstract" in await refusal(lax())
 
@@ -190,7 +190,7 @@ async def test_an_implementation_that_takes_the_arguments_is_served_whatever_it_
         ),
     ],
 )
-async def test_an_implementation_that_takes_other_arguments_is_refused_with_both_signatures(
+async def test_an_implementation_that_takes_other_arguments_is_rejected_with_both_signatures(
     source: str, decorate: Any, has: str, why: str
 ) -> None:
     assert await refusal(selling(source, decorate or (lambda function: function))) == (
@@ -252,7 +252,7 @@ async def test_an_interface_that_extends_another_is_served_alone() -> None:
     assert [spec.name for spec in server.specs] == ["tests.Extended"]
 
 
-async def test_serving_does_not_need_what_asyncio_loses_in_python_3_16(
+async def test_serving_does_not_use_asyncio_apis_removed_in_python_3_16(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delattr(asyncio, "iscoroutinefunction")
@@ -260,7 +260,7 @@ async def test_serving_does_not_need_what_asyncio_loses_in_python_3_16(
         assert await client.stub(Orders).get(7) == 7
 
 
-async def test_a_served_object_keeps_its_attributes_at_hand() -> None:
+async def test_serving_an_object_does_not_materialize_its_dict() -> None:
     """A look at its `__dict__` would make Python put them into a dictionary, and slower at each of them ever after."""
 
     class Counting(Whole):

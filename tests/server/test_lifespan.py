@@ -65,7 +65,7 @@ async def test_a_server_that_is_started_twice_is_open_once() -> None:
     assert shop.events == ["open", "closed"]
 
 
-async def test_what_is_served_is_not_entered_unless_it_is_the_lifespan() -> None:
+async def test_a_served_object_is_not_entered_unless_it_is_the_lifespan() -> None:
     async with Shop() as shop, rpcfw.serve(shop) as server, rpcfw.connect(server.endpoint) as client:
         await client.stub(Shop).ask()
     assert shop.events == ["open", "closed"]
@@ -84,7 +84,7 @@ async def test_handlers_find_the_context_variables_of_a_lifespan() -> None:
         assert await client.stub(Shop).ask() == "the pool"
 
 
-async def test_a_lifespan_is_left_where_its_server_cannot_listen() -> None:
+async def test_a_lifespan_exits_if_its_server_cannot_listen() -> None:
     shop = Shop()
     async with rpcfw.serve(Shop()) as other:
         with pytest.raises(OSError, match="in use"):
@@ -92,7 +92,7 @@ async def test_a_lifespan_is_left_where_its_server_cannot_listen() -> None:
     assert shop.events == ["open", "closed"]
 
 
-async def test_a_start_that_is_cancelled_cancels_what_is_being_entered() -> None:
+async def test_cancelling_startup_cancels_the_lifespan_being_entered() -> None:
     begun, ended = asyncio.Event(), asyncio.Event()
 
     @contextlib.asynccontextmanager
@@ -180,7 +180,7 @@ async def generator() -> AsyncIterator[None]:
         (lambda: 5, "returned 5, which is not an async context manager"),
     ],
 )
-async def test_what_is_no_lifespan_is_refused_with_the_fix(source: Callable[[], Any], fix: str) -> None:
+async def test_an_invalid_lifespan_is_rejected_with_the_fix(source: Callable[[], Any], fix: str) -> None:
     with pytest.raises(TypeError, match=fix):
         await rpcfw.serve(lifespan=source).start()
 
@@ -230,7 +230,7 @@ async def test_a_server_that_is_closed_while_its_lifespan_begins_does_not_listen
     assert server.endpoints == ()
 
 
-async def test_why_a_server_cannot_listen_is_told_also_when_its_lifespan_fails_then() -> None:
+async def test_a_listen_error_is_reported_even_if_the_lifespan_then_fails() -> None:
     @contextlib.asynccontextmanager
     async def failing() -> AsyncIterator[None]:
         yield

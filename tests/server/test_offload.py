@@ -87,7 +87,7 @@ async def test_a_process_that_dies_fails_its_call_and_the_next_call_gets_a_new_o
 
 
 @pytest.mark.slow
-async def test_processes_that_died_idle_cost_no_call(server: rpcfw.Server, stub: Any) -> None:
+async def test_processes_that_died_idle_fail_no_call(server: rpcfw.Server, stub: Any) -> None:
     pid = await stub.pid()
     [worker] = [each for each in multiprocessing.active_children() if each.pid == pid]
     worker.kill()

@@ -31,7 +31,7 @@ async def test_servers_that_share_ports_listen_at_the_same_one(tmp_path: Path, s
             assert second.endpoint.address == first.endpoint.address
 
 
-async def test_what_is_given_is_overridden_and_the_rest_stays() -> None:
+async def test_only_the_given_options_are_overridden() -> None:
     server = rpcfw.serve(Divider(), grace_s=3)
     server.reconfigure(dev=True)
     assert (server.grace_s, str(server.listen[0])) == (3, "tcp://127.0.0.1:0")

@@ -87,7 +87,7 @@ class Versioned:
 
 
 @pytest.mark.slow
-async def test_a_new_process_refuses_a_module_that_has_changed(tmp_path, monkeypatch):
+async def test_a_new_process_rejects_a_module_that_has_changed(tmp_path, monkeypatch):
     source = tmp_path / "versioned.py"
     source.write_text(VERSIONED)
     monkeypatch.syspath_prepend(tmp_path)

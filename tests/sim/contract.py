@@ -65,7 +65,7 @@ NOT_HERE = {
     # TLS is not simulated
     "test_with_mutual_tls_a_handler_knows_its_callers_name",
     # it reads the log, by a fixture of pytest's
-    "test_a_wrong_item_of_the_server_is_told_where_it_was_made",
+    "test_an_invalid_response_item_is_reported_on_the_server",
 }
 IN_ORDER = {
     # handlers begin in the order of their calls because tasks do, unless their order is drawn from the seed

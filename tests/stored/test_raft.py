@@ -54,7 +54,7 @@ async def test_a_journal_of_format_1_opens(tmp_path: Path) -> None:
     assert [sessions.apply(Sessions.once(1, number, b"tea")) for number in (1, 1, 2)] == [3, 3, 6]
 
 
-def test_sessions_of_a_newer_format_are_refused() -> None:
+def test_sessions_of_a_newer_format_are_rejected() -> None:
     state = Sessions(Letters()).save()
     with pytest.raises(
         ValueError, match="unsupported session format 2: the data was written by a newer version of rpcfw"

@@ -27,7 +27,7 @@ SNAPSHOT_1 = (
 )
 
 
-def test_commands_of_format_1_do_what_they_did() -> None:
+def test_commands_of_format_1_keep_their_effect() -> None:
     store = StoreMachine()
     assert [store.apply(command) for command, _ in COMMANDS_1] == [result for _, result in COMMANDS_1]
     assert store.entries == {"a": Entry("a", b"12", 3, 1)}

@@ -45,13 +45,13 @@ def test_a_schema_file_without_a_format_is_read_and_equals_the_same_interface_of
     assert compare_all([TODAY], released) == []
 
 
-def test_a_schema_file_says_its_format_and_is_read_again() -> None:
+def test_a_schema_file_declares_its_format_and_can_be_read_back() -> None:
     document = document_of([TODAY])
     assert document["format"] == FORMAT == 1
     assert compare_all(read_schemas(written(document)), [TODAY]) == []
 
 
-def test_what_a_schema_file_does_not_say_has_its_default() -> None:
+def test_fields_missing_from_a_schema_file_get_their_defaults() -> None:
     get = {"kind": "unary", "parameters": [], "result": {"kind": "int"}}
     (schema,) = read_schemas(written({"service": "shop.Stock", "methods": {"get": get}}))
     assert (schema["version"], schema["doc"], schema["definitions"]) == ("1.0", "", {})
@@ -80,7 +80,7 @@ def with_a_new_kind() -> Schema:
         (with_a_new_kind(), "shop.Orders.get uses the unsupported type 'matrix'"),
     ],
 )
-def test_a_schema_file_of_a_newer_version_is_refused_as_such(document: Schema, unknown: str) -> None:
+def test_a_schema_file_of_a_newer_version_is_rejected(document: Schema, unknown: str) -> None:
     with pytest.raises(
         SchemaFileError, match=r"^the file was written by a newer version of rpcfw \(.*\); upgrade rpcfw$"
     ) as caught:
@@ -117,7 +117,7 @@ def test_a_history_without_a_format_is_loaded_checked_and_saved_with_one(tmp_pat
     assert new == old.replace("}\n", ', "format": 1}\n')
 
 
-def test_a_history_of_a_newer_version_is_refused_as_such(tmp_path: Path) -> None:
+def test_a_history_of_a_newer_version_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "history.jsonl"
     path.write_text((FORMAT_0 / "history.jsonl").read_text() + '{"format": 2, "who": "c1"}\n')
     with pytest.raises(
@@ -129,19 +129,19 @@ def test_a_history_of_a_newer_version_is_refused_as_such(tmp_path: Path) -> None
 # ------------------------------------------------------------------------------------------- registrations
 
 
-def test_a_registration_without_a_format_is_read_and_one_with_it_says_the_same() -> None:
+def test_a_registration_is_read_the_same_with_or_without_a_format() -> None:
     data = (FORMAT_0 / "registration.json").read_bytes()
     assert Registration.from_json(data) == SERVER
     assert json.loads(SERVER.to_json()) == {**json.loads(data), "format": 1}
     assert Registration.from_json(SERVER.to_json()) == SERVER
 
 
-def test_a_registration_of_a_newer_version_is_refused_as_such() -> None:
+def test_a_registration_of_a_newer_version_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"written by a newer version of rpcfw \(format version 2,"):
         Registration.from_json(written({"service": "shop.Orders", "endpoint": "tcp://x:1", "format": 2}))
 
 
-def test_what_a_server_announces_on_the_network_has_not_changed() -> None:
+def test_the_multicast_announcement_format_is_unchanged() -> None:
     txt = (FORMAT_0 / "registration.txt").read_bytes()
     assert txt_of(SERVER, "lab") == txt
     assert registration_of(txt, ipaddress.ip_address("10.0.0.1"), 7000, "lab") == SERVER
@@ -154,7 +154,7 @@ def test_what_a_server_announces_on_the_network_has_not_changed() -> None:
         )
 
 
-def test_a_schema_file_without_services_is_refused():
+def test_a_schema_file_without_services_is_rejected():
     with pytest.raises(SchemaFileError, match="the file contains no services"):
         read_schemas(b"[]")
 
@@ -163,7 +163,7 @@ def test_a_schema_file_without_services_is_refused():
 
 
 @pytest.mark.parametrize("file", ["commands.txt", "snapshot.txt"])
-def test_what_members_of_a_replicated_registry_keep_is_read(file: str) -> None:
+def test_stored_state_of_a_replicated_registry_is_read(file: str) -> None:
     machine = RegistryMachine()
     for line in (Path(__file__).parent / "registry1" / file).read_text().split():
         (machine.load if file == "snapshot.txt" else machine.apply)(bytes.fromhex(line))

@@ -78,7 +78,7 @@ def test_a_log_of_format_1_opens(is_snapshot: bool) -> None:
         assert events == [(1000, event) for event in EVENTS[state.gid]]
 
 
-def test_a_snapshot_of_format_2_has_the_outcomes_of_what_was_over_long_ago() -> None:
+def test_a_snapshot_of_format_2_has_the_outcomes_of_old_transactions() -> None:
     machine = LogMachine()
     machine.load(SNAPSHOT_2)
     assert ([*machine.open], [*machine.over], [*machine.past]) == (["tcc-1"], ["tcc-2"], ["tcc-0"])

@@ -134,7 +134,7 @@ async def test_the_share_of_calls_that_succeed_is_logged(
     assert 50 <= len(told(lines)) <= 150
 
 
-def test_what_strangers_write_stays_within_its_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_untrusted_text_stays_on_one_line(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     forged = "shop/x OK\nshop/pay OK 1.0 ms"
     AccessLog().refuse(
@@ -148,7 +148,7 @@ def test_what_strangers_write_stays_within_its_line(caplog: pytest.LogCaptureFix
     assert len(JsonFormatter().format(record).splitlines()) == 1
 
 
-async def test_the_callers_trace_is_told_where_nobody_traces(
+async def test_the_callers_trace_is_logged_without_tracing(
     place: Harness, lines: pytest.LogCaptureFixture
 ) -> None:
     client = place.connect(await place.serve(Payments(), observers=[AccessLog()]))
@@ -159,7 +159,7 @@ async def test_the_callers_trace_is_told_where_nobody_traces(
     assert (line["trace_id"], line["span_id"]) == (f"{7:032x}", f"{8:016x}")
 
 
-def test_a_wrong_share_is_refused() -> None:
+def test_a_wrong_share_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"sample_ratio must be between 0 .*, got -1"):
         AccessLog(sample_ratio=-1)
     with pytest.raises(TypeError, match=r"use metadata=\['user'\]"):

@@ -108,7 +108,7 @@ async def test_a_declared_error_is_the_callers_and_no_fault_of_the_server(
     assert [labels["error_type"] for labels in caller] == ["SoldOut", "UNKNOWN"]
 
 
-async def test_what_is_refused_before_its_handler_counts_and_strangers_make_no_labels(
+async def test_early_rejections_are_counted_and_unknown_names_create_no_labels(
     place: Harness, metrics: Metrics
 ) -> None:
     orders = Orders()
@@ -131,7 +131,7 @@ async def test_what_is_refused_before_its_handler_counts_and_strangers_make_no_l
     assert {labels["rpc_method"] for labels in metrics.labels(refusals)} == {"shop.Orders/get", "_OTHER"}
 
 
-async def test_a_call_that_a_login_stops_is_refused_and_one_that_its_handler_refuses_is_not(
+async def test_an_authentication_failure_counts_as_a_rejection_but_a_handler_error_does_not(
     place: Harness, metrics: Metrics
 ) -> None:
     def login(handler: rpcfw.Handler) -> rpcfw.Handler:
@@ -177,7 +177,7 @@ async def test_metrics_of_one_registry_count_each_call_once(place: Harness, metr
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_a_client_of_several_nodes_tells_of_them_and_its_counters_never_fall(
+async def test_a_cluster_client_reports_its_nodes_and_its_counters_never_decrease(
     place: Harness, metrics: Metrics
 ) -> None:
     servers = [await place.serve(Orders(), observers=[metrics]) for _ in range(2)]
@@ -197,7 +197,7 @@ async def test_a_client_of_several_nodes_tells_of_them_and_its_counters_never_fa
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_the_process_and_the_servers_limits_are_told(place: Harness, metrics: Metrics) -> None:
+async def test_the_process_and_the_servers_limits_are_reported(place: Harness, metrics: Metrics) -> None:
     server = await place.serve(Orders(), observers=[metrics], limits=limits(max_running=7))
     await place.connect(server).stub(Orders).get(1)
     gc.collect()
@@ -235,7 +235,7 @@ async def test_opentelemetry_reads_the_same_by_its_own_names(place: Harness) -> 
 
 
 @pytest.mark.both_loops
-async def test_what_is_counted_quickly_is_what_observers_are_told(place: Harness, metrics: Metrics) -> None:
+async def test_fast_path_counts_match_observer_events(place: Harness, metrics: Metrics) -> None:
     told = Metrics()
     full = [told, rpcfw.Observer()]  # beside one that wants to be told of each call, nothing is quick
     for observers in ([metrics], full):
@@ -267,7 +267,7 @@ async def test_what_is_counted_quickly_is_what_observers_are_told(place: Harness
 @pytest.mark.slow_cases
 @pytest.mark.both_loops
 @pytest.mark.parametrize("traced", [None, 0, 0.5, 1])
-async def test_a_client_counts_each_call_once_whatever_becomes_of_it(
+async def test_a_client_counts_each_call_once_for_every_outcome(
     place: Harness, metrics: Metrics, spans: Spans, traced: float | None
 ) -> None:
     tracing = [] if traced is None else [Tracing(spans.provider, sample_ratio=traced)]

@@ -135,7 +135,7 @@ async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Har
     assert [event.name for event in call.events] == ["attempt failed"]
 
 
-async def test_the_spans_of_calls_are_the_same_beside_an_observer_that_is_told_of_each_attempt(
+async def test_call_spans_are_unchanged_beside_an_observer_of_attempts(
     virtual_clock: VirtualClock,
 ) -> None:
     place = Harness("mem")
@@ -175,7 +175,7 @@ async def test_the_spans_of_calls_are_the_same_beside_an_observer_that_is_told_o
     await place.close()
 
 
-async def test_a_callers_mistake_is_an_error_of_its_spans_alone(place: Harness, spans: Spans) -> None:
+async def test_a_caller_error_marks_only_client_spans_as_failed(place: Harness, spans: Spans) -> None:
     traced = Traced(place, spans)
     client = traced.connect(await traced.serve(Hop()))
     with pytest.raises(RpcError):

@@ -222,7 +222,7 @@ def test_no_line_of_a_crashed_host_runs_in_its_next_life_or_after_the_run(left: 
     assert lines == []
 
 
-def test_what_a_host_had_dropped_before_its_crash_ends_before_its_next_life() -> None:
+def test_garbage_from_before_a_crash_is_finalized_before_the_restart() -> None:
     ended: list[bool] = []
 
     class Store:
@@ -286,7 +286,7 @@ def test_an_object_that_outlives_its_host_can_neither_write_nor_send(how: str) -
     assert heard == [b"hello"] * 2
 
 
-def test_a_crash_leaves_alone_what_others_have_dropped() -> None:
+def test_a_crash_does_not_affect_the_garbage_of_other_hosts() -> None:
     """Their clean-up runs, though that of the crashed host does not."""
     tidied: list[str] = []
 

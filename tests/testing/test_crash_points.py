@@ -66,7 +66,7 @@ def test_a_host_crashes_at_the_point_and_nowhere_else() -> None:
     assert simulate(scenario) == ["first", "second"]
 
 
-def test_what_runs_on_after_the_point_reaches_neither_disk_nor_network() -> None:
+def test_code_after_the_crash_point_reaches_neither_disk_nor_network() -> None:
     told: list[str] = []
 
     class Listener(asyncio.DatagramProtocol):
@@ -106,7 +106,7 @@ def test_what_runs_on_after_the_point_reaches_neither_disk_nor_network() -> None
     assert told == ["alive", "finally"]
 
 
-def test_a_point_that_nobody_asked_for_does_nothing() -> None:
+def test_an_unarmed_crash_point_does_nothing() -> None:
     crash_point("after vote")
 
     async def scenario(simulation: Simulation) -> bool:

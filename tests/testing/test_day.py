@@ -11,7 +11,7 @@ from tests.sim import day
 
 @pytest.mark.long
 @pytest.mark.parametrize("number", range(2))
-def test_after_hours_of_faults_there_is_no_more_of_anything_than_after_the_first(number: int) -> None:
+def test_hours_of_faults_leak_no_resources(number: int) -> None:
     seed = SEED + number
     print(f"replay with RPCFW_TEST_SEED={SEED}")
     simulation = Simulation(seed, keep_events=1000)

@@ -40,7 +40,7 @@ def after_crashes(prepare: Callable[[Disk], None], **options: float) -> set[tupl
 # ------------------------------------------------------------------------------------- what programs see
 
 
-def test_what_is_written_is_read_at_once_and_by_every_handle() -> None:
+def test_writes_are_visible_at_once_to_every_handle() -> None:
     disk = Disk(random.Random(1))
     one, other = disk.open("log"), disk.open("log")
     assert one.write(b"hello ") == 6
@@ -94,7 +94,7 @@ def test_a_missing_file_and_a_closed_one_are_named() -> None:
 # ------------------------------------------------------------------------------------- what a crash may take
 
 
-def test_what_was_synced_survives_every_crash() -> None:
+def test_synced_data_survives_every_crash() -> None:
     for seed in SEEDS:
         disk = Disk(random.Random(seed))
         durable_file(disk, "log", b"safe" * 400)
@@ -182,7 +182,7 @@ def test_a_lying_fsync_keeps_nothing() -> None:
     assert lost > len(SEEDS) / 4
 
 
-def test_bit_rot_flips_one_bit_of_a_sector_even_of_what_was_synced() -> None:
+def test_bit_rot_flips_one_bit_of_a_sector_even_in_synced_data() -> None:
     size = 4 * SECTOR_BYTES + 7
     disk = Disk(random.Random(3))
     durable_file(disk, "log", bytes(size))
@@ -197,7 +197,7 @@ def test_bit_rot_flips_one_bit_of_a_sector_even_of_what_was_synced() -> None:
     assert content(disk, "log") == bytes(size)
 
 
-def test_a_file_of_an_earlier_life_is_of_no_use() -> None:
+def test_a_file_handle_from_before_a_crash_is_unusable() -> None:
     disk = Disk(random.Random(1))
     file = disk.open("log")
     disk.crash()
@@ -219,7 +219,7 @@ def test_without_power_nothing_can_be_written() -> None:
     assert content(disk, "log") == b"1"
 
 
-def test_a_crash_reports_what_was_lost_by_name() -> None:
+def test_a_crash_reports_lost_data_by_file_name() -> None:
     reports = set()
     for seed in SEEDS:
         disk = Disk(random.Random(seed))
@@ -368,7 +368,7 @@ class Model:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("part", range(4))
-def test_random_operations_and_a_crash_leave_only_what_the_model_allows(part: int) -> None:
+def test_random_operations_and_a_crash_give_only_outcomes_that_the_model_allows(part: int) -> None:
     for seed in range(part * 250, (part + 1) * 250):
         model = Model(random.Random(seed))
         try:

@@ -49,7 +49,7 @@ def dial(port: int) -> None:
 
 
 @pytest.mark.parametrize("number", range(len(CALLS)), ids=[call.label for call in CALLS])
-def test_what_blocks_or_reaches_the_real_world_is_refused_by_name(number: int) -> None:
+def test_blocking_calls_and_real_io_are_rejected_by_name(number: int) -> None:
     call = CALLS[number]
 
     async def main() -> None:
@@ -76,7 +76,7 @@ def test_what_blocks_or_reaches_the_real_world_is_refused_by_name(number: int) -
         ("socket.socketpair", lambda: socket.socketpair(socket.AF_UNIX)),
     ],
 )
-def test_what_users_write_is_refused_on_the_loop_and_in_functions_it_runs_in_line(
+def test_blocking_user_code_is_rejected_on_the_loop_and_in_inline_executors(
     name: str, act: Callable[[], Any]
 ) -> None:
     async def on_the_loop() -> None:
@@ -90,7 +90,7 @@ def test_what_users_write_is_refused_on_the_loop_and_in_functions_it_runs_in_lin
             run(main)
 
 
-def test_what_does_not_wait_is_let_through() -> None:
+def test_non_blocking_calls_are_allowed() -> None:
     ended = threading.Thread(target=len, args=("",))
     ended.start()
     ended.join()
@@ -109,7 +109,7 @@ def test_what_does_not_wait_is_let_through() -> None:
     run(main)
 
 
-def test_the_replaced_functions_are_put_back_and_are_their_own_meanwhile_in_other_threads() -> None:
+def test_patched_functions_are_restored_and_unchanged_in_other_threads() -> None:
     before = [vars(call.owner).get(call.name) for call in CALLS]
     begin, said = threading.Event(), list[str]()
 
@@ -140,7 +140,7 @@ def test_the_replaced_functions_are_put_back_and_are_their_own_meanwhile_in_othe
     assert "connect" not in vars(socket.socket)
 
 
-def test_code_that_has_to_may_reach_the_real_world() -> None:
+def test_real_io_can_be_allowed_explicitly() -> None:
     async def main() -> None:
         with unguarded():
             assert say("7") == "7\n"

@@ -62,7 +62,7 @@ def test_an_operation_that_never_ended_is_unknown() -> None:
     assert (recorded["status"], recorded["return"]) == ("unknown", None)
 
 
-def test_failed_and_given_up_operations_say_so() -> None:
+def test_failed_and_abandoned_operations_are_marked() -> None:
     history = History(Clock())
     history.begin("c1", "write", "x", [1]).fail(ValueError("not the leader"))
     history.begin("c1", "write", "x", [2]).unknown()
@@ -105,7 +105,7 @@ def test_on_a_loop_whose_hosts_drift_the_clock_is_the_true_one() -> None:
     assert asyncio.run(begin()) == 77.0
 
 
-def test_what_was_saved_is_loaded(tmp_path: Path) -> None:
+def test_a_history_survives_saving_and_loading(tmp_path: Path) -> None:
     clock = Clock()
     history = History(clock)
     for value in ("text", 0.1, None, [1, [2]], {"a": [1]}, True):
@@ -119,7 +119,7 @@ def test_what_was_saved_is_loaded(tmp_path: Path) -> None:
     assert len(loaded) == 7
 
 
-def test_a_loaded_history_goes_on_after_its_last_time() -> None:
+def test_a_loaded_history_continues_after_its_last_time() -> None:
     clock = Clock()
     history = History.from_lines([line(call=5000.0, **{"return": 7000.0}), ""], clock)
     assert history.begin("c2", "read", "x").called > 7000.0
@@ -148,7 +148,7 @@ def test_a_loaded_operation_cannot_be_ended() -> None:
         operation.ok()
 
 
-def test_what_json_cannot_hold_is_named() -> None:
+def test_a_value_that_json_cannot_represent_is_named() -> None:
     history = History(Clock())
     history.begin("c1", "write", "x", [b"bytes"])
     with pytest.raises(HistoryError, match="'write' from client 'c1' is not JSON serializable"):
@@ -170,7 +170,7 @@ def test_what_json_cannot_hold_is_named() -> None:
         (line(**{"return": 0.5}), "no earlier than 'call' \\(1.0\\), got 0.5"),
     ],
 )
-def test_a_line_that_is_no_operation_is_refused_with_its_number(text: str, reason: str) -> None:
+def test_an_invalid_line_is_rejected_with_its_number(text: str, reason: str) -> None:
     with pytest.raises(HistoryError, match=reason):
         History.from_lines([line(), text])
 

@@ -48,7 +48,7 @@ async def numbers(diary: Diary, name: str) -> AsyncGenerator[int, None]:
 # ------------------------------------------------------------------------------------------------ a crash
 
 
-def test_a_crash_ends_what_runs_and_a_restart_runs_main_again_on_what_the_disk_kept() -> None:
+def test_a_crash_ends_all_tasks_and_a_restart_runs_main_with_the_persisted_data() -> None:
     async def main(host: Host) -> None:
         with host.disk.open("boots") as file:
             file.append(b"x")
@@ -71,7 +71,7 @@ def test_a_crash_ends_what_runs_and_a_restart_runs_main_again_on_what_the_disk_k
     assert simulate(scenario) == (["boots"], b"xx")
 
 
-def test_whoever_waits_for_a_result_of_a_crashed_host_is_told() -> None:
+def test_a_caller_waiting_on_a_crashed_host_gets_an_error() -> None:
     async def scenario(simulation: Simulation) -> None:
         host = simulation.host("client")
         working = host.call(lambda: asyncio.sleep(10.0, "done"))
@@ -84,7 +84,7 @@ def test_whoever_waits_for_a_result_of_a_crashed_host_is_told() -> None:
 
 
 @pytest.mark.parametrize("kept_by", ["a frame", "a cycle", "others"])
-def test_no_generator_of_a_crashed_host_runs_on_whoever_drops_it(kept_by: str) -> None:
+def test_a_generator_of_a_crashed_host_never_resumes_when_dropped(kept_by: str) -> None:
     diary, others = Diary(), list[AsyncGenerator[int, None]]()
 
     async def main(host: Host) -> None:
@@ -169,7 +169,7 @@ async def serve_flow(host: Host) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["server", "client"])
 @pytest.mark.parametrize("seed", range(5))
-def test_a_crash_amid_streams_is_silent(
+def test_a_crash_during_streams_is_silent(
     victim: str, seed: int, capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def count_slowly() -> AsyncIterator[int]:
@@ -219,7 +219,7 @@ def test_a_host_cannot_end_itself(what: str) -> None:
         simulate(scenario)
 
 
-def test_an_orderly_stop_lets_code_tidy_up() -> None:
+def test_an_orderly_stop_lets_code_clean_up() -> None:
     diary = Diary()
 
     async def main(host: Host) -> None:
@@ -262,7 +262,7 @@ def test_an_error_of_a_main_ends_the_run_and_one_of_a_call_is_its_callers() -> N
 # ------------------------------------------------------------------------------------------------ pauses, clocks, disks
 
 
-def test_a_paused_host_does_what_has_become_due_when_it_goes_on() -> None:
+def test_a_paused_host_runs_overdue_work_when_it_resumes() -> None:
     async def scenario(simulation: Simulation) -> list[float]:
         done: list[float] = []
 
@@ -338,7 +338,7 @@ def test_a_failure_names_the_seed_and_the_faults_in_the_text_of_a_schedule() -> 
     assert Schedule.parse(text) == schedule
 
 
-async def test_a_simulation_cannot_be_played_from_a_coroutine() -> None:
+async def test_a_simulation_cannot_be_run_from_a_coroutine() -> None:
     async def scenario(simulation: Simulation) -> None:
         raise AssertionError("it is not played")
 

@@ -302,7 +302,7 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("operations", ALLOWED.values(), ids=ALLOWED.keys())
-def test_what_may_happen_is_allowed(operations: list[Operation]) -> None:
+def test_valid_histories_are_accepted(operations: list[Operation]) -> None:
     verdict = check_kv(operations)
     assert verdict, str(verdict)
     assert verdict.checked == len(operations)
@@ -359,7 +359,7 @@ def test_a_stale_read_among_2000_operations_is_found_and_shown_by_itself() -> No
     assert len(counterexample.operations) <= 4, str(verdict)
 
 
-def test_a_counterexample_reads_like_a_story() -> None:
+def test_a_counterexample_is_explained_step_by_step() -> None:
     before = op("n", "read", at=(1.2, 1.3), result=1)
     afterwards = op("n", "read", at=(6, 7), result=1)
     assert str(check_kv([*STALE_READ, before, afterwards])).splitlines() == [
@@ -385,7 +385,7 @@ def test_each_key_is_judged_by_itself() -> None:
     assert {counterexample.key for counterexample in verdict.counterexamples} == {"x", "y"}
 
 
-def test_a_search_that_would_take_too_much_memory_is_given_up_and_says_so() -> None:
+def test_a_search_stops_and_reports_when_it_would_use_too_much_memory() -> None:
     crowd = [op(f"c{value}", "write", value, at=(0, 10)) for value in range(9)]
     impossible = [*crowd, op("r", "read", at=(0, 10), result="nothing of these")]
     assert check_kv(impossible).counterexamples
@@ -433,7 +433,7 @@ def test_an_unknown_write_that_one_order_used_up_is_there_for_another() -> None:
     )
 
 
-def test_of_an_unknown_read_a_register_does_not_look_at_the_result() -> None:
+def test_a_register_ignores_the_result_of_an_unknown_read() -> None:
     register = Register(3)
     unknown = op("a", "read", at=(0, None))
     assert register.step(register.initial(), unknown) == register.initial()
@@ -455,6 +455,6 @@ def test_a_register_may_hold_something_at_first() -> None:
         (op("a", "read", at=(0, None), status="ok"), "no return time"),
     ],
 )
-def test_an_operation_the_model_does_not_know_is_refused(operation: Operation, reason: str) -> None:
+def test_an_operation_the_model_does_not_know_is_rejected(operation: Operation, reason: str) -> None:
     with pytest.raises(ValueError, match=re.escape(reason)):
         check_kv([operation, op("b", "read", at=(0, 1), result=None)])

@@ -287,7 +287,7 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("operations", ALLOWED.values(), ids=ALLOWED.keys())
-def test_what_may_happen_is_allowed(operations: list[Operation]) -> None:
+def test_valid_histories_are_accepted(operations: list[Operation]) -> None:
     report = check_list_append(operations)
     assert report, str(report)
 
@@ -320,7 +320,7 @@ def test_single_appends_and_reads_are_transactions_of_one_step() -> None:
     assert check_list_append(operations, strict=True)
 
 
-def test_an_anomaly_reads_like_a_story() -> None:
+def test_an_anomaly_is_explained_step_by_step() -> None:
     kinds, operations = PLANTED["G-single: one update is read, the other that came with it is not"]
     assert str(check_list_append(operations)).splitlines() == [
         "G-single, read skew: a transaction missed a write made by a transaction that precedes it:",
@@ -403,7 +403,7 @@ def test_the_one_simple_cycle_in_a_large_knot_is_found() -> None:
     assert (cycle.kind, cycle.nodes, cycle.edges) == (CycleKind.G_SINGLE, (900, 901), (RW, WR))
 
 
-def test_of_very_many_anomalies_a_person_is_shown_the_first() -> None:
+def test_only_the_first_of_many_anomalies_are_shown() -> None:
     operations = [txn(append("x", 1), status="fail"), *(txn(read("x", 1)) for _ in range(1_000))]
     report = check_list_append(operations)
     assert len(report.anomalies) == 1_000
@@ -434,6 +434,6 @@ def test_of_very_many_anomalies_a_person_is_shown_the_first() -> None:
         (Operation("a", "append", "x", [5], None, "fail", 0, 1), "each append must use a unique element"),
     ],
 )
-def test_an_operation_that_is_no_transaction_is_refused(operation: Operation, reason: str) -> None:
+def test_an_operation_that_is_not_a_transaction_is_rejected(operation: Operation, reason: str) -> None:
     with pytest.raises(ValueError, match=re.escape(reason)):
         check_list_append([txn(append("x", 5)), operation])

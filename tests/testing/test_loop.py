@@ -44,7 +44,7 @@ def test_a_day_of_a_periodic_task_takes_two_turns_a_beat() -> None:
     assert run(main) == 2 * DAY_S + 1
 
 
-def test_a_timeout_ends_what_waits_after_exactly_its_time() -> None:
+def test_a_timeout_cancels_a_wait_exactly_on_time() -> None:
     async def main() -> float:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(5):
@@ -102,7 +102,7 @@ def test_timers_that_are_cancelled_or_over_do_not_count() -> None:
     assert timers.next_due() == 4
 
 
-def test_a_timer_set_for_no_number_is_refused() -> None:
+def test_a_timer_set_for_no_number_is_rejected() -> None:
     async def main() -> None:
         asyncio.get_running_loop().call_later(float("nan"), print)
 
@@ -243,7 +243,7 @@ def test_work_cancelled_before_its_turn_is_never_done() -> None:
     assert done == []
 
 
-def test_a_function_in_an_executor_that_raises_stop_iteration_is_told_of_and_not_waited_for() -> None:
+def test_stop_iteration_in_an_executor_is_reported_instead_of_hanging() -> None:
     async def main() -> None:
         await asyncio.to_thread(next, iter(()))
 
@@ -276,7 +276,7 @@ def test_another_thread_may_not_call_into_the_loop_but_its_own_may() -> None:
 # ---------------------------------------------------------------------------------------------- the end
 
 
-def test_run_raises_what_main_raises_and_ends_what_main_leaves_in_the_order_it_was_made() -> None:
+def test_run_raises_the_error_of_main_and_cancels_remaining_tasks_in_creation_order() -> None:
     ended: list[str] = []
 
     async def left(name: str) -> None:
@@ -329,7 +329,7 @@ def test_nothing_is_handed_to_an_executor_that_was_shut_down() -> None:
 
 
 @pytest.mark.slow
-def test_cleaning_up_that_never_ends_is_told() -> None:
+def test_cleaning_up_that_never_ends_is_reported() -> None:
     async def stubborn() -> None:
         while True:
             try:
@@ -347,7 +347,9 @@ def test_cleaning_up_that_never_ends_is_told() -> None:
 
 
 @pytest.mark.parametrize("immortal", [0, 375], ids=["as on 3.11", "as on 3.12"])
-def test_collections_in_a_run_pass_over_older_objects(immortal: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_collection_during_a_run_skips_older_objects(
+    immortal: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(gc, "get_freeze_count", lambda: immortal)
     older: list[object] = []
 
@@ -365,7 +367,7 @@ async def _take(queue: asyncio.Queue[int]) -> int:
     return await queue.get()
 
 
-def test_a_loop_that_waits_for_nothing_names_its_tasks_and_what_they_wait_for() -> None:
+def test_a_deadlock_error_lists_the_tasks_and_their_awaited_objects() -> None:
     async def main() -> None:
         consumer = asyncio.create_task(_take(asyncio.Queue()), name="consumer")
         await asyncio.sleep(12.5)
@@ -388,7 +390,7 @@ def test_a_timer_at_infinity_is_nothing_to_wait_for() -> None:
 
 
 @pytest.mark.slow
-def test_a_busy_wait_at_one_instant_is_told() -> None:
+def test_a_busy_wait_at_one_instant_is_reported() -> None:
     async def main() -> None:
         while True:
             await asyncio.sleep(0)
@@ -407,7 +409,7 @@ def test_a_timer_that_is_always_due_at_once_is_a_busy_wait() -> None:
         run(main)
 
 
-def test_a_busy_wait_ends_when_what_it_waits_for_takes_its_time() -> None:
+def test_a_busy_wait_lets_time_advance_until_its_condition_holds() -> None:
     async def main() -> float:
         arrived = asyncio.Event()
         asyncio.get_running_loop().call_later(0.05, arrived.set)

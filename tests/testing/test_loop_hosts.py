@@ -83,7 +83,7 @@ def test_a_clock_that_changes_its_rate_takes_the_timers_that_are_set_along() -> 
     assert run(main) == (7.0, 10.0)
 
 
-def test_what_a_host_starts_belongs_to_it() -> None:
+def test_work_started_by_a_host_belongs_to_it() -> None:
     async def main() -> None:
         loop, machine = sim_loop(), Machine("orders")
         seen: list[SimHost | None] = []
@@ -109,7 +109,7 @@ def test_what_a_host_starts_belongs_to_it() -> None:
     run(main)
 
 
-def test_true_time_is_nobodys_clock() -> None:
+def test_true_time_is_independent_of_host_clocks() -> None:
     async def main() -> list[float]:
         loop, fired = sim_loop(), list[float]()
         loop.call_at_global(loop.global_time() + 3, lambda: fired.append(loop.global_time() - START_S))
@@ -122,7 +122,7 @@ def test_true_time_is_nobodys_clock() -> None:
     assert run(drifting) == [3.0]
 
 
-def test_a_host_that_is_held_does_nothing_and_then_all_it_missed_in_order() -> None:
+def test_a_paused_host_runs_its_missed_work_in_order_after_resuming() -> None:
     async def main() -> None:
         loop, machine, done = sim_loop(), Machine("orders"), list[tuple[str, float]]()
 
@@ -160,7 +160,7 @@ def test_a_held_host_is_named_when_all_wait_for_it() -> None:
         run(main)
 
 
-def test_timers_go_with_the_power_of_their_host() -> None:
+def test_a_power_loss_cancels_the_hosts_timers() -> None:
     async def main() -> list[str]:
         loop, machine, fired = sim_loop(), Machine("orders"), list[str]()
         context_on(machine).run(loop.call_later, 1, fired.append, "orders")

@@ -182,7 +182,7 @@ def test_a_loop_lists_its_tasks_in_the_order_they_were_made() -> None:
         assert run(main, seed, permute=True) == [f"Task-{number}" for number in range(1, 22)]
 
 
-def test_sources_of_chance_are_told_apart_by_name_and_seed() -> None:
+def test_random_generators_differ_by_name_and_seed() -> None:
     first, second = SimLoop(1), SimLoop(2)
     draws = {loop.rng(name).random() for loop in (first, second, first) for name in ("network", "disk")}
     first.close()

@@ -29,7 +29,7 @@ async def test_an_observer_sees_the_calls_of_server_and_client():
     assert sides.seen == {rpcfw.Side.CLIENT, rpcfw.Side.ATTEMPT, rpcfw.Side.SERVER}
 
 
-async def test_the_client_makes_as_many_attempts_as_it_is_told_to():
+async def test_the_client_makes_the_configured_number_of_attempts():
     sides = []
 
     class Attempts(rpcfw.Observer):
@@ -47,7 +47,7 @@ async def test_the_client_makes_as_many_attempts_as_it_is_told_to():
     assert sides.count(rpcfw.Side.ATTEMPT) == 1
 
 
-def test_an_observer_that_attaches_nobody_is_named():
+def test_an_observer_whose_attach_returns_nothing_is_named():
     class Forgetful(rpcfw.Observer):
         def attach(self, owner):
             self.owner = owner

@@ -160,7 +160,7 @@ async def test_the_trace_has_each_fault_and_its_end_on_the_host_or_on_the_networ
 
 
 @virtual_time
-async def test_times_count_from_the_start_of_the_run_and_a_slow_crash_delays_only_what_it_must() -> None:
+async def test_times_count_from_the_start_and_a_slow_crash_delays_only_dependent_faults() -> None:
     await asyncio.sleep(5)
     cluster = NotedCluster(takes_s=2.0)
     schedule = Schedule.parse("1 s crash a for 1 s\n2.5 s slow b for 5 s factor 2")
@@ -248,7 +248,7 @@ async def test_the_last_value_holds_and_the_one_before_comes_back() -> None:
 
 
 @virtual_time
-async def test_what_two_partitions_have_in_common_stays_parted_until_both_have_ended() -> None:
+async def test_links_in_overlapping_partitions_stay_cut_until_both_end() -> None:
     cluster = NotedCluster()
     running = asyncio.ensure_future(
         Nemesis().run(cluster, Schedule.parse("1 s partition a | b,c for 2 s\n2 s one_way c -> a,b for 3 s"))
@@ -278,7 +278,7 @@ async def test_random_schedules_leave_the_cluster_as_it_was_and_obey_its_contrac
 
 
 @pytest.mark.parametrize("after_s", [0.5, 1.5, 2.5, 3.5, 4.5, 5.5, 6.5, 7.5, 8.5])
-def test_cancellation_undoes_what_is_in_force_and_leaves_the_rest(after_s: float) -> None:
+def test_cancellation_undoes_active_faults_and_skips_the_rest(after_s: float) -> None:
     @virtual_time
     async def cancelled() -> None:
         cluster = NotedCluster()
@@ -296,7 +296,7 @@ def test_cancellation_undoes_what_is_in_force_and_leaves_the_rest(after_s: float
 
 
 @virtual_time
-async def test_what_is_in_force_is_undone_from_the_last_to_the_first() -> None:
+async def test_active_faults_are_undone_in_reverse_order() -> None:
     cluster = NotedCluster()
     schedule = Schedule.parse("1 s slow a for 9 s factor 2\n2 s pause b for 9 s\n3 s crash a for 9 s")
     with pytest.raises(TimeoutError):

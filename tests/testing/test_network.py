@@ -144,7 +144,7 @@ def test_a_peer_that_does_not_read_stops_the_writer_and_memory_stays_bounded() -
     simulate(scenario)
 
 
-def test_a_reader_resumes_although_word_of_the_room_is_lost() -> None:
+def test_a_reader_resumes_even_if_the_window_update_is_lost() -> None:
     async def scenario(world: World) -> None:
         here, there = Listening(), Listening()
         await join(world, here, there)
@@ -162,7 +162,7 @@ def test_a_reader_resumes_although_word_of_the_room_is_lost() -> None:
     simulate(scenario)
 
 
-def test_a_writer_goes_on_a_trip_after_its_peer_reads_again() -> None:
+def test_a_writer_resumes_one_trip_after_its_peer_reads_again() -> None:
     async def scenario(world: World) -> None:
         here, there = Listening(), Listening()
         await join(world, here, there)
@@ -176,7 +176,7 @@ def test_a_writer_goes_on_a_trip_after_its_peer_reads_again() -> None:
     simulate(scenario)
 
 
-def test_close_delivers_what_was_written_to_a_peer_beyond_a_lossy_way() -> None:
+def test_close_delivers_written_data_over_a_lossy_link() -> None:
     async def scenario(world: World) -> None:
         here, there = Listening(), Listening()
         await join(world, here, there)
@@ -217,7 +217,7 @@ def test_a_link_closed_with_bytes_unread_is_reset() -> None:
     simulate(scenario)
 
 
-def test_what_reaches_a_closed_link_is_answered_by_a_reset() -> None:
+def test_data_sent_to_a_closed_link_causes_a_reset() -> None:
     async def scenario(world: World) -> None:
         class Patient(Listening):
             def eof_received(self) -> bool:
@@ -236,7 +236,7 @@ def test_what_reaches_a_closed_link_is_answered_by_a_reset() -> None:
     simulate(scenario)
 
 
-def test_one_side_may_end_and_go_on_reading() -> None:
+def test_a_half_closed_link_can_still_read() -> None:
     async def scenario(world: World) -> None:
         class Patient(Listening):
             def eof_received(self) -> bool:
@@ -288,7 +288,7 @@ def test_a_slow_host_takes_longer_for_every_trip() -> None:
     simulate(scenario)
 
 
-def test_a_trip_takes_true_time_whatever_the_clocks_of_the_hosts_say() -> None:
+def test_latency_uses_true_time_regardless_of_host_clocks() -> None:
     async def scenario(world: World) -> None:
         await world.echo()
         _, writer = await world.on("client", asyncio.open_connection("orders", 7000), rate=4)
@@ -376,7 +376,7 @@ def test_a_port_has_one_listener_and_is_free_again_when_that_closes() -> None:
     simulate(scenario)
 
 
-def test_a_connect_is_refused_where_nobody_listens_and_unanswered_where_nobody_is() -> None:
+def test_a_connect_is_refused_without_a_listener_and_unanswered_without_a_host() -> None:
     async def scenario(world: World) -> None:
         with pytest.raises(ConnectionRefusedError):
             await world.connect()
@@ -408,7 +408,7 @@ def test_a_connection_that_opens_when_its_listener_has_closed_is_reset() -> None
     simulate(scenario)
 
 
-def test_a_host_reaches_itself_by_localhost_and_whatever_is_cut_off() -> None:
+def test_localhost_is_reachable_during_any_partition() -> None:
     async def scenario(world: World) -> None:
         world.network.partition("client", ["client", "orders"])
         await world.echo(host="client")
@@ -484,7 +484,7 @@ def test_a_link_survives_a_partition_that_heals_soon() -> None:
     simulate(scenario)
 
 
-def test_a_partition_loses_what_is_on_its_way() -> None:
+def test_a_partition_drops_data_in_transit() -> None:
     async def scenario(world: World) -> None:
         link, _, there = await post(world)
         link.sendto(b"lost")
@@ -571,7 +571,7 @@ def test_datagrams_are_lost_doubled_and_reordered_and_never_changed() -> None:
     simulate(scenario, Conditions(0.01, loss=0.2, duplicate=0.2, reorder_s=0.05))
 
 
-def test_a_datagram_to_nobody_is_told_to_who_sends_to_that_address_alone() -> None:
+def test_an_undeliverable_datagram_is_reported_only_to_a_connected_sender() -> None:
     async def scenario(world: World) -> None:
         link, here, there = await post(world, port=10)
         link.sendto(b"anybody?")
@@ -591,7 +591,7 @@ def test_a_datagram_to_nobody_is_told_to_who_sends_to_that_address_alone() -> No
     simulate(scenario)
 
 
-def test_a_flood_of_datagrams_is_lost_where_the_way_is_narrow() -> None:
+def test_a_datagram_flood_is_dropped_on_a_low_bandwidth_link() -> None:
     async def scenario(world: World) -> None:
         link, _, there = await post(world)
         for _ in range(1_000):
@@ -615,7 +615,7 @@ def test_a_burst_beyond_the_receivers_buffer_is_lost() -> None:
     simulate(scenario)
 
 
-def test_a_connected_endpoint_hears_its_peer_alone() -> None:
+def test_a_connected_endpoint_receives_only_from_its_peer() -> None:
     async def scenario(world: World) -> None:
         link, here, _ = await post(world)
         stranger, other = await world.on("third", world.loop.create_datagram_endpoint(Mailbox, ("third", 0)))
@@ -628,7 +628,7 @@ def test_a_connected_endpoint_hears_its_peer_alone() -> None:
     assert any("unreachable" in text for text in world.kinds(RECEIVE))
 
 
-def test_a_datagram_may_be_addressed_by_name_and_an_unknown_name_is_told() -> None:
+def test_a_datagram_may_be_addressed_by_name_and_an_unknown_name_is_reported() -> None:
     async def scenario(world: World) -> None:
         await world.on("orders", world.loop.create_datagram_endpoint(Mailbox, ("orders", 9)))
         link, here = await world.on("client", world.loop.create_datagram_endpoint(Mailbox, ("client", 9)))
@@ -663,7 +663,7 @@ def test_endpoints_for_datagrams_may_share_a_port() -> None:
     simulate(scenario)
 
 
-def test_a_network_that_loses_more_loses_it_on_every_way_and_changes_nothing_else() -> None:
+def test_added_loss_applies_to_every_link_and_changes_nothing_else() -> None:
     own, usual = Conditions(0.03, loss=0.5), Conditions(0.02)
 
     async def scenario(world: World) -> None:
@@ -692,7 +692,7 @@ def test_a_network_that_loses_more_loses_it_on_every_way_and_changes_nothing_els
     simulate(scenario, usual)
 
 
-def test_another_family_than_ipv4_is_refused() -> None:
+def test_another_family_than_ipv4_is_rejected() -> None:
     async def scenario(world: World) -> None:
         await world.echo()
         six: dict[str, Any] = {"family": socket.AF_INET6}
@@ -731,7 +731,7 @@ def test_one_seed_gives_one_trace_and_every_message_is_received_or_lost() -> Non
     assert sent == ended
 
 
-def test_conditions_out_of_range_say_so() -> None:
+def test_conditions_out_of_range_are_rejected() -> None:
     wrong: dict[str, Any] = {"loss": 1.5, "latency_s": -1, "bandwidth_bytes_s": 0, "segment_bytes": 0}
     for name, value in wrong.items():
         with pytest.raises(ValueError, match=name):
@@ -744,7 +744,7 @@ def test_conditions_out_of_range_say_so() -> None:
         network.host("localhost")
 
 
-def test_what_gets_no_reply_is_acknowledged_before_it_would_be_sent_again() -> None:
+def test_data_without_a_reply_is_acknowledged_before_retransmission() -> None:
     async def listen(host: Host) -> None:
         await asyncio.get_running_loop().create_server(asyncio.Protocol, "0.0.0.0", 7000)
         await asyncio.Event().wait()

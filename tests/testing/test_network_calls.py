@@ -36,7 +36,7 @@ PROMISES = [
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("conditions", [Conditions(), ROUGH], ids=["smooth", "rough"])
 @pytest.mark.parametrize("promise", PROMISES, ids=lambda promise: promise.__name__)
-def test_tcp_keeps_every_promise_of_a_transport_here(
+def test_simulated_tcp_satisfies_the_transport_contract(
     promise: Callable[..., Coroutine[Any, Any, None]], conditions: Conditions
 ) -> None:
     async def scenario(world: World) -> None:

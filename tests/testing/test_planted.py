@@ -69,7 +69,7 @@ def test_a_replay_shows_the_reply_that_came_twice() -> None:
 
 
 @pytest.mark.slow
-def test_a_replay_shows_that_a_handler_ran_on_when_its_call_was_given_up() -> None:
+def test_a_replay_shows_that_a_handler_ran_on_when_its_call_was_cancelled() -> None:
     _, lines = found("no_handler_outlives_its_call")
     left = re.search(r"1 handlers outlive their calls: (call-\d+)$", lines[-1])
     assert left is not None

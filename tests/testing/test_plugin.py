@@ -73,7 +73,7 @@ def test_which():
         (["--rpcfw-seed", "417"], [417]),
     ],
 )
-def test_a_marked_test_is_played_with_each_of_its_seeds_or_as_the_options_say(
+def test_a_marked_test_is_run_with_each_of_its_seeds_or_as_the_options_say(
     session: Session, options: list[str], played: list[int], mode: str
 ) -> None:
     result = session(MANY, "-s", *options, mode=mode)
@@ -195,7 +195,7 @@ def test_a_skip_within_a_seed_skips_the_test(session: Session) -> None:
         ("@pytest.mark.seeds(3)", "simulation, cluster", "*fixture 'cluster' depends on 'simulation'*"),
     ],
 )
-def test_a_mark_that_would_test_nothing_is_refused(
+def test_a_mark_that_would_test_nothing_is_rejected(
     session: Session, mark: str, takes: str, problem: str
 ) -> None:
     fixture = "@pytest.fixture\ndef cluster(simulation): return simulation.host('a')\n"
@@ -204,7 +204,7 @@ def test_a_mark_that_would_test_nothing_is_refused(
     result.stdout.fnmatch_lines([problem])
 
 
-def test_no_seeds_at_all_are_refused(session: Session) -> None:
+def test_no_seeds_at_all_are_rejected(session: Session) -> None:
     result = session(MANY, "--rpcfw-seeds", "0")
     assert result.ret == pytest.ExitCode.USAGE_ERROR
     result.stderr.fnmatch_lines(["*--rpcfw-seeds must be at least 1, got 0*"])
@@ -272,7 +272,7 @@ def test_plain(virtual_clock):
     result.assert_outcomes(passed=2)
 
 
-def test_what_a_test_leaves_on_the_virtual_clock_is_ended(session: Session) -> None:
+def test_tasks_left_on_the_virtual_clock_are_cancelled(session: Session) -> None:
     result = session(
         """
 async def lasts():
@@ -420,7 +420,7 @@ def test_a_fixture_of_the_project_with_the_same_name_is_the_projects(
     session(uses if where == "conftest" else fixture + uses).assert_outcomes(passed=3)
 
 
-def test_a_parameter_of_the_same_name_is_no_fixture_of_rpcfw(session: Session) -> None:
+def test_a_parameter_of_the_same_name_is_not_treated_as_an_rpcfw_fixture(session: Session) -> None:
     result = session("""
 @pytest.mark.parametrize("simulation", ["rain", "snow"])
 async def test_it(simulation):
@@ -490,7 +490,7 @@ def test_it(simulation): pass
 
 
 @pytest.mark.slow
-def test_the_plugin_has_its_first_name_too(tmp_path: Path) -> None:
+def test_the_plugin_keeps_its_original_name_as_an_alias(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text("""
 import pytest
 
@@ -500,7 +500,7 @@ async def test_it(simulation): pass
     assert "1 passed" in run("--strict-markers", plugin="rpcfw.testing.plugin", cwd=tmp_path)
 
 
-def test_pytest_is_told_of_a_module_outside_of_rpcfw() -> None:
+def test_the_pytest_entry_point_is_a_module_outside_rpcfw() -> None:
     """One inside would import all of it at the start of every project's tests."""
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     assert project["entry-points"]["pytest11"] == {"rpcfw": "pytest_rpcfw"}

@@ -12,7 +12,7 @@ from rpcfw.testing._loop.refusals import REFUSED
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_would_touch_the_real_world_is_refused_by_name(name: str) -> None:
+def test_real_io_is_rejected_by_name(name: str) -> None:
     async def main() -> None:
         call: Any = getattr(asyncio.get_running_loop(), name)
         await call(1, 2)
@@ -21,7 +21,7 @@ def test_what_would_touch_the_real_world_is_refused_by_name(name: str) -> None:
         run(main)
 
 
-def test_every_method_of_a_loop_is_either_simulated_or_refused() -> None:
+def test_every_method_of_a_loop_is_either_simulated_or_rejected() -> None:
     public = [name for name in dir(asyncio.AbstractEventLoop) if not name.startswith("_")]
     assert [
         name for name in public if getattr(SimLoop, name) is getattr(asyncio.AbstractEventLoop, name)
@@ -30,7 +30,7 @@ def test_every_method_of_a_loop_is_either_simulated_or_refused() -> None:
 
 @pytest.mark.parametrize("option", ["sock", "ssl"])
 @pytest.mark.parametrize("name", ["create_connection", "create_server", "create_datagram_endpoint"])
-def test_sockets_and_tls_are_refused(name: str, option: str) -> None:
+def test_sockets_and_tls_are_rejected(name: str, option: str) -> None:
     async def main() -> None:
         await getattr(asyncio.get_running_loop(), name)(
             asyncio.Protocol, "orders", 7000, **{option: object()}

@@ -92,7 +92,7 @@ def test_a_single_host_has_no_partitions() -> None:
         (lambda rng: random_schedule(rng, ["a"], 10.0, at_most=0), "at_most must be at least 1, got 0"),
     ],
 )
-def test_a_schedule_that_cannot_be_drawn_says_why(
+def test_a_schedule_that_cannot_be_drawn_reports_the_reason(
     draw: Callable[[random.Random], Schedule], says: str
 ) -> None:
     with pytest.raises(ValueError, match=says):
@@ -103,7 +103,7 @@ def test_a_schedule_that_cannot_be_drawn_says_why(
 
 
 @pytest.mark.slow
-def test_the_text_of_500_random_schedules_reads_back_as_what_it_was() -> None:
+def test_500_random_schedules_survive_a_round_trip_through_text() -> None:
     for seed in range(500):
         print("seed", seed)
         rng = random.Random(seed)
@@ -184,6 +184,6 @@ def test_a_line_that_makes_no_sense_is_named_with_its_number_and_its_fault(line:
         ("crash", (("a",), ("b",))),
     ],
 )
-def test_targets_of_the_wrong_shape_are_refused(kind: Kind, targets: Targets) -> None:
+def test_targets_of_the_wrong_shape_are_rejected(kind: Kind, targets: Targets) -> None:
     with pytest.raises(ValueError, match=r"targets=|is not a valid host name"):
         Fault(1.0, kind, targets, 1.0)

@@ -82,13 +82,13 @@ def by_seed(outcomes: list[SeedOutcome]) -> dict[int, SeedOutcome]:
 # ------------------------------------------------------------------------------------------------ one seed
 
 
-def test_a_run_that_passes_is_told_in_numbers(target: Target) -> None:
+def test_a_passing_run_reports_its_statistics(target: Target) -> None:
     outcome = play(find(target("passes")), 5).outcome()
     assert (outcome.seed, outcome.error, outcome.first_line) == (5, None, "")
     assert (outcome.events, outcome.virtual_s) == (1, 3.5)
 
 
-def test_an_error_is_told_with_its_place_in_the_users_file(target: Target) -> None:
+def test_an_error_is_reported_with_its_location_in_the_users_file(target: Target) -> None:
     outcome = play(find(target("fails")), 1).outcome()
     path = target("fails").partition(":")[0]
     line = SCENARIOS.splitlines().index("    assert simulation.seed % 3 != 1") + 1
@@ -97,7 +97,7 @@ def test_an_error_is_told_with_its_place_in_the_users_file(target: Target) -> No
     assert "Traceback" in outcome.error
 
 
-def test_an_error_alone_in_a_group_is_told_without_the_group() -> None:
+def test_an_error_alone_in_a_group_is_reported_without_the_group() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(asyncio.sleep(1))
@@ -110,7 +110,7 @@ def test_an_error_alone_in_a_group_is_told_without_the_group() -> None:
     assert second == "second"
 
 
-def test_an_error_without_end_is_cut() -> None:
+def test_a_very_long_error_is_truncated() -> None:
     assert len(in_words(ValueError("x" * 1_000_000))) <= 20_000
 
 
@@ -123,7 +123,7 @@ def test_whatever_a_scenario_raises_is_a_failure(error: BaseException) -> None:
     assert type(play(scenario, 0).error) is type(error)
 
 
-def test_chance_of_the_random_module_comes_from_the_seed_and_is_put_back() -> None:
+def test_the_random_module_is_seeded_and_then_restored() -> None:
     drawn = []
 
     async def scenario(simulation: Simulation) -> None:
@@ -137,7 +137,7 @@ def test_chance_of_the_random_module_comes_from_the_seed_and_is_put_back() -> No
 
 
 @pytest.mark.slow
-def test_what_a_run_has_left_is_freed_before_the_next() -> None:
+def test_the_garbage_of_a_run_is_freed_before_the_next() -> None:
     left: list[weakref.ref[Simulation]] = []
 
     async def scenario(simulation: Simulation) -> None:
@@ -169,7 +169,7 @@ def test_what_a_run_has_left_is_freed_before_the_next() -> None:
         ),
     ],
 )
-def test_a_target_that_names_no_scenario_is_refused_in_words(
+def test_a_target_that_names_no_scenario_is_rejected_with_an_explanation(
     target: Target, tmp_path: Path, named: str, problem: str
 ) -> None:
     file = target("").removesuffix(":")
@@ -196,7 +196,7 @@ def test_a_file_in_a_package_is_imported_as_a_part_of_it(target: Target, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_sweep_gives_for_each_seed_what_playing_it_alone_gives(target: Target) -> None:
+def test_a_sweep_matches_running_each_seed_alone(target: Target) -> None:
     outcomes = by_seed(list(Sweep(target("passes"), range(10, 20), jobs=2)))
     assert sorted(outcomes) == list(range(10, 20))
     for seed in (10, 17):
@@ -204,7 +204,7 @@ def test_a_sweep_gives_for_each_seed_what_playing_it_alone_gives(target: Target)
 
 
 @pytest.mark.slow
-def test_failing_seeds_are_told_and_what_scenarios_print_is_not(
+def test_failing_seeds_are_reported_and_scenario_output_is_hidden(
     target: Target, capfd: pytest.CaptureFixture[str]
 ) -> None:
     outcomes = by_seed(list(Sweep(target("fails"), range(6), jobs=2)))
@@ -213,7 +213,7 @@ def test_failing_seeds_are_told_and_what_scenarios_print_is_not(
 
 
 @pytest.mark.slow
-def test_a_process_that_dies_is_the_outcome_of_its_seed_and_the_others_are_played(target: Target) -> None:
+def test_a_process_that_dies_is_the_outcome_of_its_seed_and_the_others_are_run(target: Target) -> None:
     outcomes = by_seed(list(Sweep(target("dies"), range(6), jobs=2)))
     assert {seed: outcome.error for seed, outcome in outcomes.items() if outcome.error} == {
         1: "the worker process died: killed by SIGKILL",
@@ -243,7 +243,7 @@ def test_leaving_a_sweep_early_ends_its_processes(target: Target) -> None:
 
 
 @pytest.mark.slow
-def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_played(
+def test_a_seed_that_never_ends_has_failed_after_a_while_and_the_others_are_run(
     target: Target, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(seeds._Worker, "took_s", lambda worker: 3.0 if worker.seed % 3 == 1 else 0.0)
@@ -264,7 +264,7 @@ def test_the_time_limit_starts_after_the_scenario_is_imported(tmp_path: Path) ->
     assert (outcome.error, imported.exists()) == ("timed out after 0.05 s", True)
 
 
-def test_a_sweep_without_a_scenario_or_a_process_is_refused(target: Target) -> None:
+def test_a_sweep_without_a_scenario_or_a_process_is_rejected(target: Target) -> None:
     with pytest.raises(ScenarioError, match="scenario 'nothing' not found"):
         list(Sweep(target("nothing"), range(3)))
     assert multiprocessing.active_children() == []
@@ -293,7 +293,7 @@ def test_two_hundred_scenarios_run_the_same_in_two_processes_and_each_seed_diffe
 
 
 @pytest.mark.slow
-def test_a_run_that_depends_on_the_hashes_of_strings_is_told_with_the_first_difference(
+def test_a_run_that_depends_on_the_hashes_of_strings_is_reported_with_the_first_difference(
     target: Target,
 ) -> None:
     with pytest.raises(
@@ -306,7 +306,7 @@ def test_a_run_that_depends_on_the_hashes_of_strings_is_told_with_the_first_diff
 
 
 @pytest.mark.slow
-def test_a_run_that_depends_on_the_ones_before_is_told(target: Target) -> None:
+def test_a_run_that_depends_on_the_ones_before_is_reported(target: Target) -> None:
     with pytest.raises(Different, match="state must be leaking"):
         check_same(target("counts"), 0, 1)
 

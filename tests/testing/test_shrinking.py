@@ -57,7 +57,7 @@ def test_shrinking_finds_the_pair_that_matters_among_thirty_faults_within_the_at
     assert most <= 100
 
 
-def test_shrinking_shortens_what_is_left_and_rounds_its_times() -> None:
+def test_shrinking_shortens_the_remaining_faults_and_rounds_their_times() -> None:
     schedule = Schedule.parse(
         """
         3.217 s  crash      a,b,c      for 7.391 s
@@ -83,7 +83,7 @@ def test_shrinking_shortens_what_is_left_and_rounds_its_times() -> None:
     ]
 
 
-def test_shrinking_stops_at_its_attempts_with_what_still_fails() -> None:
+def test_shrinking_stops_at_the_attempt_limit_with_a_failing_schedule() -> None:
     for attempts in range(1, 40):
         rng = random.Random(attempts)
         schedule = thirty_faults(rng)

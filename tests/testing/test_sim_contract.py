@@ -8,7 +8,7 @@ from tests.protocols.calls import test_contract
 from tests.sim import contract
 
 
-def test_every_seed_plays_the_contract_suite_but_what_is_left_out_by_name() -> None:
+def test_every_seed_runs_the_contract_suite_except_the_listed_exclusions() -> None:
     played = {name.partition("[")[0] for name, _ in contract._cases(test_contract)}
     suite = {name for name in vars(test_contract) if name.startswith("test_")}
     assert suite - played == contract.NOT_HERE
@@ -26,6 +26,6 @@ def test_the_tests_of_the_other_suites_take_turns() -> None:
     assert contract._share(0)[0][0] != contract._share(shares)[0][0]
 
 
-def test_no_suite_that_can_be_played_is_forgotten() -> None:
+def test_no_suite_that_can_be_run_is_forgotten() -> None:
     for suite in contract.OTHERS:
         assert contract._cases(suite), suite.__name__

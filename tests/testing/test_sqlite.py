@@ -94,7 +94,7 @@ async def serve(host: Host) -> None:
         await server.wait_closed()
 
 
-def test_nothing_is_said_of_connections_that_a_crash_drops(capfd: pytest.CaptureFixture[str]) -> None:
+def test_connections_dropped_by_a_crash_cause_no_warning(capfd: pytest.CaptureFixture[str]) -> None:
     async def scenario(simulation: Simulation) -> None:
         host = simulation.host("shop", serve)
         for _ in range(3):
@@ -228,7 +228,7 @@ def transcript(connect: Callable[[], Any]) -> list[object]:
     return said
 
 
-def test_a_program_sees_what_it_sees_with_the_standard_librarys_module() -> None:
+def test_behavior_matches_the_standard_sqlite3_module() -> None:
     expected = transcript(lambda: sqlite3.connect(":memory:", isolation_level=None))
     assert transcript(lambda: connect(Disk(random.Random(1)), "orders.db")) == expected
 

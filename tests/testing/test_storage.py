@@ -24,7 +24,7 @@ async def storage(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
         yield files
 
 
-async def test_what_is_appended_is_read_before_and_after_a_sync(storage: Storage) -> None:
+async def test_appended_data_is_readable_before_and_after_a_sync(storage: Storage) -> None:
     await storage.append("log", b"one ")
     await storage.append("log", b"two ")
     assert await storage.read("log") == b"one two "
@@ -45,7 +45,7 @@ async def test_replace_gives_new_content_which_can_be_appended_to(storage: Stora
     assert await storage.list_files() == ["other", "state"]
 
 
-async def test_remove_takes_a_file_away_also_one_that_was_not_synced(storage: Storage) -> None:
+async def test_remove_deletes_a_file_even_if_it_was_not_synced(storage: Storage) -> None:
     await storage.append("log", b"old")
     await storage.remove("log")
     assert await storage.list_files() == []
@@ -54,7 +54,7 @@ async def test_remove_takes_a_file_away_also_one_that_was_not_synced(storage: St
     assert await storage.read("log") == b"new"
 
 
-async def test_a_missing_file_and_a_bad_name_are_told(storage: Storage) -> None:
+async def test_a_missing_file_and_a_bad_name_are_reported(storage: Storage) -> None:
     for use in (storage.read, storage.sync, storage.remove):
         with pytest.raises(FileNotFoundError):
             await use("log")
@@ -79,7 +79,7 @@ async def test_operations_take_effect_in_the_order_of_the_calls(storage: Storage
     assert content == b"".join(b"%d," % number for number in range(20))
 
 
-async def test_one_that_is_cancelled_does_not_get_between_the_others(storage: Storage) -> None:
+async def test_a_cancelled_operation_does_not_interleave_with_others(storage: Storage) -> None:
     await storage.append("log", b"a")
     replacing = asyncio.create_task(storage.replace("log", b"b" * 100_000))
     await asyncio.sleep(0)
@@ -201,7 +201,7 @@ def test_operations_take_as_long_as_the_conditions_say() -> None:
     ]  # the first sync brings the new file's name to the disk as well
 
 
-async def test_a_full_disk_takes_what_fits_and_is_of_use_again_when_there_is_room() -> None:
+async def test_a_full_disk_writes_partially_and_recovers_when_space_is_freed() -> None:
     disk = Disk(random.Random(1))
     storage = SimStorage(disk)
     disk.conditions = DiskConditions(capacity_bytes=10)
@@ -237,7 +237,7 @@ async def test_after_a_sync_that_failed_a_later_one_does_not_bring_the_data_back
     assert 5 < lost < 25
 
 
-def test_conditions_out_of_range_are_told() -> None:
+def test_conditions_out_of_range_are_reported() -> None:
     for options in ({"failure": 2.0}, {"stall": -1.0}, {"sync_s": -0.1}, {"capacity_bytes": -1}):
         with pytest.raises(ValueError, match=f"^{next(iter(options))} must be .*, got"):
             DiskConditions(**options)  # type: ignore[arg-type]

@@ -64,7 +64,7 @@ def test_a_message_lost_sent_again_and_duplicated_has_an_arrow_for_each_way() ->
     ]
 
 
-def test_a_message_sent_before_what_is_kept_comes_from_above() -> None:
+def test_a_message_sent_before_the_retained_events_is_drawn_from_the_top() -> None:
     trace = new_trace(keep=2)
     message = trace.send("a", "b")
     trace.record("note", "a")
@@ -116,7 +116,7 @@ def test_an_arrow_crosses_the_lanes_between_and_a_message_to_itself_stays() -> N
     ]
 
 
-def test_the_text_can_show_the_latest_events_alone_and_says_what_came_before() -> None:
+def test_the_text_can_show_only_the_latest_events_and_notes_the_omitted_ones() -> None:
     lines = as_text(eventful(), last=2).splitlines()
     assert lines[0] == "... 7 earlier events"
     assert [line[40:] for line in lines[2:]] == ["orders restart", "#2 client → orders: CALL put"]
@@ -220,7 +220,7 @@ def test_no_text_of_an_event_is_taken_for_markup(text: str) -> None:
     page.encode()
 
 
-def test_numbers_that_json_cannot_say_become_text() -> None:
+def test_numbers_that_json_cannot_represent_become_text() -> None:
     trace = new_trace()
     trace.record("note", "a", "", worst=float("inf"), mean=float("nan"), share=0.5)
     assert data_of(as_html(trace))["events"][0][5] == {"worst": "inf", "mean": "nan", "share": 0.5}
@@ -241,7 +241,7 @@ def test_thousands_of_events_make_a_page_of_bounded_size() -> None:
     assert len(data_of(page)["arrows"]) == 10_000
 
 
-def test_no_kind_of_event_is_both_a_fault_and_its_cure() -> None:
+def test_no_event_kind_is_both_a_fault_and_a_recovery() -> None:
     assert not FAULTS & CURES
     assert DOWN.keys() <= FAULTS
     assert UP <= CURES

@@ -53,7 +53,7 @@ def test_equal_runs_have_equal_digests_in_every_process_and_with_every_hash_seed
     assert len(digests.pop().strip()) == 64
 
 
-def test_the_digest_tells_apart_time_order_and_every_part_of_an_event() -> None:
+def test_the_digest_covers_time_order_and_every_part_of_an_event() -> None:
     a, b = ("kind", "host", "text"), ("kind", "host", "other")
     runs = [
         digest(),
@@ -93,7 +93,7 @@ def test_asking_for_the_digest_changes_nothing() -> None:
     assert asked.digest() == unasked.digest()
 
 
-def test_memory_is_bounded_and_the_digest_covers_what_was_dropped() -> None:
+def test_memory_is_bounded_and_the_digest_covers_dropped_events() -> None:
     small, large = Trace(ticking(), keep=10), Trace(ticking())
     for trace in (small, large):
         for number in range(1_000):
@@ -139,7 +139,7 @@ def test_addresses_are_taken_out_of_texts_and_details() -> None:
     assert events[1].details["error"] == "<object object at 0x>"
 
 
-def test_a_detail_that_could_differ_between_equal_runs_is_refused_by_name() -> None:
+def test_a_detail_that_could_differ_between_equal_runs_is_rejected_by_name() -> None:
     trace = Trace(ticking())
     with pytest.raises(
         TypeError, match=r"field 'hosts' of a 'partition' event must be a str.*got set: \{'a'\}"

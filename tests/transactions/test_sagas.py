@@ -282,7 +282,7 @@ async def test_old_rows_are_pruned_at_startup_but_not_reservations(url, tmp_path
         assert (await app.wait(id)).error == ""
 
 
-def test_mistakes_are_reported_at_import_or_startup(file):
+def test_errors_are_reported_at_import_or_startup(file):
     serve = tx.Transactions("shop", SqlAlchemyStore(file)).serve
     with pytest.raises(rpcfw.InterfaceError, match=r"create the server with transactions\.serve"):
         rpcfw.serve(Shop())

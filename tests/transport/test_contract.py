@@ -54,7 +54,7 @@ async def test_a_receiver_with_tiny_buffers_gets_every_byte(meeting: Meeting, rn
     assert bytes(server.received) == data
 
 
-async def test_what_is_written_while_being_connected_arrives_first(meeting: Meeting) -> None:
+async def test_data_written_while_connecting_arrives_first(meeting: Meeting) -> None:
     class Eager(Recorder):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             super().connection_made(transport)
@@ -113,7 +113,7 @@ async def test_lower_limits_pause_a_writer_that_was_below_the_old_ones(meeting: 
         link.set_write_buffer_limits(high=1, low=2)
 
 
-async def test_close_delivers_what_was_written_and_ends_both_sides(meeting: Meeting) -> None:
+async def test_close_delivers_written_data_and_ends_both_sides(meeting: Meeting) -> None:
     client, server = await meeting.pair()
     data = random.Random(1).randbytes(2_000_000)
     link = link_of(client)
@@ -127,7 +127,7 @@ async def test_close_delivers_what_was_written_and_ends_both_sides(meeting: Meet
     assert link_of(server).is_closing()
 
 
-async def test_a_link_closed_by_the_server_delivers_what_was_written(meeting: Meeting) -> None:
+async def test_a_link_closed_by_the_server_delivers_written_data(meeting: Meeting) -> None:
     client, server = await meeting.pair()
     vectored_write(link_of(server))([b"fare", b"well", b""])
     link_of(server).close()
@@ -160,7 +160,7 @@ async def test_using_a_closed_link_does_nothing(meeting: Meeting) -> None:
     assert not server.received
 
 
-async def test_abort_drops_what_was_written_and_ends_both_sides(meeting: Meeting) -> None:
+async def test_abort_drops_written_data_and_ends_both_sides(meeting: Meeting) -> None:
     client, server = await meeting.pair()
     link = link_of(client)
     link.set_write_buffer_limits(high=1000)
@@ -175,7 +175,7 @@ async def test_abort_drops_what_was_written_and_ends_both_sides(meeting: Meeting
     await server.lost
 
 
-async def test_a_peer_that_goes_away_ends_the_link(meeting: Meeting) -> None:
+async def test_a_peer_disconnect_ends_the_link(meeting: Meeting) -> None:
     client, server = await meeting.pair()
     link_of(server).abort()
     await client.lost
@@ -241,7 +241,7 @@ async def test_a_receiver_does_not_see_the_context_variables_of_the_writer(meeti
     await server.lost
 
 
-async def test_a_refused_connect_says_where_and_what_to_check(meeting: Meeting) -> None:
+async def test_a_refused_connection_reports_the_address_and_a_hint(meeting: Meeting) -> None:
     endpoint = await meeting.listen()
     assert meeting.listener is not None
     meeting.listener.close()
@@ -256,7 +256,7 @@ async def test_a_refused_connect_says_where_and_what_to_check(meeting: Meeting) 
     assert error.details == {"endpoint": endpoint.address, "errno": error.__cause__.errno}
 
 
-async def test_listening_on_a_used_address_says_so(meeting: Meeting) -> None:
+async def test_listening_on_a_used_address_is_reported(meeting: Meeting) -> None:
     client, server = await meeting.pair()
     assert meeting.listener is not None
     endpoint = meeting.listener.endpoint
@@ -322,7 +322,7 @@ async def test_a_connect_cancelled_at_any_turn_leaves_nothing_behind(meeting: Me
     await meeting.pair()
 
 
-async def test_a_link_tells_the_name_of_its_peer(meeting: Meeting) -> None:
+async def test_a_link_reports_the_name_of_its_peer(meeting: Meeting) -> None:
     client, server = await meeting.pair()
     assert link_of(client).get_extra_info("peername")
     assert link_of(server).get_extra_info("sockname")

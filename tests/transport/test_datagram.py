@@ -82,7 +82,7 @@ async def test_a_datagram_arrives_whole_and_is_answered(host: str, post: Post) -
         assert (await post.here.letters.get())[0] == data[:5]
 
 
-async def test_a_datagram_too_long_is_refused_before_it_is_sent(post: Post) -> None:
+async def test_a_datagram_too_long_is_rejected_before_it_is_sent(post: Post) -> None:
     listener, link = await post.listen(), await post.connect()
     said = rf"{listener.endpoint.address}: a datagram must be at most 65507 bytes, got 65508; .* tcp://"
     with pytest.raises(RpcError, match=said) as caught:
@@ -94,7 +94,7 @@ async def test_a_datagram_too_long_is_refused_before_it_is_sent(post: Post) -> N
     assert (await post.there.letters.get())[0] == b"next"
 
 
-async def test_a_datagram_to_nobody_is_told_as_an_error_later(post: Post) -> None:
+async def test_an_undeliverable_datagram_is_reported_later_as_an_error(post: Post) -> None:
     listener = await post.listen()
     listener.close()
     await post.there.lost.wait()
@@ -106,7 +106,7 @@ async def test_a_datagram_to_nobody_is_told_as_an_error_later(post: Post) -> Non
 @pytest.mark.filterwarnings(  # uvloop leaves the handle of a failed bind to the garbage collector
     "ignore:Exception ignored in. 'uvloop.loop.UVHandle.__dealloc__:pytest.PytestUnraisableExceptionWarning"
 )
-async def test_a_used_port_says_so(post: Post) -> None:
+async def test_a_used_port_is_reported(post: Post) -> None:
     listener = await post.listen()
     said = f"cannot listen on {listener.endpoint.address}: address already in use; stop the server that is using it"
     with pytest.raises(OSError, match=said) as caught:
@@ -123,7 +123,7 @@ async def test_processes_may_share_a_port_when_both_ask_for_it(post: Post) -> No
         await mailbox.lost.wait()
 
 
-async def test_a_name_that_cannot_be_a_name_says_so() -> None:
+async def test_an_invalid_host_name_is_reported() -> None:
     impossible = Endpoint.parse(f"udp://{'a' * 70}:1")
     said = r"invalid host name .*; check the spelling"
     with pytest.raises(RpcError, match=said):

@@ -26,7 +26,7 @@ async def test_names_belong_to_the_transport_object(meet: Meet) -> None:
         await MemoryTransport().connect(SHOP, Recorder)
 
 
-async def test_a_taken_name_says_what_to_do(meet: Meet) -> None:
+async def test_a_name_in_use_is_reported_with_the_fix(meet: Meet) -> None:
     transport = MemoryTransport()
     await meet(transport, "mem://shop").listen()
     with pytest.raises(OSError, match="close the existing listener, or choose another name"):
@@ -53,7 +53,7 @@ async def test_one_turn_of_the_loop_delivers_a_bounded_number_of_bytes(meet: Mee
     assert amounts == [1, 2, 3, 3]
 
 
-async def test_the_write_buffer_is_what_the_peer_has_not_taken(meet: Meet) -> None:
+async def test_the_write_buffer_holds_the_bytes_that_the_peer_has_not_read(meet: Meet) -> None:
     client, server = await meet(MemoryTransport(), "mem://shop").pair()
     link = link_of(client)
     link.set_write_buffer_limits(low=10)
@@ -126,7 +126,7 @@ async def test_a_receiver_that_keeps_its_side_open_may_answer_until_it_closes(me
     listener.close()
 
 
-async def test_a_pause_that_fails_is_reported_and_harms_nobody(meet: Meet) -> None:
+async def test_a_failing_pause_callback_is_reported_and_harmless(meet: Meet) -> None:
     class Fragile(Recorder):
         def pause_writing(self) -> None:
             super().pause_writing()
@@ -146,7 +146,7 @@ async def test_a_pause_that_fails_is_reported_and_harms_nobody(meet: Meet) -> No
     assert reports == ["protocol.pause_writing() failed"]
 
 
-async def test_a_link_between_two_loops_is_refused(meet: Meet) -> None:
+async def test_a_link_between_two_loops_is_rejected(meet: Meet) -> None:
     transport = MemoryTransport()
     await meet(transport, "mem://shop").listen()
     errors: list[RpcError] = []

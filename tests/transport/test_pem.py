@@ -62,7 +62,7 @@ def test_certificates_and_keys_are_read_in_utf_16(
 
 
 @pytest.mark.parametrize(("save", "cause"), BROKEN)
-def test_a_file_that_is_no_pem_is_told_with_the_cause(tmp_path: Path, save: Save, cause: str) -> None:
+def test_an_invalid_pem_file_is_reported_with_the_cause(tmp_path: Path, save: Save, cause: str) -> None:
     path = tmp_path / "x.pem"
     path.write_bytes(save(trustme.CA().cert_pem.bytes()))
     for config, side in ((TlsConfig(ca=path), "client"), (TlsConfig(certificate=path), "server")):

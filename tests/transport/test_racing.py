@@ -86,7 +86,7 @@ def test_a_slow_address_may_still_be_the_first(monkeypatch: pytest.MonkeyPatch) 
     scenario()
 
 
-def test_where_all_fail_the_error_that_says_most_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_most_informative_error_is_raised_if_all_addresses_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     @virtual_time
     async def scenario() -> None:
         resolve(monkeypatch, V6[0], V4[0])

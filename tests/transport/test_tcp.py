@@ -213,7 +213,7 @@ async def test_processes_may_share_a_port_when_both_ask_for_it(meet: Meet) -> No
         await TcpTransport().listen(endpoint, Recorder)
 
 
-async def test_a_connect_that_nobody_answers_ends_in_time(full: Endpoint) -> None:
+async def test_an_unanswered_connect_times_out(full: Endpoint) -> None:
     client = Recorder()
     with pytest.raises(RpcError, match=r"timed out after 0\.02 s; check the address, and that no firewall"):
         await TcpTransport(connect_timeout_s=0.02).connect(full, lambda: client)
@@ -238,7 +238,7 @@ async def test_a_timeout_around_a_connect_stays_the_callers_own(full: Endpoint) 
             await TcpTransport().connect(full, Recorder)
 
 
-async def test_a_refused_connect_says_what_to_do() -> None:
+async def test_a_refused_connection_is_reported_with_the_fix() -> None:
     listener = await TcpTransport().listen(ANY_PORT, Recorder)
     listener.close()
     await listener.wait_closed()
@@ -249,7 +249,7 @@ async def test_a_refused_connect_says_what_to_do() -> None:
 
 
 @one_loop
-async def test_a_name_that_does_not_resolve_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_name_that_does_not_resolve_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*args: Any, **kwargs: Any) -> Any:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
@@ -264,7 +264,7 @@ async def test_a_name_that_does_not_resolve_says_so(monkeypatch: pytest.MonkeyPa
         await TcpTransport().listen(nowhere, Recorder)
 
 
-async def test_a_name_that_cannot_be_a_name_says_so() -> None:
+async def test_an_invalid_host_name_is_reported() -> None:
     impossible = Endpoint.parse(f"tcp://{'a' * 70}:1")
     said = r"invalid host name .*; check the spelling"
     with pytest.raises(RpcError, match=said):

@@ -70,7 +70,7 @@ async def refusal(transport: TlsTransport, endpoint: Endpoint) -> RpcError:
     return unreachable(endpoint, lost)
 
 
-async def test_mutual_tls_tells_each_side_who_the_other_is(
+async def test_mutual_tls_identifies_each_side_to_the_other(
     meet: Meet, server: TlsConfig, ada: TlsConfig
 ) -> None:
     meeting = meet(TlsTransport(mutual(server)), ANY_PORT)
@@ -84,7 +84,7 @@ async def test_mutual_tls_tells_each_side_who_the_other_is(
     await accepted.until_received(1)
 
 
-async def test_a_client_without_certificate_is_nobody_to_a_server_that_asks_for_none(
+async def test_a_client_is_anonymous_if_the_server_requests_no_certificate(
     meet: Meet, server: TlsConfig
 ) -> None:
     meeting = meet(TlsTransport(server), ANY_PORT)
@@ -95,7 +95,7 @@ async def test_a_client_without_certificate_is_nobody_to_a_server_that_asks_for_
 
 
 @pytest.mark.parametrize("shows", ["nothing", "a stranger's certificate"])
-async def test_mutual_tls_refuses_a_client_that_shows(
+async def test_mutual_tls_rejects_a_client_without_a_valid_certificate(
     shows: str, meet: Meet, server: TlsConfig, tmp_path: Path
 ) -> None:
     meeting = meet(TlsTransport(mutual(server)), ANY_PORT)
@@ -110,7 +110,7 @@ async def test_mutual_tls_refuses_a_client_that_shows(
     assert meeting.servers == []
 
 
-async def test_a_client_refuses_a_server_of_another_authority(
+async def test_a_client_rejects_a_server_of_another_authority(
     meet: Meet, server: TlsConfig, tmp_path: Path
 ) -> None:
     meeting = meet(TlsTransport(server), ANY_PORT)
@@ -130,7 +130,7 @@ async def test_a_client_refuses_a_server_of_another_authority(
         await TlsTransport().connect(endpoint, Recorder)
 
 
-async def test_a_client_refuses_a_server_with_another_name_unless_told_to_expect_it(
+async def test_a_client_rejects_a_server_with_another_name_unless_it_is_configured(
     meet: Meet, authority: trustme.CA, tmp_path: Path
 ) -> None:
     orders = write_certificate(authority, tmp_path, "orders.shop")
@@ -145,7 +145,7 @@ async def test_a_client_refuses_a_server_with_another_name_unless_told_to_expect
     await meeting.pair()
 
 
-async def test_a_replaced_server_certificate_serves_the_next_link_and_old_links_go_on(
+async def test_a_replaced_server_certificate_serves_the_next_link_and_old_links_continue(
     meet: Meet, server: TlsConfig, authority: trustme.CA
 ) -> None:
     meeting = meet(TlsTransport(server), ANY_PORT)
@@ -226,7 +226,7 @@ async def test_a_pair_half_replaced_leaves_the_old_one_in_use_and_warns_once(
     assert f"cannot read {server.key}" in caplog.text
 
 
-async def test_an_endpoint_may_say_everything_in_its_labels(
+async def test_endpoint_labels_can_hold_all_tls_settings(
     meet: Meet, server: TlsConfig, ada: TlsConfig
 ) -> None:
     url = f"{ANY_PORT}?cert={server.certificate}&key={server.key}&ca={server.ca}&verify_client=1&zone=a"
@@ -250,7 +250,7 @@ async def test_files_may_be_given_as_text(meet: Meet, server: TlsConfig) -> None
     await meeting.pair()
 
 
-async def test_labels_do_not_change_whom_a_configured_transport_trusts(
+async def test_labels_do_not_override_the_trust_settings_of_a_transport(
     meet: Meet, server: TlsConfig, tmp_path: Path
 ) -> None:
     false_authority = trustme.CA()
@@ -263,7 +263,7 @@ async def test_labels_do_not_change_whom_a_configured_transport_trusts(
         await TlsTransport(trusting(server)).connect(false_endpoint, Recorder)
 
 
-async def test_a_server_that_does_not_speak_tls_is_told_by_name(meet: Meet, server: TlsConfig) -> None:
+async def test_a_server_that_does_not_speak_tls_is_reported_by_name(meet: Meet, server: TlsConfig) -> None:
     class Talker(Recorder):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             super().connection_made(transport)
@@ -279,7 +279,7 @@ async def test_a_server_that_does_not_speak_tls_is_told_by_name(meet: Meet, serv
     listener.close()
 
 
-async def test_a_server_that_hangs_up_in_the_handshake_is_told_so(server: TlsConfig) -> None:
+async def test_a_close_during_the_handshake_is_reported(server: TlsConfig) -> None:
     class Curt(Recorder):
         def buffer_updated(self, nbytes: int) -> None:
             link_of(self).close()
@@ -294,7 +294,7 @@ async def test_a_server_that_hangs_up_in_the_handshake_is_told_so(server: TlsCon
     listener.close()
 
 
-async def test_a_server_that_resets_the_handshake_is_told_alike(server: TlsConfig) -> None:
+async def test_a_reset_during_the_handshake_is_reported_like_a_close(server: TlsConfig) -> None:
     said = "the server closed the connection during the TLS handshake; check that"
     with hanging_up(reset=True) as port, pytest.raises(RpcError, match=said):
         await TlsTransport(trusting(server)).connect(Endpoint.parse(f"tls://127.0.0.1:{port}"), Recorder)
@@ -336,7 +336,7 @@ async def test_a_client_silent_in_the_handshake_is_dropped_in_time(meet: Meet, s
     assert meeting.servers == []
 
 
-async def test_files_that_cannot_be_used_are_told_by_name(server: TlsConfig, tmp_path: Path) -> None:
+async def test_files_that_cannot_be_used_are_reported_by_name(server: TlsConfig, tmp_path: Path) -> None:
     listen_at = Endpoint.parse(ANY_PORT)
     missing = tmp_path / "missing.pem"
     broken = tmp_path / "broken.pem"
@@ -354,7 +354,7 @@ async def test_files_that_cannot_be_used_are_told_by_name(server: TlsConfig, tmp
         assert caught.value.executed is False
 
 
-async def test_an_encrypted_key_is_refused_and_asks_nobody_for_its_password(server: TlsConfig) -> None:
+async def test_an_encrypted_key_is_rejected_without_a_password_prompt(server: TlsConfig) -> None:
     assert server.key
     key = serialization.load_pem_private_key(server.key.read_bytes(), None)
     encrypted = key.private_bytes(
@@ -367,14 +367,14 @@ async def test_an_encrypted_key_is_refused_and_asks_nobody_for_its_password(serv
         await TlsTransport(server).listen(Endpoint.parse(ANY_PORT), Recorder)
 
 
-async def test_a_used_port_is_told_as_without_tls(meet: Meet, server: TlsConfig) -> None:
+async def test_a_used_port_is_reported_as_without_tls(meet: Meet, server: TlsConfig) -> None:
     endpoint = await meet(TlsTransport(server), ANY_PORT).listen()
     with pytest.raises(OSError, match=f"cannot listen on {endpoint.address}: address already in use"):
         await TlsTransport(server).listen(endpoint, Recorder)
 
 
 @pytest.mark.one_loop
-async def test_settings_that_cannot_be_meant_are_refused() -> None:
+async def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match=r"key='k\.pem' requires a certificate; set the cert option"):
         TlsConfig(key=Path("k.pem"))
     with pytest.raises(TypeError, match=r"ca=b'ca\.pem' is not a file path"):
@@ -392,7 +392,7 @@ async def test_settings_that_cannot_be_meant_are_refused() -> None:
     assert caught.value.code is Code.FAILED_PRECONDITION
 
 
-def test_contexts_verify_names_and_refuse_what_is_older_than_tls_1_2(both_sides: TlsConfig) -> None:
+def test_contexts_verify_names_and_require_tls_1_2(both_sides: TlsConfig) -> None:
     client = FollowingContext(both_sides, "client").follow()
     assert client.check_hostname
     assert client.verify_mode is ssl.CERT_REQUIRED
@@ -421,18 +421,18 @@ def test_unchanged_files_are_not_read_again(both_sides: TlsConfig) -> None:
         ("host_name", "hostname"),
     ],
 )
-def test_a_misspelt_option_is_refused_with_the_one_that_was_meant(label, meant):
+def test_a_misspelt_option_is_rejected_with_the_one_that_was_meant(label, meant):
     endpoint = Endpoint.parse(f"tls://127.0.0.1:0?cert=a.pem&{label}=1")
     with pytest.raises(ValueError, match=f"'{label}' is not a TLS option.* mean '{meant}'"):
         TlsConfig.from_endpoint(endpoint)
 
 
-def test_labels_of_other_kinds_are_no_options():
+def test_unrelated_labels_are_not_treated_as_options():
     endpoint = Endpoint.parse("tls://127.0.0.1:0?cert=a.pem&zone=a&tag=v2&canary=1&cat=2&host=x")
     assert TlsConfig.from_endpoint(endpoint).certificate == Path("a.pem")
 
 
-def test_a_server_that_has_roots_and_asks_no_client_says_so(server, caplog):
+def test_a_server_with_roots_that_requires_no_client_certificate_warns(server, caplog):
     FollowingContext(mutual(server), "server")
     assert not caplog.records
     FollowingContext(server, "server")
@@ -443,7 +443,7 @@ def test_a_server_that_has_roots_and_asks_no_client_says_so(server, caplog):
     ("begins", "ends", "problem"),
     [(-2, -1, "expired on"), (1, 2, "is not valid before"), (-1, 1, None), (-1, 365 * 40, None)],
 )
-def test_a_certificate_that_is_not_valid_now_is_told_at_the_start_and_when_it_is_replaced(
+def test_a_certificate_that_is_not_valid_now_is_reported_at_the_start_and_when_it_is_replaced(
     server, authority, caplog, begins, ends, problem
 ):
     now = datetime.datetime.now(datetime.UTC)
@@ -459,7 +459,7 @@ def test_a_certificate_that_is_not_valid_now_is_told_at_the_start_and_when_it_is
     assert all(problem in message for message in told)
 
 
-async def test_a_client_without_tls_is_told_at_once_what_the_server_speaks(
+async def test_a_client_without_tls_learns_at_once_that_the_server_uses_tls(
     meet: Meet, server: TlsConfig
 ) -> None:
     meeting = meet(TlsTransport(server), ANY_PORT)

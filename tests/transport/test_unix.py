@@ -60,7 +60,7 @@ async def test_the_file_of_a_living_server_is_left_to_it(meet: Meet, path: Path)
     await meeting.connect()
 
 
-async def test_a_file_that_is_no_socket_is_left_alone(path: Path) -> None:
+async def test_a_file_that_is_not_a_socket_is_left_alone(path: Path) -> None:
     put(path, b"precious")
     with pytest.raises(OSError, match="file exists; the existing file is not a socket: choose another path"):
         await UnixTransport().listen(Endpoint.parse(f"unix://{path}"), Recorder)
@@ -101,7 +101,7 @@ async def test_a_missing_folder_is_named_with_the_fix(tmp_path: Path) -> None:
         await UnixTransport().listen(endpoint, Recorder)
 
 
-async def test_a_path_longer_than_the_system_allows_is_refused_by_its_length(tmp_path: Path) -> None:
+async def test_a_path_longer_than_the_system_allows_is_rejected_by_its_length(tmp_path: Path) -> None:
     longest = f"{tmp_path}/".ljust(MAX_PATH_BYTES, "x")
     listener = await UnixTransport().listen(Endpoint.parse(f"unix://{longest}"), Recorder)
     listener.close()

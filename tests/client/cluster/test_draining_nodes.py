@@ -28,7 +28,7 @@ GOODBYES: dict[str, tuple[dict[str, Any], ConnectionOptions]] = {
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("goodbye", GOODBYES)
-def test_a_goodbye_of_a_server_that_is_well_is_no_failure(goodbye: str) -> None:
+def test_goaway_from_a_healthy_server_is_not_a_failure(goodbye: str) -> None:
     @virtual_time
     async def scenario() -> None:
         its, options = GOODBYES[goodbye]
@@ -54,7 +54,7 @@ def test_a_goodbye_of_a_server_that_is_well_is_no_failure(goodbye: str) -> None:
 
 
 @virtual_time
-async def test_calls_at_the_moment_of_a_goodbye_wait_for_the_next_connection() -> None:
+async def test_calls_during_a_goaway_wait_for_the_next_connection() -> None:
     place, failed = Harness("mem"), list[str]()
     servers = [await place.serve(Desk(name), limits=limits(idle_s=5.0)) for name in "ab"]
     client = place.connect(*servers, middleware=[], cluster=ClusterOptions(on_event=lambda event: None))
@@ -74,7 +74,7 @@ async def test_calls_at_the_moment_of_a_goodbye_wait_for_the_next_connection() -
 
 
 @virtual_time
-async def test_a_server_that_says_goodbye_and_is_gone_is_down_with_both_reasons() -> None:
+async def test_a_server_that_sends_goaway_and_exits_is_down_with_both_reasons() -> None:
     place, events = Harness("mem"), list[ClusterEvent]()
     servers = [await place.serve(Desk(name)) for name in "ab"]
     client = place.connect(*servers, cluster=ClusterOptions(on_event=events.append))
@@ -89,7 +89,7 @@ async def test_a_server_that_says_goodbye_and_is_gone_is_down_with_both_reasons(
 
 
 @pytest.mark.parametrize("end", ["drained", "removed"])
-def test_calls_that_wait_for_their_turn_at_a_node_that_leaves_are_made_at_another(end: str) -> None:
+def test_calls_queued_at_a_draining_node_move_to_another(end: str) -> None:
     @virtual_time
     async def scenario() -> None:
         place, desks = Harness("mem"), [Desk("a"), Desk("b")]

@@ -44,7 +44,7 @@ def told(events: list[ClusterEvent], kind: EventKind, of: str) -> list[float]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["partition", "pause"])
-def test_a_silent_server_is_known_to_be_gone_within_the_missed_heartbeats(fault: str) -> None:
+def test_a_silent_server_is_detected_within_the_missed_heartbeat_limit(fault: str) -> None:
     async def scenario(simulation: Simulation) -> None:
         open_hosts(simulation)
         events: list[ClusterEvent] = []
@@ -101,7 +101,7 @@ def test_a_host_that_lost_its_power_is_found_by_heartbeats_and_back_after_its_st
 
 
 @pytest.mark.slow
-def test_heartbeats_come_no_more_often_than_a_server_bears() -> None:
+def test_heartbeats_respect_the_servers_minimum_interval() -> None:
     async def scenario(simulation: Simulation) -> None:
         open_hosts(simulation)
         events: list[ClusterEvent] = []

@@ -32,7 +32,7 @@ def every(handler: Handler) -> Handler:
 
 
 @virtual_time
-async def test_a_breaker_keeps_calls_away_from_a_node_that_fails_and_lets_them_back() -> None:
+async def test_a_breaker_blocks_calls_to_a_failing_node_until_it_recovers() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
     client = fleet.connect(
@@ -100,7 +100,7 @@ async def test_a_breaker_takes_the_successes_of_its_node_into_account(
 
 
 @virtual_time
-async def test_a_breaker_of_a_users_own_is_told_of_each_call() -> None:
+async def test_a_custom_breaker_is_notified_of_each_call() -> None:
     class Told(ConsecutiveFailures):
         """Remembers what it was told."""
 
@@ -202,7 +202,7 @@ async def test_a_node_that_fails_more_often_than_the_others_is_ejected() -> None
 
 
 @virtual_time
-async def test_when_too_few_are_left_ejection_is_not_believed() -> None:
+async def test_ejection_is_ignored_if_too_few_nodes_remain() -> None:
     fleet = Fleet()
     await fleet.open("a", "b", "c")
     rules = OutlierRules(consecutive=2, max_ejected=1.0, panic=0.5)
@@ -222,7 +222,7 @@ async def test_when_too_few_are_left_ejection_is_not_believed() -> None:
 
 
 @virtual_time
-async def test_declared_errors_and_wrong_arguments_speak_against_nobody() -> None:
+async def test_declared_errors_and_invalid_arguments_do_not_count_as_node_failures() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
     client = fleet.connect(middleware=[])
@@ -300,7 +300,7 @@ async def _read(desk: Desk) -> None:
 
 
 @virtual_time
-async def test_a_route_tells_who_decided_what() -> None:
+async def test_a_route_records_each_decision_and_its_source() -> None:
     fleet = Fleet()
     await fleet.start("a", "b", "c")
     await fleet.enlist("a")
@@ -362,7 +362,7 @@ async def test_a_call_to_every_node_gives_the_outcome_of_each() -> None:
 
 
 @virtual_time
-async def test_a_listener_that_raises_harms_nobody(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_listener_that_raises_does_not_affect_calls(caplog: pytest.LogCaptureFixture) -> None:
     fleet = Fleet()
     await fleet.open("a")
 

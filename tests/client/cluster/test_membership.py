@@ -21,7 +21,7 @@ def serve() -> rpcfw.Server:
     return rpcfw.serve(Shop(), listen="tcp://127.0.0.1:0", limits=QUIET)
 
 
-async def test_a_server_that_is_not_serving_yet_is_refused_and_can_be_registered_then() -> None:
+async def test_a_server_can_only_be_registered_after_it_starts() -> None:
     registry, server = MemoryRegistry(MemoryStore()), serve()
     membership = rpcfw.register(server, registry)
     with pytest.raises(
@@ -36,14 +36,14 @@ async def test_a_server_that_is_not_serving_yet_is_refused_and_can_be_registered
     await registry.close()
 
 
-async def test_it_is_refused_too_where_something_is_advertised() -> None:
+async def test_an_unstarted_server_is_rejected_even_with_an_advertised_address() -> None:
     with pytest.raises(ValueError, match="is not serving yet"):
         async with rpcfw.register(serve(), "static://10.0.0.1:1", advertise="tcp://10.0.0.1:1"):
             pytest.fail("it was registered")
 
 
 @pytest.mark.parametrize("given", [Shop(), Shop, "tcp://127.0.0.1:7000", None])
-def test_what_is_no_server_is_refused_with_the_mend(given: Any) -> None:
+def test_registering_a_non_server_is_rejected_with_the_fix(given: Any) -> None:
     with pytest.raises(TypeError, match=r"is not a server; pass the result of `rpcfw\.serve\(\)`"):
         rpcfw.register(given, "static://10.0.0.1:1")
 
@@ -57,13 +57,13 @@ def test_what_is_no_server_is_refused_with_the_mend(given: Any) -> None:
         ({"weight": True}, "weight must be a non-negative integer, got True"),
     ],
 )
-async def test_arguments_of_another_type_are_refused_by_name(options: dict[str, Any], said: str) -> None:
+async def test_arguments_of_another_type_are_rejected_by_name(options: dict[str, Any], said: str) -> None:
     with pytest.raises(TypeError, match=said):
         rpcfw.register(serve(), "static://10.0.0.1:1", **options)
 
 
 @pytest.mark.slow
-async def test_a_transport_that_fails_in_an_unknown_way_is_the_reason_why_a_node_is_not_called() -> None:
+async def test_an_unexpected_transport_error_is_reported_as_the_reason_a_node_is_down() -> None:
     class Broken:
         async def connect(self, endpoint: object, receiver: object) -> Any:
             raise AttributeError("no such file")

@@ -172,7 +172,7 @@ MISTAKES: list[tuple[Callable[[], Any], str]] = [
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("make", "words"), MISTAKES, ids=[words for _, words in MISTAKES])
-def test_a_mistake_is_told_where_it_is_made_with_the_value_and_the_mend(
+def test_an_invalid_argument_is_reported_with_its_value_and_the_fix(
     make: Callable[[], Any], words: str
 ) -> None:
     with pytest.raises((TypeError, ValueError), match=re.escape(words)):
@@ -211,7 +211,7 @@ class Fixed:
         return nodes[0]
 
 
-def test_whatever_is_right_passes() -> None:
+def test_valid_arguments_are_accepted() -> None:
     rpcfw.connect(
         URL,
         balancer=Fixed(),

@@ -137,7 +137,7 @@ def test_with_several_connections_a_silent_server_is_gone_as_soon_as_with_one() 
 
 
 @pytest.mark.slow
-def test_a_server_that_refuses_connections_is_asked_ever_more_slowly() -> None:
+def test_reconnects_back_off_if_a_server_refuses_connections() -> None:
     async def scenario(simulation: Simulation) -> None:
         world = World(simulation, servers=1, max_connections=1)
         async with rpcfw.connect("tcp://s1:7000") as first:
@@ -155,7 +155,7 @@ def test_a_server_that_refuses_connections_is_asked_ever_more_slowly() -> None:
 
 
 @pytest.mark.slow
-def test_a_server_that_breaks_what_it_has_accepted_is_asked_ever_more_slowly() -> None:
+def test_reconnects_back_off_if_a_server_drops_accepted_connections() -> None:
     async def scenario(simulation: Simulation) -> None:
         world = World(simulation, servers=0)
         world.names = ("s1",)
@@ -190,7 +190,7 @@ def test_the_first_call_to_every_node_waits_until_each_has_been_tried() -> None:
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("limits", [{"max_age_s": 3.0}, {"idle_s": 1.0}])
 @pytest.mark.parametrize("pool_size", [1, 2])
-def test_limits_on_age_and_idleness_cost_no_call(
+def test_limits_on_age_and_idleness_fail_no_call(
     servers: int, limits: dict[str, float], pool_size: int
 ) -> None:
     async def scenario(simulation: Simulation) -> None:

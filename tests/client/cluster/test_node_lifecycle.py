@@ -146,7 +146,7 @@ async def test_a_call_awaited_after_a_node_is_gone_goes_to_another() -> None:
 
 @virtual_time
 @pytest.mark.parametrize("middleware", [None, []], ids=["retried", "bare"])
-async def test_calls_that_are_made_before_the_first_is_awaited_are_balanced_all_the_same(
+async def test_calls_that_are_made_before_the_first_is_awaited_are_balanced_anyway(
     middleware: list[Any] | None,
 ) -> None:
     fleet = Fleet()
@@ -165,7 +165,7 @@ async def test_calls_that_are_made_before_the_first_is_awaited_are_balanced_all_
 
 
 @virtual_time
-async def test_what_a_call_fails_with_is_raised_where_it_is_awaited() -> None:
+async def test_a_calls_error_is_raised_when_it_is_awaited() -> None:
     class Broken(RoundRobin):
         def pick(self, nodes: Any, call: Call) -> Any:
             raise ZeroDivisionError("in the balancer")
@@ -187,7 +187,7 @@ async def test_what_a_call_fails_with_is_raised_where_it_is_awaited() -> None:
 
 @virtual_time
 @pytest.mark.usefixtures("small_heap")
-async def test_a_stream_that_a_middleware_drops_is_not_in_flight_for_ever() -> None:
+async def test_a_stream_that_a_middleware_drops_is_not_in_flight_forever() -> None:
     def drop(handler: Handler) -> Handler:
         async def dropping(call: Call) -> Any:
             await handler(call)
@@ -211,7 +211,7 @@ async def test_a_stream_that_a_middleware_drops_is_not_in_flight_for_ever() -> N
 
 
 @virtual_time
-async def test_what_a_server_says_while_its_node_leaves_counts_for_nobody() -> None:
+async def test_reports_from_a_node_that_is_being_removed_are_ignored() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
     client = fleet.connect(cluster={"stale_node_grace_s": 0.0}, middleware=[])
@@ -297,7 +297,7 @@ async def test_calls_leave_nothing_for_the_collector() -> None:
 
 
 @virtual_time
-async def test_a_registry_that_goes_and_comes_back_is_told_though_its_watches_say_nothing() -> None:
+async def test_a_registry_outage_and_recovery_are_reported_even_if_watches_are_silent() -> None:
     fleet = Fleet()
     await fleet.open("a")
     await fleet.connect().stub(Desk).who()
@@ -312,7 +312,7 @@ async def test_a_registry_that_goes_and_comes_back_is_told_though_its_watches_sa
 
 
 @virtual_time
-async def test_of_two_registrations_of_one_address_it_is_always_the_same_that_counts() -> None:
+async def test_duplicate_registrations_of_an_address_are_resolved_deterministically() -> None:
     fleet = Fleet()
     registry = Said()
     client = join(fleet, registry)
@@ -326,7 +326,7 @@ async def test_of_two_registrations_of_one_address_it_is_always_the_same_that_co
 
 
 @virtual_time
-async def test_a_node_that_was_never_reached_is_told_to_be_down_once() -> None:
+async def test_a_node_that_was_never_reached_is_reported_down_once() -> None:
     fleet = Fleet()
     await fleet.enlist("a")
     with pytest.raises(RpcError):
@@ -372,7 +372,7 @@ async def test_an_error_that_no_transport_should_raise_does_not_lose_the_node(
 
 
 @virtual_time
-async def test_calls_that_want_a_reply_go_past_the_datagrams_of_a_server() -> None:
+async def test_calls_that_need_a_reply_skip_datagram_endpoints() -> None:
     fleet = Fleet()
     await fleet.start("a")
     registry = Said()
@@ -388,7 +388,7 @@ async def test_calls_that_want_a_reply_go_past_the_datagrams_of_a_server() -> No
 
 
 @virtual_time
-async def test_a_registry_leads_no_client_to_datagrams_that_was_given_only_tls() -> None:
+async def test_a_tls_only_client_ignores_datagram_endpoints_in_a_registry() -> None:
     registry = Said()
     tls = TlsTransport(None)
     async with rpcfw.connect(registry, transports={"tls": tls}) as client:
@@ -402,7 +402,7 @@ async def test_a_registry_leads_no_client_to_datagrams_that_was_given_only_tls()
 
 
 @virtual_time
-async def test_the_last_word_of_a_server_that_goes_does_not_keep_the_next_run_out() -> None:
+async def test_the_last_status_of_a_stopped_server_does_not_exclude_its_successor() -> None:
     fleet = Fleet()
     await fleet.open("a")
     client = fleet.connect(middleware=[])
@@ -445,7 +445,7 @@ async def test_a_server_that_drains_no_more_gets_calls_again() -> None:
 
 
 @virtual_time
-async def test_only_another_run_of_a_server_is_a_restart() -> None:
+async def test_only_a_new_server_instance_counts_as_a_restart() -> None:
     fleet = Fleet()
     await fleet.open("a")
     await fleet.connect().stub(Desk).who()
@@ -499,7 +499,7 @@ async def test_a_server_that_breaks_each_connection_is_ejected_nevertheless() ->
 
 
 @virtual_time
-async def test_streams_that_end_well_count_for_their_node() -> None:
+async def test_successful_streams_count_for_their_node() -> None:
     fleet = Fleet()
     for name in "ab":
         await fleet.place.serve(Feed(), listen=f"mem://{name}")
@@ -528,7 +528,7 @@ async def test_streams_that_end_well_count_for_their_node() -> None:
 
 
 @virtual_time
-async def test_a_fleet_that_is_lost_at_once_is_looked_at_once() -> None:
+async def test_simultaneous_loss_of_all_nodes_is_handled_in_few_refreshes() -> None:
     fleet = Fleet()
     await fleet.open(*"abcdefgh")
     client = fleet.connect()
@@ -570,7 +570,7 @@ async def test_an_idle_client_turns_its_loop_for_heartbeats_only() -> None:
 
 
 @virtual_time
-async def test_a_registration_that_is_refused_later_is_told(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_registration_that_is_rejected_later_is_reported(caplog: pytest.LogCaptureFixture) -> None:
     fleet = Fleet()
     await fleet.start("a")
     away, refused = RpcError(Code.UNAVAILABLE, "away"), RpcError(Code.PERMISSION_DENIED, "not you")
@@ -581,7 +581,7 @@ async def test_a_registration_that_is_refused_later_is_told(caplog: pytest.LogCa
 
 
 @virtual_time
-async def test_a_registry_of_ones_own_is_closed_when_it_refuses() -> None:
+async def test_a_registry_opened_for_a_registration_is_closed_if_it_rejects_it() -> None:
     fleet = Fleet()
     await fleet.start("a")
     registry = Said(RpcError(Code.FAILED_PRECONDITION, "takes none"))
@@ -593,7 +593,7 @@ async def test_a_registry_of_ones_own_is_closed_when_it_refuses() -> None:
     await fleet.close()
 
 
-def test_a_weight_below_0_is_refused() -> None:
+def test_a_weight_below_0_is_rejected() -> None:
     server = rpcfw.serve(listen="mem://nowhere")
     with pytest.raises(ValueError, match="weight must be non-negative, got -1"):
         rpcfw.register(server, "static://127.0.0.1:1", weight=-1)
@@ -699,7 +699,7 @@ class _Storm:
 @pytest.mark.parametrize("seed", range(4))
 @virtual_time
 @pytest.mark.usefixtures("small_heap")
-async def test_after_a_storm_nothing_is_left_and_no_call_took_longer_than_it_might(seed: int) -> None:
+async def test_random_faults_leak_nothing_and_no_call_exceeds_its_deadline(seed: int) -> None:
     storm = _Storm(seed)
     print(f"seed {seed}")
     client = await storm.run()

@@ -102,7 +102,7 @@ async def test_a_server_that_is_gone_from_the_registry_and_from_the_network_is_f
 
 
 @virtual_time
-async def test_a_registry_that_is_away_costs_nothing() -> None:
+async def test_a_registry_outage_does_not_affect_calls() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
     desk = fleet.connect().stub(Desk)
@@ -129,7 +129,7 @@ async def test_a_call_waits_for_a_server_to_come() -> None:
 
 
 @virtual_time
-async def test_without_a_server_a_call_fails_after_a_while_and_says_why() -> None:
+async def test_without_a_server_a_call_fails_after_a_while_and_reports_the_reason() -> None:
     fleet = Fleet()
     client = fleet.connect()
     desk = client.stub(Desk)
@@ -203,7 +203,7 @@ async def test_closing_the_client_ends_calls_that_wait_for_a_server() -> None:
 
 
 @virtual_time
-async def test_a_server_whose_service_does_badly_gets_no_calls_until_it_does_well() -> None:
+async def test_an_unhealthy_server_gets_no_calls_until_it_recovers() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
     desk = fleet.connect().stub(Desk)
@@ -277,7 +277,7 @@ async def test_labels_and_weights_that_change_keep_the_node_and_its_connection()
 
 
 @virtual_time
-async def test_endpoints_of_a_scheme_that_the_client_lacks_are_passed_over(
+async def test_endpoints_of_a_scheme_that_the_client_lacks_are_skipped(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     fleet = Fleet()
@@ -294,7 +294,7 @@ async def test_endpoints_of_a_scheme_that_the_client_lacks_are_passed_over(
 
 
 @virtual_time
-async def test_a_subset_connects_to_so_many_servers_only() -> None:
+async def test_a_subset_limits_the_number_of_connected_servers() -> None:
     fleet = Fleet()
     await fleet.open(*"abcdefgh")
     client = fleet.connect(cluster={"subset": 3})
@@ -312,7 +312,7 @@ async def test_a_subset_connects_to_so_many_servers_only() -> None:
 
 
 @virtual_time
-async def test_another_run_of_a_server_begins_with_a_clean_record() -> None:
+async def test_a_restarted_server_begins_with_fresh_statistics() -> None:
     fleet = Fleet()
     await fleet.open("a", "b")
     client = fleet.connect()
@@ -329,7 +329,7 @@ async def test_another_run_of_a_server_begins_with_a_clean_record() -> None:
 
 
 @virtual_time
-async def test_a_server_that_has_just_started_gets_its_weight_little_by_little() -> None:
+async def test_a_new_server_gains_its_weight_gradually() -> None:
     fleet = Fleet()
     await fleet.open("a")
     client = fleet.connect(cluster={"warm_up_s": 100.0})

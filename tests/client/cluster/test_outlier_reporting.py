@@ -59,7 +59,7 @@ def call(node: Node, begun: float, *, took_s: float = 0.25, error: RpcError | No
 
 
 @virtual_time
-async def test_calls_that_ended_well_are_told_together_and_once() -> None:
+async def test_successful_calls_are_reported_once_in_a_batch() -> None:
     node = node_with(outlier := Listener())
     for begun in (1.0, 2.0, 3.0):
         call(node, begun)
@@ -72,7 +72,7 @@ async def test_calls_that_ended_well_are_told_together_and_once() -> None:
 
 
 @virtual_time
-async def test_of_calls_that_end_while_a_node_is_out_nothing_is_told() -> None:
+async def test_calls_that_end_during_an_ejection_are_not_reported() -> None:
     node = node_with(outlier := Listener())
     call(node, 1.0)
     node.set_ejected(2.0, True)
@@ -88,7 +88,7 @@ async def test_of_calls_that_end_while_a_node_is_out_nothing_is_told() -> None:
 
 
 @virtual_time
-async def test_of_a_run_of_the_server_that_has_ended_nothing_is_told() -> None:
+async def test_calls_to_a_previous_server_instance_are_not_reported() -> None:
     node = node_with(outlier := Listener())
     call(node, 1.0)
     node.reset()
@@ -97,7 +97,7 @@ async def test_of_a_run_of_the_server_that_has_ended_nothing_is_told() -> None:
 
 
 @virtual_time
-async def test_calls_of_a_node_that_was_removed_tell_nothing_of_the_next_one_at_its_address() -> None:
+async def test_calls_of_a_removed_node_do_not_count_for_its_successor() -> None:
     fleet = MadeUpFleet(random.Random(1))
     fleet.options = ClusterOptions(on_event=lambda event: None, outlier=OutlierRules(consecutive=2))
     pool = Pool("tests.Desk", fleet)

@@ -70,9 +70,7 @@ class Program:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("detector", DETECTORS)
-def test_calls_in_progress_end_well_and_no_node_is_lost_though_the_client_stood_still(
-    detector: str, seed: int
-) -> None:
+def test_a_client_pause_fails_no_call_and_loses_no_node(detector: str, seed: int) -> None:
     async def scenario(simulation: Simulation) -> None:
         program = Program(simulation, DETECTORS[detector])
 
@@ -90,7 +88,7 @@ def test_calls_in_progress_end_well_and_no_node_is_lost_though_the_client_stood_
     simulate(scenario, seed)
 
 
-def test_a_server_that_is_gone_is_found_though_the_client_stands_still_again_and_again() -> None:
+def test_a_dead_server_is_detected_despite_repeated_client_pauses() -> None:
     async def scenario(simulation: Simulation) -> None:
         program = Program(simulation)
 
@@ -110,7 +108,7 @@ def test_a_server_that_is_gone_is_found_though_the_client_stands_still_again_and
     simulate(scenario, 1)
 
 
-def test_what_a_call_took_over_a_pause_of_the_client_does_not_count_against_its_node() -> None:
+def test_a_client_pause_does_not_count_towards_a_nodes_latency() -> None:
     async def scenario(simulation: Simulation) -> None:
         program = Program(simulation)
 
@@ -186,7 +184,7 @@ def test_a_client_of_one_server_connects_though_it_computes_meanwhile(turns: int
 
 
 @virtual_time
-async def test_a_server_that_leaves_the_handshake_unanswered_is_given_up_in_any_case() -> None:
+async def test_an_unanswered_handshake_still_times_out() -> None:
     place = Harness("mem")
 
     mute = Session(

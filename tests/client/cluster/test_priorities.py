@@ -26,7 +26,7 @@ async def until_answered_by(client: Client, name: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_servers_of_the_next_srv_priority_take_calls_while_those_of_the_first_are_away() -> None:
+async def test_the_next_srv_priority_takes_calls_while_the_first_is_unavailable() -> None:
     port = free_port()
     async with own_name_server() as names, rpcfw.serve(Desk("second")) as second:
         await names.serve(

@@ -116,7 +116,7 @@ def test_a_redirect_may_name_an_endpoint() -> None:
 
 
 @virtual_time
-async def test_redirects_cost_no_budget_and_do_not_speak_against_their_nodes() -> None:
+async def test_redirects_use_no_retry_budget_and_are_not_node_failures() -> None:
     async with Group("a", "b") as group, group.connect() as client:
         for _ in range(200):
             assert await client.stub(Ledger).add(1) == "b"
@@ -124,7 +124,7 @@ async def test_redirects_cost_no_budget_and_do_not_speak_against_their_nodes() -
 
 
 @virtual_time
-async def test_a_router_remembers_who_leads_until_that_changes() -> None:
+async def test_a_router_caches_the_leader_until_it_changes() -> None:
     async with Group("a", "b", "c") as group, group.connect(cluster={"routers": [ToLeader()]}) as client:
         ledger = client.stub(Ledger)
         assert [await ledger.add(1) for _ in range(3)] == ["c"] * 3
@@ -138,7 +138,7 @@ async def test_a_router_remembers_who_leads_until_that_changes() -> None:
 
 
 @virtual_time
-async def test_while_nobody_leads_the_next_attempts_wait() -> None:
+async def test_attempts_wait_while_there_is_no_leader() -> None:
     async with Group("a", "b") as group, group.connect(retry=Retry(10)) as client:
         group.leaders = {}
         asyncio.get_running_loop().call_later(0.35, lambda: group.leaders.update(a="b", b="b"))
@@ -148,7 +148,7 @@ async def test_while_nobody_leads_the_next_attempts_wait() -> None:
 
 
 @virtual_time
-async def test_a_node_that_is_away_is_not_waited_for_and_others_are_asked() -> None:
+async def test_an_unavailable_redirect_target_is_skipped() -> None:
     async with Group("a", "b", "c") as group, group.connect() as client:
         await client.stub(Ledger).add(1)
         await group.servers["c"].close()
@@ -161,7 +161,7 @@ async def test_a_node_that_is_away_is_not_waited_for_and_others_are_asked() -> N
 
 
 @virtual_time
-async def test_the_wait_that_a_redirect_hints_at_holds_where_its_node_cannot_be_reached() -> None:
+async def test_a_redirects_retry_delay_applies_if_its_target_is_unreachable() -> None:
     async with Group("a", "b", "c") as group, group.connect(retry=Retry(2)) as client:
         await client.stub(Ledger).add(1)
         await group.servers["c"].close()
@@ -171,7 +171,7 @@ async def test_the_wait_that_a_redirect_hints_at_holds_where_its_node_cannot_be_
 
 
 @virtual_time
-async def test_two_that_name_each_other_are_asked_a_few_times() -> None:
+async def test_a_redirect_loop_is_bounded() -> None:
     async with Group("a", "b") as group, group.connect(retry=Retry(1)) as client:
         group.leaders = {"a": "b", "b": "a"}
         with pytest.raises(
@@ -187,7 +187,7 @@ async def test_two_that_name_each_other_are_asked_a_few_times() -> None:
 
 
 @virtual_time
-async def test_calls_go_only_to_nodes_that_the_client_was_given_unless_it_lets_them() -> None:
+async def test_redirects_to_unknown_nodes_must_be_enabled() -> None:
     async with Group("a", "b", "evil") as group:
         async with group.connect("a", "b") as client:
             with pytest.raises(Redirect, match=r"mem://evil is not one of this client's nodes: mem://a"):
@@ -209,7 +209,7 @@ async def test_calls_go_only_to_nodes_that_the_client_was_given_unless_it_lets_t
 
 
 @virtual_time
-async def test_a_redirect_of_another_service_is_not_taken_for_ones_own() -> None:
+async def test_a_redirect_from_a_downstream_service_is_not_followed() -> None:
     async with (
         Group("a", "b") as inner,
         Group("a", "b") as outer,
@@ -223,7 +223,7 @@ async def test_a_redirect_of_another_service_is_not_taken_for_ones_own() -> None
 
 
 @virtual_time
-async def test_calls_with_a_key_are_sent_on_too_and_back_again() -> None:
+async def test_calls_with_an_idempotency_key_follow_redirects() -> None:
     async with (
         Group("a", "b", remembers=True) as group,
         group.connect(middleware=[IdempotencyKeys()]) as client,
@@ -236,7 +236,7 @@ async def test_calls_with_a_key_are_sent_on_too_and_back_again() -> None:
 
 
 @virtual_time
-async def test_a_stream_that_was_read_from_is_not_sent_on() -> None:
+async def test_a_partly_consumed_stream_is_not_redirected() -> None:
     async def amounts() -> AsyncIterator[int]:
         yield 1
 
@@ -246,7 +246,7 @@ async def test_a_stream_that_was_read_from_is_not_sent_on() -> None:
 
 
 @virtual_time
-async def test_a_call_for_one_node_stays_there() -> None:
+async def test_a_pinned_call_is_not_redirected() -> None:
     async with Group("a", "b") as group, group.connect(retry=Retry(1)) as client:
         pinned = rpcfw.with_options(client.stub(Ledger), route=CallRoute(pinned="mem://a"))
         with pytest.raises(Redirect):

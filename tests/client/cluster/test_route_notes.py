@@ -16,7 +16,7 @@ class Clock:
 
 
 @virtual_time
-async def test_a_latency_that_was_not_measured_yet_is_not_told_as_a_number() -> None:
+async def test_an_unmeasured_latency_is_not_shown_as_a_number() -> None:
     transports = {"mem": MemoryTransport()}
     server = rpcfw.serve(Clock(), listen="mem://x", transports=transports, limits=QUIET)
     client = rpcfw.connect("mem://x", transports=transports, cluster=rpcfw.ClusterOptions())

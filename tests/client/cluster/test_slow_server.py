@@ -77,7 +77,7 @@ class Town:
 @pytest.mark.parametrize("seed", range(2))
 @virtual_time
 @pytest.mark.long
-async def test_p99_is_back_in_ten_seconds_and_the_slow_server_has_its_share_when_it_is_well(
+async def test_p99_recovers_in_ten_seconds_and_a_recovered_server_regains_its_share(
     seed: int,
 ) -> None:
     town = Town(PowerOfTwo(rng=random.Random(seed)), seed)
@@ -101,7 +101,7 @@ async def test_p99_is_back_in_ten_seconds_and_the_slow_server_has_its_share_when
 
 @pytest.mark.slow
 @virtual_time
-async def test_plain_round_robin_does_not_notice() -> None:
+async def test_round_robin_does_not_avoid_a_slow_server() -> None:
     town = Town(RoundRobin(), 0)
     await town.open()
     normal_s = await town.p99_s(WINDOW_S)

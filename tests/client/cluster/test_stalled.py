@@ -154,7 +154,7 @@ def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(
 
 
 @pytest.mark.slow
-def test_what_may_not_run_twice_does_not_and_new_calls_avoid_the_server_that_hangs() -> None:
+def test_non_idempotent_calls_are_not_retried_and_new_calls_avoid_a_hung_server() -> None:
     async def scenario(simulation: Simulation) -> None:
         course = Course(simulation, timeout_s=30)
         async with course.client as client:
@@ -190,7 +190,7 @@ def test_a_call_that_takes_long_stays_where_it_is_while_its_server_answers_pings
     simulate(scenario, 1)
 
 
-def test_calls_stay_where_every_server_hangs() -> None:
+def test_calls_are_not_moved_if_every_server_hangs() -> None:
     async def scenario(simulation: Simulation) -> None:
         course = Course(simulation)
         async with course.client as client:
@@ -207,7 +207,7 @@ def test_calls_stay_where_every_server_hangs() -> None:
     simulate(scenario, 1)
 
 
-def test_calls_are_taken_from_servers_that_stall_all_the_time_within_a_budget() -> None:
+def test_moving_calls_from_stalled_servers_is_limited_by_a_budget() -> None:
     async def scenario(simulation: Simulation) -> None:
         course = Course(simulation, RoundRobin(), timeout_s=60)
         moved = 0
@@ -252,7 +252,7 @@ def test_pings_of_a_silent_peer_come_early_once_and_not_twice_in_a_row() -> None
     assert silence.may_ping(1.3, 1.0)
 
 
-def test_calls_that_wait_for_their_turn_at_a_server_that_hangs_are_made_elsewhere_as_well() -> None:
+def test_calls_queued_at_a_hung_server_move_to_another() -> None:
     async def scenario(simulation: Simulation) -> None:
         course = Course(simulation, RoundRobin(), streams=4, timeout_s=60)
         async with course.client as client:
@@ -266,7 +266,7 @@ def test_calls_that_wait_for_their_turn_at_a_server_that_hangs_are_made_elsewher
     simulate(scenario, 1)
 
 
-def test_calls_that_may_not_run_twice_leave_the_queue_of_a_server_that_hangs() -> None:
+def test_non_idempotent_calls_leave_the_queue_of_a_hung_server() -> None:
     async def scenario(simulation: Simulation) -> None:
         course = Course(simulation, RoundRobin(), streams=4, timeout_s=5)
         async with course.client as client:

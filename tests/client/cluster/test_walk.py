@@ -244,7 +244,7 @@ class Walk:
 @pytest.mark.parametrize("seed", range(2))
 @virtual_time
 @pytest.mark.long
-async def test_a_pool_keeps_its_books_whatever_happens(seed: int) -> None:
+async def test_pool_invariants_hold_during_a_random_walk(seed: int) -> None:
     walk = Walk(random.Random(seed))
     for number in range(STEPS // 2):
         try:
@@ -261,7 +261,7 @@ async def test_a_pool_keeps_its_books_whatever_happens(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_budget_never_gives_more_than_it_got(seed: int) -> None:
+def test_budget_withdrawals_never_exceed_deposits(seed: int) -> None:
     rng = random.Random(seed)
     ratio, reserve = 0.1, 20
     budget = RetryBudget(ratio=ratio, reserve=reserve, window_s=5.0)

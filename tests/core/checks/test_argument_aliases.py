@@ -12,7 +12,7 @@ from rpcfw import ClusterOptions, ConnectionOptions, Limits
 from rpcfw.detector import HeartbeatTimeout
 
 
-def test_an_older_name_gives_reads_and_replaces_a_field() -> None:
+def test_a_deprecated_name_sets_reads_and_replaces_a_field() -> None:
     options = ClusterOptions(linger_s=7.0)
     assert options == ClusterOptions(stale_node_grace_s=7.0)
     assert options.linger_s == options.stale_node_grace_s == 7.0
@@ -28,7 +28,7 @@ def test_an_argument_keeps_its_place_and_is_shown_by_its_name() -> None:
     assert "misses=" not in repr(options)
 
 
-def test_both_names_of_an_argument_are_refused() -> None:
+def test_both_names_of_an_argument_are_rejected() -> None:
     with pytest.raises(
         TypeError,
         match=r"got both max_missed_heartbeats and its deprecated alias misses=2; pass only max_missed_heartbeats",

@@ -45,7 +45,7 @@ class Scale:
 
 
 @pytest.mark.both_loops
-async def test_counts_may_be_floats_or_endless_and_times_none():
+async def test_counts_accept_floats_and_infinity_and_times_accept_none():
     sizes = ConnectionLimits(max_message_bytes=160e6, max_streams=math.inf)
     never = dict.fromkeys(["handshake_timeout_s", "keepalive_timeout_s", "idle_s"])
     limits = Limits(max_running=math.inf, max_memory_bytes=1e9, connection=sizes, stall_s=None, **never)

@@ -79,7 +79,7 @@ def test_other_types_are_decoded_from_the_whole(declared: Any, value: Any, expec
     assert argument == expected
 
 
-def test_a_name_that_is_not_known_is_passed_over_and_one_of_another_type_is_refused() -> None:
+def test_an_unknown_name_is_ignored_and_a_wrong_type_is_rejected() -> None:
     plan = plan_of_arguments("f", [("data", bytes, b"none")], REQUIRED)
     assert plan.decode_parts(*parts_of(msgspec.msgpack.encode({"later": BLOB}))) == (b"none",)
     for refuse, message in (

@@ -97,7 +97,7 @@ def sent(encoded: Any) -> bytes:
 @pytest.mark.parametrize(
     ("declared", "row", "expected"), PAIRS, ids=lambda value: getattr(value, "__name__", "")
 )
-def test_a_row_sends_the_declared_fields_wherever_it_stands(declared, row, expected):
+def test_a_row_sends_only_the_declared_fields_in_any_position(declared, row, expected):
     places = [
         (declared, row, expected),
         (declared | None, row, expected),
@@ -166,7 +166,7 @@ class Point(NamedTuple):
     y: int
 
 
-def test_a_tuple_of_another_length_is_refused_before_it_is_sent():
+def test_a_tuple_of_another_length_is_rejected_before_it_is_sent():
     with pytest.raises(MessageError, match=r"^\[1\]: expected Point with 2 values, got tuple$"):
         plan_of(list[Point]).encode([Point(1, 2), (1, 2, SECRET)])
 
@@ -318,7 +318,7 @@ class Stranger:
     ],
     ids=str,
 )
-def test_a_result_of_another_type_is_refused_where_it_is_made(declared, value, reason):
+def test_a_result_of_another_type_is_rejected_where_it_is_made(declared, value, reason):
     plan = plan_of(declared)
     with pytest.raises(MessageError) as caught:
         plan.encode(value)
@@ -400,7 +400,7 @@ STANDING_FOR = [
 
 
 @pytest.mark.parametrize(("declared", "value", "expected"), STANDING_FOR, ids=lambda value: str(value)[:40])
-def test_a_value_that_stands_for_a_plain_one_arrives_as_that(declared, value, expected):
+def test_a_substitute_for_a_built_in_value_arrives_as_the_built_in_type(declared, value, expected):
     @dataclasses.dataclass
     class Holder:
         inside: declared
@@ -426,7 +426,7 @@ class Account(pydantic.BaseModel):
         return token.get_secret_value()
 
 
-def test_a_secret_leaves_the_process_only_where_the_model_says_so():
+def test_a_secret_is_sent_only_if_the_model_allows_it():
     account = Account(name="ada", site="https://localhost/a", pin="1234", token="t-1")
     data = sent(plan_of(Account).encode(account))
     assert b"1234" not in data

@@ -93,7 +93,7 @@ class Forbidding(BaseModel, extra="forbid"):
     x: int
 
 
-def test_fields_a_model_does_not_know_are_ignored_kept_or_refused_as_it_says() -> None:
+def test_unknown_fields_are_ignored_kept_or_rejected_as_the_model_configures() -> None:
     data = encode_value({"x": 1, "y": [2]})
     assert plan_of(Ignoring).decode(data) == Ignoring(x=1)
     kept = plan_of(Allowing).decode(data)
@@ -119,7 +119,7 @@ class Wrong(BaseModel):
         return f"<{x}>"
 
 
-def test_custom_serializers_write_what_the_validators_of_the_other_side_must_read() -> None:
+def test_custom_serializer_output_is_read_by_the_receivers_validators() -> None:
     value = Serialized(at=datetime(2026, 1, 1, tzinfo=UTC))
     assert on_the_wire(value) == {"at": 1767225600.0, "secret": "none"}
     assert across(value) == value
@@ -136,7 +136,7 @@ class Computed(BaseModel):
         return 2 * self.x
 
 
-def test_computed_and_private_fields_stay_at_home() -> None:
+def test_computed_and_private_fields_are_not_sent() -> None:
     assert on_the_wire(Computed(x=1)) == {"x": 1}
     assert across(Computed(x=1)) == Computed(x=1)
 
@@ -181,13 +181,13 @@ class Booking(BaseModel, strict=True):
     amount: int = 1
 
 
-def test_a_strict_model_takes_what_msgpack_has_a_type_for() -> None:
+def test_a_strict_model_accepts_native_msgpack_types() -> None:
     value = Strict(number=2, real=1.5, text="a", data=b"\xff", names=["b"])
     assert across(value) == value
     assert refusal(Strict, {"number": "2"}).startswith("number: Input should be a valid integer, got '2'")
 
 
-def test_a_strict_model_reads_what_pydantic_reads_from_its_own_json() -> None:
+def test_a_strict_model_accepts_pydantics_json_forms() -> None:
     assert across(Booking()) == Booking()
     assert plan_of(Created | Deleted).decode(encode_value(Created(at=datetime(2026, 1, 1)))).at.year == 2026
 
@@ -344,7 +344,7 @@ class Mapped(BaseModel):
         raise AttributeError(name)
 
 
-def test_what_a_model_keeps_beside_its_fields_stays_at_home() -> None:
+def test_model_attributes_that_are_not_fields_are_not_sent() -> None:
     value = Cached(pattern="a+")
     assert value.compiled.match("aa")
     assert on_the_wire(value) == {"pattern": "a+"}

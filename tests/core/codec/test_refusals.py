@@ -132,13 +132,13 @@ REFUSED: list[tuple[Any, Any, str]] = [
 
 
 @pytest.mark.parametrize(("declared", "value", "reason"), REFUSED, ids=lambda value: str(value)[:40])
-def test_a_message_that_does_not_fit_is_refused_with_path_and_value(
+def test_a_message_that_does_not_fit_is_rejected_with_path_and_value(
     declared: Any, value: Any, reason: str
 ) -> None:
     assert refusal(plan_of(declared), value).startswith(reason)
 
 
-def test_arguments_are_named_in_refusals() -> None:
+def test_arguments_are_named_in_rejections() -> None:
     plan = plan_of_arguments("call", [("order", Order, REQUIRED), ("many", dict[str, Person], {})], REQUIRED)
     assert refusal(plan, {"order": order(id="x")}) == "order.id: expected `int`, got `str`: 'x'"
     assert refusal(plan, {}) == "the value: object missing required field `order`: {}"
@@ -153,7 +153,7 @@ def test_an_item_is_named_by_its_place_in_the_batch() -> None:
     assert refusal(plan_of_items(Line), [{"sku": "a"}, {"sku": 1}]) == "[1].sku: expected `str`, got `int`: 1"
 
 
-def test_the_culprit_among_very_many_keys_is_found() -> None:
+def test_the_invalid_key_among_many_is_identified() -> None:
     value = {f"key {number}": number for number in range(20_000)} | {"key 12345": "x"}
     assert refusal(plan_of(dict[str, int]), value) == "['key 12345']: expected `int`, got `str`: 'x'"
 
@@ -197,11 +197,11 @@ LOOP.append(LOOP)
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_what_cannot_travel_is_named_by_path_and_value(value: Any, reason: str) -> None:
+def test_an_unserializable_value_is_reported_with_its_path(value: Any, reason: str) -> None:
     assert unsendable(plan_of(Any), value).startswith(reason)
 
 
-def test_arguments_that_cannot_travel_are_named() -> None:
+def test_arguments_that_cannot_be_serialized_are_named() -> None:
     fields = [("first", int, REQUIRED), ("second", Any, None)]
     assert unsendable(plan_of_arguments("call", fields, REQUIRED), (1, [1 << 64])).startswith(
         "second[0]: 18446744"
@@ -223,7 +223,7 @@ def test_a_class_can_hold_both_a_union_of_models_and_a_struct() -> None:
     assert plan.decode(plan.encode(both([], []))) == both([], [])
 
 
-def test_a_type_that_cannot_travel_is_refused_when_its_plan_is_built() -> None:
+def test_a_type_that_cannot_be_serialized_is_rejected_when_its_plan_is_built() -> None:
     with pytest.raises(
         TypeError,
         match=r"pydantic failed to build a validator for .*: .*Row.*replace the unsupported type with a dataclass",
@@ -269,13 +269,13 @@ MAPS_OF_LISTS = b"\xdf" + (1 << 20).to_bytes(4, "big") + ENTRIES * 16
     [Any, list[list[int]], list[Node], dict[str, list[int]], list[Circle | Square], list[Place], list[Pet]],
     ids=str,
 )
-def test_a_bomb_of_containers_is_refused_at_once_without_its_memory(declared: Any, bomb: bytes) -> None:
+def test_a_bomb_of_containers_is_rejected_at_once_without_its_memory(declared: Any, bomb: bytes) -> None:
     reason = refusal(plan_of(declared), bomb)
     assert reason.startswith("decoding the message could use more than 268,435,456 bytes of memory")
 
 
 @pytest.mark.slow
-def test_refusing_a_bomb_takes_no_memory() -> None:
+def test_rejecting_a_bomb_takes_no_memory() -> None:
     with measured() as grown:
         refusal(plan_of(Any), EMPTY_LISTS)
     assert grown() < 3 * len(EMPTY_LISTS)
@@ -288,7 +288,7 @@ def test_refusing_a_bomb_takes_no_memory() -> None:
 @pytest.mark.parametrize(
     "head", [b"\x91", b"\x81\xa8children\x91", b"\x81\xa1a"], ids=["lists", "nodes", "maps"]
 )
-def test_a_bomb_of_nesting_is_refused_with_a_reason(declared: Any, depth: int, head: bytes) -> None:
+def test_a_bomb_of_nesting_is_rejected_with_a_reason(declared: Any, depth: int, head: bytes) -> None:
     reason = refusal(plan_of(declared), head * depth)
     assert "nested too deeply" in reason or "could use more than" in reason or "expected" in reason
 
@@ -312,7 +312,7 @@ def test_values_above_a_limit_that_the_program_sets_are_not_decoded(monkeypatch)
     assert grown() < 3 * len(bomb)
 
 
-def test_messages_within_the_limits_are_not_refused() -> None:
+def test_messages_within_the_limits_are_not_rejected() -> None:
     plan = plan_of(list[list[float]])
     value = [[-1.0, 2.5] * 100] * 2000  # 400,000 values with many bytes that look like containers
     assert plan.decode(encode_value(value)) == value
@@ -366,7 +366,7 @@ def test_containers_and_values_are_counted_exactly(value: Any) -> None:
 
 
 @given(st.binary(max_size=300), st.integers(0, 5))
-def test_the_guard_leaves_nonsense_to_the_decoder(data: bytes, limit: int) -> None:
+def test_the_guard_leaves_malformed_data_to_the_decoder(data: bytes, limit: int) -> None:
     assert count_msgpack(data, limit + 1).containers <= limit + 2
 
 
@@ -382,7 +382,7 @@ def measured() -> Iterator[Callable[[], int]]:
         tracemalloc.stop()
 
 
-def test_a_union_with_object_is_refused_at_declaration_since_no_plan_can_be_built() -> None:
+def test_a_union_with_object_is_rejected_at_declaration_since_no_plan_can_be_built() -> None:
     for declared in (Line | object, list[int | object], object | None):
         with pytest.raises(
             InterfaceError, match="a union that includes `object` accepts any value; use Any instead"

@@ -33,7 +33,7 @@ def each() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("declared", "value", "recorded"), EXACT, ids=lambda value: str(value)[:40])
-def test_a_value_lies_on_the_wire_as_specified(declared: Any, value: Any, recorded: str) -> None:
+def test_a_value_is_encoded_as_specified(declared: Any, value: Any, recorded: str) -> None:
     plan = plan_of(declared)
     assert sent(plan, value) == bytes.fromhex(recorded)
     assert plan.decode(bytes.fromhex(recorded)) == value
@@ -60,7 +60,7 @@ def test_a_value_arrives_from_any_buffer_in_arguments_and_in_items(declared: Any
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("declared", [declared for declared, _ in VALUES], ids=lambda value: str(value)[:50])
-def test_the_interface_lets_pass_what_the_tests_here_send(declared: Any) -> None:
+def test_interfaces_accept_all_sample_types(declared: Any) -> None:
     assert schema_of(declared)["type"]["kind"]
 
 
@@ -81,7 +81,7 @@ def accepted() -> Iterator[Any]:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("declared", list(accepted()), ids=lambda value: str(value)[:50])
-def test_what_the_interface_lets_pass_the_codec_can_carry(declared: Any) -> None:
+def test_the_codec_supports_every_type_that_interfaces_accept(declared: Any) -> None:
     assert plan_of(declared).type is not None or declared is None
     assert plan_of_items(declared)
     assert plan_of_arguments("call", [("value", declared, REQUIRED)], REQUIRED)
@@ -92,7 +92,7 @@ def test_plans_are_built_once() -> None:
 
 
 @pytest.mark.parametrize("size", [65_535, 65_536, 1_000_000])
-def test_large_bytes_are_sent_from_where_they_lie(size: int) -> None:
+def test_large_bytes_are_sent_without_copying(size: int) -> None:
     payload = bytes(size)
     fields = [("name", str, REQUIRED), ("data", bytes, REQUIRED), ("note", str, "")]
     arguments = plan_of_arguments("call", fields, REQUIRED)
@@ -144,7 +144,7 @@ def test_any_time_and_decimal_arrives(values: tuple[datetime, timedelta, date, t
 
 
 @given(st.binary(max_size=100))
-def test_no_bytes_are_decoded_to_anything_but_the_type(data: bytes) -> None:
+def test_arbitrary_bytes_never_decode_to_another_type(data: bytes) -> None:
     plan = plan_of(Order)
     try:
         arrived: object = plan.decode(data)

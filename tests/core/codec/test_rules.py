@@ -97,7 +97,7 @@ def refusal(declared, value):
     ],
     ids=str,
 )
-def test_a_value_that_breaks_a_rule_is_refused_by_its_path(declared, value, reason):
+def test_a_value_that_breaks_a_rule_is_rejected_by_its_path(declared, value, reason):
     assert refusal(declared, value).startswith(reason)
 
 
@@ -151,7 +151,7 @@ def test_a_list_without_rules_is_not_walked_for_those_of_its_neighbours():
     assert finish(decoded).count == 1
 
 
-def test_a_rule_that_cannot_be_applied_is_told_as_such():
+def test_a_rule_that_cannot_be_applied_is_reported():
     assert refusal(Annotated[int, pydantic.Field(min_length=3)], 5).startswith(
         "the value: a constraint in the type annotation cannot be applied"
     )

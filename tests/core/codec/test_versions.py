@@ -69,7 +69,7 @@ def across(sender: Any, receiver: Any, value: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["Data", "Struct", "Model"])
-def test_a_field_with_a_default_may_come_and_go(kind: str) -> None:
+def test_a_field_with_a_default_can_be_added_or_removed(kind: str) -> None:
     old: Any = getattr(V1, kind)
     new: Any = getattr(V2, kind)
     assert across(old, new, old(id=7, gone="x")) == new(id=7, more=[5])
@@ -77,7 +77,7 @@ def test_a_field_with_a_default_may_come_and_go(kind: str) -> None:
     assert across(list[old], list[new], [old(id=7)]) == [new(id=7)]
 
 
-def test_an_entry_of_a_typed_dict_that_need_not_be_there_may_come_and_go() -> None:
+def test_an_optional_typed_dict_key_can_be_added_or_removed() -> None:
     assert across(V1.Typed, V2.Typed, {"id": 7, "gone": "x"}) == {"id": 7}
     assert across(V2.Typed, V1.Typed, {"id": 7, "more": [1]}) == {"id": 7}
 
@@ -108,13 +108,13 @@ def sent(plan: Plan, values: tuple[Any, ...]) -> bytes:
     return encoded if isinstance(encoded, bytes) else b"".join(encoded)
 
 
-def test_a_parameter_with_a_default_may_come_and_go() -> None:
+def test_a_parameter_with_a_default_can_be_added_or_removed() -> None:
     old, new = arguments(OLD), arguments(NEW)
     assert new.decode(sent(old, (7, "x"))) == (7, None, {"a": 1})
     assert old.decode(sent(new, (7, V2.Data(id=1), {}))) == (7, "was")
 
 
-def test_a_parameter_with_a_default_may_stand_before_one_without() -> None:
+def test_a_parameter_with_a_default_may_precede_one_without() -> None:
     plan = arguments([("maybe", int, 5), ("name", str, REQUIRED)])
     assert plan.decode(msgspec.msgpack.encode({"name": "a"})) == (5, "a")
     assert plan.decode(sent(plan, (6, "b"))) == (6, "b")
@@ -141,7 +141,7 @@ def test_a_parameter_may_have_any_name(name: str) -> None:
         assert plan.decode(sent(plan, value)) == value
 
 
-def test_arguments_may_be_as_many_as_one_likes() -> None:
+def test_the_number_of_arguments_is_unlimited() -> None:
     fields: Fields = [(f"parameter_{number}", int, REQUIRED) for number in range(100)]
     fields.append(("data", bytes, b""))
     plan = arguments(fields)

@@ -214,7 +214,7 @@ async def test_a_generic_type_arrives_as_it_was(
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("source", "declared", "value"), ALIASES.values(), ids=ALIASES.keys())
-async def test_a_named_alias_arrives_as_what_it_stands_for(
+async def test_a_named_alias_arrives_as_its_underlying_type(
     declare: Declare, source: str, declared: str, value: str
 ) -> None:
     source = f"from typing_extensions import TypeAliasType\n{source}"
@@ -236,7 +236,7 @@ def test_a_value_deep_in_json_is_checked_and_named_by_its_whole_path(declare: De
     assert told.endswith("got `bytes`: b'binary'")
 
 
-def test_json_that_is_nested_without_measure_is_refused(declare: Declare) -> None:
+def test_excessively_nested_json_is_rejected(declare: Declare) -> None:
     module = declare(f"from typing_extensions import TypeAliasType\n{JSON}")
     plan = plan_of(module.Json)
     data = b"\x91" * 100_000 + b"\x01"
@@ -245,7 +245,7 @@ def test_json_that_is_nested_without_measure_is_refused(declare: Declare) -> Non
     assert "nested too deeply" in str(plan.decoding_error(refused.value, data))
 
 
-def test_json_is_described_to_where_it_repeats(declare: Declare) -> None:
+def test_the_json_type_is_described_up_to_its_recursion(declare: Declare) -> None:
     module = declare(f"from typing_extensions import TypeAliasType\n{JSON}")
     described = schema_of(module.Json)
     assert spell(described["type"], described["definitions"]) == (

@@ -87,7 +87,7 @@ async def test_models_that_import_each_other_for_type_checkers_only_arrive(
         assert await client.stub(module.Echo).echo(order) == order
 
 
-def test_a_service_declared_while_the_import_cannot_succeed_is_told_the_file_and_the_way_out(
+def test_an_unresolvable_circular_import_is_reported_with_the_file_and_the_fix(
     import_last: Import,
 ) -> None:
     kind = KINDS["dataclasses"]
@@ -104,7 +104,7 @@ def test_a_service_declared_while_the_import_cannot_succeed_is_told_the_file_and
         import_last({"orders": orders, "customers": customers})
 
 
-def test_a_name_that_is_nowhere_is_told_with_the_file_that_needs_it(import_last: Import) -> None:
+def test_an_undefined_name_is_reported_with_the_file_that_uses_it(import_last: Import) -> None:
     models = "@dataclasses.dataclass\nclass Order:\n    customer: Customer"
     message = (
         r"Order\.customer: .* refers to 'Customer', which is not defined in "

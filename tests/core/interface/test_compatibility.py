@@ -453,14 +453,14 @@ def edited(old: str, new: str) -> str:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("old", "new", "message"), SAFE.values(), ids=SAFE.keys())
-def test_a_safe_change_is_told_as_such(declare: Declare, old: str, new: str, message: str) -> None:
+def test_a_safe_change_is_reported_as_safe(declare: Declare, old: str, new: str, message: str) -> None:
     changes = changes_between(declare, ORIGINAL, edited(old, new))
     assert [(c.message, c.breaking, c.warning) for c in changes] == [(message, False, False)]
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("old", "new", "message"), BREAKING.values(), ids=BREAKING.keys())
-def test_a_breaking_change_is_told_with_what_breaks(
+def test_a_breaking_change_is_reported_with_its_effect(
     declare: Declare, old: str, new: str, message: str
 ) -> None:
     changes = changes_between(declare, ORIGINAL, edited(old, new))
@@ -477,7 +477,7 @@ def test_a_change_that_only_new_messages_run_into_is_a_warning(
 
 
 @pytest.mark.parametrize(("old", "new"), NO_CHANGE.values(), ids=NO_CHANGE.keys())
-def test_what_the_wire_does_not_show_is_no_change(declare: Declare, old: str, new: str) -> None:
+def test_changes_that_do_not_affect_the_wire_are_ignored(declare: Declare, old: str, new: str) -> None:
     assert changes_between(declare, ORIGINAL, edited(old, new)) == []
 
 
@@ -517,7 +517,7 @@ def test_single_types_are_compared_too() -> None:
     )
 
 
-def test_services_that_come_and_go_are_told(declare: Declare) -> None:
+def test_added_and_removed_services_are_reported(declare: Declare) -> None:
     old, new = (
         service_schema(spec_of(declare(ORIGINAL).Orders)),
         service_schema(spec_of(declare(edited('"shop.Orders"', '"shop.Sales"')).Orders)),
@@ -588,7 +588,7 @@ def reads(declared: Any, value: Any) -> bool:
     ),
     st.data(),
 )
-def test_messages_are_read_as_the_verdict_says(
+def test_the_verdict_matches_actual_decoding(
     old: list[tuple[str, Any, bool]], new: list[tuple[str, Any, bool]], data: st.DataObject
 ) -> None:
     """The new version reads the old one's where no change breaks, and the old one the new one's without a warning."""

@@ -48,7 +48,7 @@ def test_constraints_are_plain_data_in_the_schema(declared: Any, constraints: di
 
 
 @pytest.mark.parametrize("other", [re.compile("a"), int, msgspec.Meta(description="a count"), "ge=5", None])
-def test_other_annotations_are_none(other: Any) -> None:
+def test_other_annotations_are_not_constraints(other: Any) -> None:
     assert schema_of(Annotated[int, other])["type"] == {"kind": "int"}
 
 
@@ -61,7 +61,7 @@ def test_a_union_has_its_constraints_at_the_members_that_they_are_about() -> Non
     ]
 
 
-def test_the_fields_of_a_pydantic_model_have_theirs() -> None:
+def test_pydantic_fields_keep_their_constraints() -> None:
     (definition,) = schema_of(Model)["definitions"].values()
     types = {field["name"]: field["type"] for field in definition["fields"]}
     assert {name: found["constraints"] for name, found in types.items() if "constraints" in found} == {
@@ -117,7 +117,7 @@ def test_the_same_constraint_written_otherwise_is_no_change(one: Any, other: Any
     assert compare(schema_of(one), schema_of(other)) == []
 
 
-def test_schemas_that_do_not_say_their_constraints_yet_are_compared_without() -> None:
+def test_older_schemas_are_compared_without_constraints() -> None:
     @service("S")
     class Constrained:
         async def m(self, count: Annotated[int, msgspec.Meta(le=5)]) -> None: ...

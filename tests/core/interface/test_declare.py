@@ -114,7 +114,7 @@ def test_a_service_has_its_name_version_doc_and_class() -> None:
     assert spec.doc == "The orders of a shop.\n\nIn detail."
 
 
-def test_a_service_is_named_after_its_class_unless_told() -> None:
+def test_a_service_is_named_after_its_class_by_default() -> None:
     assert (spec_of(Greeter).name, spec_of(Greeter).version) == ("Greeter", "1.0")
 
 
@@ -172,7 +172,7 @@ def test_public_functions_alone_are_the_interface_of_a_concrete_class() -> None:
     assert list(spec_of(Greeter).methods) == ["hello", "wave", "count", "crunch", "quick"]
 
 
-def test_a_plain_def_of_a_concrete_class_runs_in_a_thread_unless_told() -> None:
+def test_a_sync_method_of_a_concrete_class_runs_in_a_thread_by_default() -> None:
     offloads = {name: spec.offload for name, spec in spec_of(Greeter).methods.items()}
     assert offloads == {
         "hello": "thread",
@@ -268,7 +268,7 @@ def test_inherited_methods_belong_to_the_interface_and_come_first() -> None:
     assert spec_of(File).methods["close"].idempotent
 
 
-def test_a_method_that_a_subclass_takes_away_is_gone() -> None:
+def test_a_subclass_can_remove_a_method() -> None:
     class Readable:
         async def read(self) -> bytes:
             return b""
@@ -351,7 +351,7 @@ def test_methods_know_the_name_of_the_service_they_are_called_by() -> None:
     ("name", "offload"),
     [("get", "thread"), ("place", "process"), ("watch", "none"), ("upload", "none"), ("notify", "none")],
 )
-def test_an_implementation_says_where_it_runs(name: str, offload: Offload) -> None:
+def test_an_implementation_can_set_its_offload_mode(name: str, offload: Offload) -> None:
     class Shop:
         def get(self, order_id: int) -> Order:
             return Order(order_id)
@@ -373,7 +373,7 @@ def test_an_implementation_says_where_it_runs(name: str, offload: Offload) -> No
     assert offload_of(spec, Shop()) == offload
 
 
-def test_an_implementation_runs_where_the_interface_says_when_it_says_nothing() -> None:
+def test_an_implementation_inherits_the_offload_mode_of_the_interface() -> None:
     @service
     class Crunch(Protocol):
         @method(offload="process")

@@ -102,7 +102,7 @@ def fingerprint_of(declare: Declare, source: str) -> str:
 
 
 @pytest.mark.parametrize("edits", UNSEEN.values(), ids=UNSEEN.keys())
-def test_what_the_wire_does_not_show_leaves_the_fingerprint(declare: Declare, edits: Edits) -> None:
+def test_changes_that_do_not_affect_the_wire_keep_the_fingerprint(declare: Declare, edits: Edits) -> None:
     source = ORIGINAL
     for old, new in edits:
         assert old in source
@@ -111,7 +111,7 @@ def test_what_the_wire_does_not_show_leaves_the_fingerprint(declare: Declare, ed
 
 
 @pytest.mark.parametrize(("old", "new"), SEEN.values(), ids=SEEN.keys())
-def test_what_the_wire_shows_changes_the_fingerprint(declare: Declare, old: str, new: str) -> None:
+def test_changes_that_affect_the_wire_change_the_fingerprint(declare: Declare, old: str, new: str) -> None:
     assert old in ORIGINAL
     assert fingerprint_of(declare, ORIGINAL.replace(old, new)) != fingerprint_of(declare, ORIGINAL)
 
@@ -121,7 +121,7 @@ def test_a_fingerprint_stays_the_same_from_release_to_release(declare: Declare) 
     assert fingerprint_of(declare, ORIGINAL) == "48a33c4e32d572a4"
 
 
-def test_names_of_fields_that_are_sent_by_their_places_have_a_fingerprint_of_their_own(
+def test_names_of_positional_fields_have_their_own_fingerprint(
     declare: Declare,
 ) -> None:
     """Clients of the first release read the same fingerprint from a schema as its server does."""
@@ -175,7 +175,7 @@ def test_the_name_of_a_streaming_parameter_is_not_on_the_wire() -> None:
     assert spec_of(Old).methods["m"].fingerprint == spec_of(New).methods["m"].fingerprint
 
 
-def test_a_tag_and_the_refusal_of_unknown_fields_are_on_the_wire() -> None:
+def test_a_tag_and_the_rejection_of_unknown_fields_are_on_the_wire() -> None:
     def fingerprint(**options: Any) -> str:
         declared = msgspec.defstruct("Point", [("x", int)], **options)
 
@@ -213,7 +213,7 @@ class Holder:
     again: "Holder | None" = None
 
 
-def test_two_uses_of_one_class_differ_from_two_classes_only_by_what_they_hold() -> None:
+def test_reusing_one_class_and_using_two_different_classes_give_different_fingerprints() -> None:
     @service("S")
     class Twice:
         async def m(self, a: Holder, b: Holder) -> None: ...

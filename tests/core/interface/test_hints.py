@@ -156,7 +156,7 @@ def test_locals_of_the_service_do_not_reach_into_classes_of_a_module() -> None:
     assert page["fields"][0]["type"] == {"kind": "array", "items": {"kind": "str"}}
 
 
-def test_a_generic_dataclass_is_described_for_what_it_stands_for() -> None:
+def test_a_generic_dataclass_is_described_with_its_type_arguments() -> None:
     fields = fields_of(Page[Item])
     assert fields["items"] == {"kind": "array", "items": {"kind": "ref", "name": f"{__name__}.Item"}}
     page = {"kind": "ref", "name": f"{__name__}.Page[Item]"}
@@ -202,7 +202,7 @@ if sys.version_info >= (3, 12):  # the syntax exists from there on
 
 
 @pytest.mark.parametrize(("source", "kind"), ALIASES.values(), ids=ALIASES.keys())
-def test_an_alias_is_what_it_stands_for(declare: Declare, source: str, kind: str) -> None:
+def test_an_alias_resolves_to_its_underlying_type(declare: Declare, source: str, kind: str) -> None:
     module = declare(f"{source}\n@service\nclass Shop:\n    async def get(self, id: Alias) -> Alias: ...")
     schema = service_schema(spec_of(module.Shop))["methods"]["get"]
     assert schema["parameters"][0]["type"] == schema["result"] == {"kind": kind}

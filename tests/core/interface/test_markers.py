@@ -117,12 +117,12 @@ def test_a_marker_of_a_class_holds_for_methods_without_one_of_that_kind():
     assert (markers(Shop), markers(Shop, "cancel")) == ((Tcc("all"),), (Tcc("one"),))
 
 
-def test_a_marker_above_the_service_decorator_is_refused_as_it_comes_too_late():
+def test_a_marker_above_the_service_decorator_is_rejected_as_it_comes_too_late():
     with pytest.raises(rpcfw.InterfaceError, match=r"must be placed below @rpcfw.service on .*Orders"):
         audited(Orders)
 
 
-def test_a_marker_above_what_takes_none_is_refused():
+def test_a_marker_on_an_unsupported_object_is_rejected():
     with pytest.raises(rpcfw.InterfaceError, match="apply it to a method or a class"):
         audited(7)  # type: ignore[type-var]
 
@@ -170,7 +170,7 @@ class OrdersSkeleton(rpcfw.Skeleton):
     async def count(self) -> int: ...
 
 
-def test_a_generated_skeleton_has_the_markers_of_its_interface_and_of_who_implements_it():
+def test_a_generated_skeleton_has_the_markers_of_its_interface_and_implementation():
     class Store(OrdersSkeleton):
         async def place(self, sku: str) -> int:
             return 1
@@ -186,7 +186,7 @@ def test_a_generated_skeleton_has_the_markers_of_its_interface_and_of_who_implem
     ]
 
 
-async def test_reflection_shows_a_marker_only_where_it_says_so():
+async def test_reflection_shows_only_markers_that_opt_in():
     async with rpcfw.serve(Shop()) as server, rpcfw.connect(server.endpoint) as client:
         schema = await generic.schema_from(client, "shop.Orders")
     assert schema["methods"]["place"]["markers"] == [
@@ -195,7 +195,7 @@ async def test_reflection_shows_a_marker_only_where_it_says_so():
     assert schema["methods"]["count"]["markers"][0]["values"]["confirm"] == "counted"
 
 
-def test_a_marker_is_no_part_of_the_fingerprint():
+def test_a_marker_is_not_part_of_the_fingerprint():
     @rpcfw.service("shop.Orders")
     class Unmarked(Protocol):
         async def place(self, sku: str) -> int: ...
@@ -396,7 +396,7 @@ class Delegating(Counting):
 
 
 @pytest.mark.parametrize("cls", [Wrapped, Partial, Bound, Overriding, Delegating])
-def test_a_server_refuses_an_assigned_method_that_would_lose_a_rule(cls):
+def test_a_server_rejects_an_assigned_method_that_would_lose_a_rule(cls):
     with pytest.raises(
         rpcfw.InterfaceError, match=r"count wraps a function decorated with @requires\('admin'\)"
     ):

@@ -884,7 +884,9 @@ MISTAKES = {
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("source", "message"), MISTAKES.values(), ids=MISTAKES.keys())
-def test_a_mistake_is_told_with_its_place_and_its_fix(declare: Declare, source: str, message: str) -> None:
+def test_an_invalid_declaration_is_reported_with_its_location_and_fix(
+    declare: Declare, source: str, message: str
+) -> None:
     with pytest.raises(InterfaceError) as caught:
         declare(source)
     assert str(caught.value) == message
@@ -915,7 +917,7 @@ def test_a_field_is_named_by_its_path_from_the_message_down(declare: Declare) ->
         declare(source)
 
 
-def test_what_is_not_decorated_is_named_with_the_fix() -> None:
+def test_an_undecorated_class_is_reported_with_the_fix() -> None:
     for thing in (threading.Thread, object.__new__(threading.Thread)):
         with pytest.raises(
             InterfaceError,
@@ -944,7 +946,7 @@ def test_a_composed_type_is_named_as_it_is_written(declare: Declare) -> None:
         declare(source)
 
 
-def test_a_class_that_was_refused_is_not_a_service() -> None:
+def test_a_class_that_was_rejected_is_not_a_service() -> None:
     class Shop:
         async def get(self, thread: threading.Thread) -> None: ...
 
@@ -955,7 +957,7 @@ def test_a_class_that_was_refused_is_not_a_service() -> None:
 
 
 @pytest.mark.parametrize("name", ["service", "with_options"])
-def test_a_method_may_not_have_the_name_of_what_every_stub_has(declare: Declare, name: str) -> None:
+def test_a_method_may_not_use_a_reserved_stub_name(declare: Declare, name: str) -> None:
     with pytest.raises(
         InterfaceError, match=rf"the name '{name}' is reserved by client stubs; rename the method"
     ):

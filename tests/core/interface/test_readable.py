@@ -41,7 +41,7 @@ VALUES: dict[Any, list[Any]] = {
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize(("writer", "reader"), [*itertools.permutations(VALUES, 2)], ids=str)
-def test_a_verdict_about_two_types_is_what_the_codec_reads(writer: Any, reader: Any) -> None:
+def test_type_compatibility_matches_the_codec(writer: Any, reader: Any) -> None:
     are_read = []
     for value in VALUES[writer]:
         try:

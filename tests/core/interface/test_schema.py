@@ -197,7 +197,7 @@ def test_a_struct_that_omits_defaults_may_leave_fields_out() -> None:
     assert absent == ["note"]
 
 
-def test_a_struct_like_an_array_and_a_named_tuple_lie_as_arrays() -> None:
+def test_array_like_structs_and_named_tuples_are_described_as_arrays() -> None:
     class Row(msgspec.Struct, array_like=True):
         id: int
 
@@ -259,7 +259,7 @@ def test_types_of_pydantic_also_have_a_schema_outside_of_models() -> None:
     assert schema_of(pydantic.AwareDatetime)["type"] == {"kind": "datetime", "constraints": {"tz": True}}
 
 
-def test_a_typed_dict_tells_what_may_be_missing() -> None:
+def test_a_typed_dict_marks_its_optional_keys() -> None:
     class Options(TypedDict, total=False):
         color: typing.Required[Color]
         limit: int
@@ -278,7 +278,7 @@ def test_a_final_field_is_its_type() -> None:
     assert definition_of(Order)["fields"][0]["type"] == INT
 
 
-def test_generic_messages_are_named_for_what_they_stand_for() -> None:
+def test_generic_messages_are_named_after_their_type_arguments() -> None:
     class Page(pydantic.BaseModel, Generic[T]):
         items: list[T]
 
@@ -321,7 +321,7 @@ def test_two_classes_of_one_name_are_two_definitions() -> None:
     assert list(schema_of(both)["definitions"])[1:] == [f"{HERE}.Order", f"{HERE}.Order#2"]
 
 
-def test_a_field_default_that_does_not_fit_is_refused() -> None:
+def test_a_field_default_that_does_not_fit_is_rejected() -> None:
     class Order(msgspec.Struct):
         id: int = None  # type: ignore[assignment]  # the mistake
 
@@ -348,7 +348,7 @@ class Point(NamedTuple):
     ],
     ids=str,
 )
-def test_a_default_of_another_family_is_refused(declared: Any, default: Any) -> None:
+def test_a_default_of_another_family_is_rejected(declared: Any, default: Any) -> None:
     cls: Any = dataclasses.make_dataclass(
         "Order", [("id", declared, dataclasses.field(default_factory=type(default)))]
     )
@@ -405,7 +405,7 @@ def test_a_default_that_fits_is_accepted(declared: Any, default: Any) -> None:
     ],
     ids=str,
 )
-def test_a_default_is_told_as_plain_data(value: Any, plain: Any) -> None:
+def test_a_default_is_described_as_plain_data(value: Any, plain: Any) -> None:
     spec = MethodSpec("S", "m", CallKind.UNARY, (Parameter("p", Any, value),), int)
     schema = service_schema(ServiceSpec("S", "1.0", {"m": spec}, object))
     assert schema["methods"]["m"]["parameters"][0]["default"] == plain

@@ -153,7 +153,7 @@ def test_the_order_in_which_a_union_is_written_is_not_seen(members: list[Any], c
     assert schema_of(written)["type"] == schema_of(sorted_)["type"]
 
 
-def test_tagged_structs_name_the_field_that_tells_them_apart() -> None:
+def test_tagged_structs_name_their_discriminator_field() -> None:
     schema = schema_of(Dog | Cat | None)
     assert schema["type"]["discriminator"] == "type"
     assert [member.get("name", "").rpartition(".")[2] for member in schema["type"]["members"]] == [
@@ -189,7 +189,7 @@ class Payment(pydantic.BaseModel):
     by: Annotated[Cash | Card, pydantic.Field(discriminator="kind")]
 
 
-def test_models_are_told_apart_by_a_literal_field_of_each() -> None:
+def test_models_are_distinguished_by_a_literal_field_of_each() -> None:
     schema = schema_of(Payment)
     by: Schema = schema["definitions"][f"{__name__}.Payment"]["fields"][0]["type"]
     assert by["discriminator"] == "kind"
@@ -198,14 +198,14 @@ def test_models_are_told_apart_by_a_literal_field_of_each() -> None:
 
 
 @pytest.mark.parametrize("declared", [Card | Plain, Card | Cat], ids=str)
-def test_a_model_and_another_kind_of_class_cannot_be_told_apart(declared: Any) -> None:
+def test_a_model_and_another_kind_of_class_cannot_be_distinguished(declared: Any) -> None:
     with pytest.raises(
         InterfaceError, match=r"are ambiguous because they are all encoded as maps; use tagged"
     ):
         schema_of(declared)
 
 
-def test_what_cannot_be_told_apart_is_named_by_its_path() -> None:
+def test_an_ambiguous_union_is_reported_with_its_path() -> None:
     class Order(msgspec.Struct):
         prices: list[str | bytes]
 

@@ -41,11 +41,11 @@ def build(core: Path, *, headers: bool = True) -> list[str]:
     return [path.read_text().strip() if path.exists() else "none" for path in built]
 
 
-def test_what_is_older_than_its_source_is_compiled_anew(core: Path) -> None:
+def test_outdated_build_outputs_are_recompiled(core: Path) -> None:
     assert build(core) == ["old", "new"]
 
 
-def test_a_new_header_has_all_compiled_anew(core: Path) -> None:
+def test_a_changed_header_recompiles_everything(core: Path) -> None:
     (core / "parts.h").touch()
     assert build(core) == ["new", "new"]
 

@@ -15,18 +15,18 @@ from rpcfw._core.call import Call
 from rpcfw._core.speedups import choice
 
 
-def test_the_environment_asks_for_the_plain_core(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_environment_can_select_the_pure_python_core(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCFW_CORE", "plain")
     assert choice._compiled() is None
 
 
-def test_another_word_is_refused_with_what_to_write(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_invalid_core_setting_is_rejected_with_the_valid_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RPCFW_CORE", "quick")
     with pytest.raises(ImportError, match="RPCFW_CORE must be 'plain' or 'compiled', got 'quick'"):
         choice._compiled()
 
 
-def test_a_core_that_was_not_built_is_missed_by_who_asks_for_it_alone(
+def test_a_missing_compiled_core_is_an_error_only_if_requested(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "rpcfw._core.speedups.compiled", None)  # importing it fails
@@ -37,7 +37,7 @@ def test_a_core_that_was_not_built_is_missed_by_who_asks_for_it_alone(
         choice._compiled()
 
 
-def test_the_plain_core_runs_where_asyncio_lacks_what_the_compiled_one_needs(
+def test_the_pure_python_core_is_used_if_asyncio_lacks_required_apis(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def load(name: str) -> Any:
@@ -85,7 +85,7 @@ asyncio.run(main())
 """
 
 
-def test_who_imports_the_compiled_core_beside_the_plain_one_changes_nothing() -> None:
+def test_importing_the_compiled_core_does_not_affect_the_pure_python_core() -> None:
     command, setting = [sys.executable, "-c", IMPORTED_LATER], {**os.environ, "RPCFW_CORE": "plain"}
     assert (
         subprocess.run(command, check=False, env=setting, capture_output=True, text=True).stdout == "hello\n"

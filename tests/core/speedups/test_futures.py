@@ -66,7 +66,7 @@ async def test_a_task_is_cancelled_with_its_message_and_the_future_with_it(creat
         future.set_result(1)
 
 
-async def test_each_task_that_was_waiting_goes_on_in_its_own_context_and_in_order(
+async def test_each_task_that_was_waiting_continues_in_its_own_context_and_in_order(
     create: Callable[[], Any],
 ) -> None:
     if choice.futures is None:
@@ -130,7 +130,7 @@ def test_an_interrupt_in_one_task_leaves_the_others_to_be_woken() -> None:
     loop.close()
 
 
-def test_a_cancellation_that_the_loop_refuses_leaves_the_others_to_be_woken() -> None:
+def test_a_cancellation_that_the_loop_rejects_leaves_the_others_to_be_woken() -> None:
     """In debug mode a loop refuses what comes from another thread."""
     if choice.futures is None:
         return

@@ -11,7 +11,7 @@ class Greeter:
         return "hello"
 
 
-async def test_each_call_says_when_a_connection_was_used_last() -> None:
+async def test_each_call_updates_the_last_use_of_its_connection() -> None:
     async with rpcfw.serve(Greeter()) as server, rpcfw.connect(server.endpoint) as client:
         greeter = client.stub(Greeter)
         await greeter.hello()

@@ -10,7 +10,7 @@ from rpcfw._protocols.native.resources import Resources
 from rpcfw._protocols.native.session import Session
 
 
-async def test_a_session_without_a_link_refuses_what_is_read() -> None:
+async def test_a_session_without_a_link_rejects_incoming_data() -> None:
     """As where a link fails when it is introduced, and delivers all the same."""
     session = Session(
         Resources(Budget(1 << 20)),

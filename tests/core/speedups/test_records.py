@@ -87,7 +87,7 @@ def _is_compiled() -> None:
         assert decoders(Order)[0].__class__ is Left  # all is left to msgspec
 
 
-def test_what_fits_exactly_is_decoded_in_the_core() -> None:
+def test_exactly_matching_messages_are_decoded_in_the_core() -> None:
     decode, left = decoders(Order)
     assert decode(msgspec.msgpack.encode(ORDER)) == ORDER
     assert left.calls == (choice.records is None)
@@ -104,7 +104,7 @@ def test_what_fits_exactly_is_decoded_in_the_core() -> None:
         ({"sku": "tea", "count": 2, "price": 3.0, "note": None, "unknown": 1}, Line("tea", 2, 3.0)),
     ],
 )
-def test_what_is_to_be_converted_is_left_to_msgspec(line: dict[str, Any], expected: Line) -> None:
+def test_messages_that_need_conversion_are_left_to_msgspec(line: dict[str, Any], expected: Line) -> None:
     decode, left = decoders(Line)
     assert decode(msgspec.msgpack.encode(line)) == expected
     assert left.calls == 1

@@ -96,7 +96,7 @@ async def test_a_handlers_task_is_among_all_tasks_while_it_runs_and_no_other_is(
         assert not tasks.others
 
 
-async def test_who_cancels_all_other_tasks_ends_no_later_call() -> None:
+async def test_cancelling_all_other_tasks_does_not_affect_later_calls() -> None:
     async with rpcfw.serve(Tasks()) as server, rpcfw.connect(server.endpoint) as client:
         stub = client.stub(Tasks)
         await stub.cancel_others()
@@ -111,7 +111,7 @@ async def test_handlers_that_begin_together_wait_for_one_future() -> None:
         assert await asyncio.gather(*(stub.shared() for _ in range(5))) == [7] * 5
 
 
-async def test_a_handler_that_is_cancelled_before_it_waits_hears_why() -> None:
+async def test_a_handler_cancelled_before_its_first_await_receives_the_reason() -> None:
     async with rpcfw.serve(Tasks()) as server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(Tasks).cancelled() == "enough"
 
@@ -149,7 +149,7 @@ async def test_a_handler_that_runs_the_loop_does_not_hold_up_its_connection(
         assert await asyncio.gather(stub.wait(), stub.open()) == [True, None]
 
 
-async def test_a_caller_is_answered_whose_handler_somebody_closes() -> None:
+async def test_a_call_is_answered_if_its_handler_coroutine_is_closed() -> None:
     tasks = Tasks()
     async with rpcfw.serve(tasks) as server, rpcfw.connect(server.endpoint) as client:
         call = asyncio.create_task(client.stub(Tasks).wait())

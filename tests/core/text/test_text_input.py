@@ -13,7 +13,7 @@ TEXT = '{"sku": "Bücher"}\n{"sku": "茶"}\n'
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
-def test_a_text_is_the_same_in_each_encoding_that_says_so_and_with_all_line_ends(
+def test_text_decodes_the_same_for_every_byte_order_mark_and_line_ending(
     encoding: str, line_end: str
 ) -> None:
     data = TEXT.replace("\n", line_end).encode(encoding)
@@ -31,7 +31,7 @@ def test_files_joined_to_one_may_have_a_mark_each() -> None:
     assert [json_of(line) for line in lines_of(io.BytesIO(data).read) if line] == [1, 1]
 
 
-def test_a_legacy_code_page_is_refused_with_its_line() -> None:
+def test_a_legacy_code_page_is_rejected_with_its_line() -> None:
     data = TEXT.replace("茶", "tea").encode("cp1252")
     with pytest.raises(TextError) as caught:
         text_of(b"\n" + data)
@@ -40,7 +40,7 @@ def test_a_legacy_code_page_is_refused_with_its_line() -> None:
         list(lines_of(io.BytesIO(b"\n" + data).read))
 
 
-def test_a_text_cut_off_within_a_character_is_refused() -> None:
+def test_a_text_cut_off_within_a_character_is_rejected() -> None:
     with pytest.raises(TextError, match="failed to decode the file as UTF-16; save it as UTF-8"):
         text_of("ab".encode("utf-16")[:-1])
 
@@ -60,6 +60,6 @@ def test_a_text_cut_off_within_a_character_is_refused() -> None:
         ("[" * 100_000, "values are nested too deeply"),
     ],
 )
-def test_what_is_not_json_is_told_with_the_cause(text: str, problem: str) -> None:
+def test_invalid_json_is_reported_with_the_cause(text: str, problem: str) -> None:
     with pytest.raises(TextError, match=problem):
         json_of(text)

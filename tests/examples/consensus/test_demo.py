@@ -10,7 +10,7 @@ from rpcfw.testing import SimStorage, simulate
 from tests.examples.consensus.store_cluster import SERVERS, connect, leader_of
 
 
-def test_a_cut_relay_holds_back_what_is_sent_until_it_is_healed():
+def test_a_cut_relay_delays_data_until_it_is_healed():
     async def scenario(simulation):
         async def echo(reader, writer):
             while data := await reader.read(100):

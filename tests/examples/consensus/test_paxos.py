@@ -14,7 +14,7 @@ SCENARIOS = Path(__file__).parent / "paxos"
 
 
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.txt")), ids=lambda file: file.stem)
-def test_roles_do_what_the_scenario_says(file):
+def test_roles_behave_as_the_scenario_specifies(file):
     """After a change, `write_scenarios` below has the new output; look at the difference."""
     text = file.read_text(encoding="utf-8")
     assert play(text, Script()) == text
@@ -75,7 +75,7 @@ def test_one_phase_1_serves_all_slots_and_gaps_get_no_ops():
     assert second.append("water").slot == 4
 
 
-def test_a_learner_that_was_away_catches_up_and_notices_another_value():
+def test_a_learner_catches_up_after_an_outage_and_detects_a_conflicting_value():
     learner, behind = Learner(3, [Chosen(slot, f"{slot}") for slot in (1, 2, 3, 5)]), Learner(3)
     assert learner.since(2) == [Chosen(2, "2"), Chosen(3, "3")]
     assert learner.since(1, most_characters=60) == [Chosen(1, "1")]

@@ -49,7 +49,7 @@ async def known_to(name: str, count: int) -> list[str | None]:
         return [chosen.value for chosen in await learner.chosen()]
 
 
-def test_any_server_has_values_chosen_and_one_that_was_away_catches_up():
+def test_any_server_accepts_proposals_and_catches_up_after_an_outage():
     async def scenario(simulation: Simulation) -> None:
         hosts = start(simulation)
         assert await propose("n3", "tea") == 1
@@ -224,7 +224,7 @@ async def test_a_journal_cut_anywhere_keeps_every_whole_record(tmp_path):
         assert disk.open("paxos.journal").size == max(data.rfind(b"\n", 0, size) + 1, data.index(b"\n") + 1)
 
 
-async def test_a_journal_that_lost_synced_vows_is_refused():
+async def test_a_journal_that_lost_synced_promises_is_rejected():
     disk = Disk(random.Random(1))
     journal = Journal(disk)
     await journal.save([Ballot(1, "n1")])
@@ -236,7 +236,7 @@ async def test_a_journal_that_lost_synced_vows_is_refused():
         Journal(disk)
 
 
-def test_a_journal_of_a_newer_version_is_refused(monkeypatch):
+def test_a_journal_of_a_newer_version_is_rejected(monkeypatch):
     disk = Disk(random.Random(1))
     with monkeypatch.context() as newer:
         newer.setattr(journal_module, "FORMAT", 2)
@@ -253,7 +253,7 @@ def test_a_journal_belongs_to_one_process(tmp_path):
     Journal(DiskFolder(tmp_path)).close()
 
 
-async def test_nobody_is_answered_after_the_disk_has_failed():
+async def test_no_request_is_answered_after_a_disk_failure():
     disk = Disk(random.Random(1))
     admitted = asyncio.Event()
     admitted.set()
@@ -267,7 +267,7 @@ async def test_nobody_is_answered_after_the_disk_has_failed():
         await acceptor.prepare(Prepare(Ballot(2, "n2")))
 
 
-def test_a_server_says_what_is_wrong_with_its_arguments(monkeypatch, tmp_path):
+def test_a_server_reports_invalid_arguments(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "argv", ["server", "n1", str(tmp_path / "n1"), "n1=127.0.0.1:7000"])
     with pytest.raises(
         SystemExit, match=r"n1: invalid endpoint '127.0.0.1:7000': the URL must start with one of tcp://"

@@ -21,7 +21,7 @@ def page(tmp_path_factory):
     return out.read_text(encoding="utf-8")
 
 
-def test_the_election_ends_with_a_leader_that_its_followers_heed(page):
+def test_the_election_ends_with_a_leader_that_its_followers_accept(page):
     steps = stories_in(page)[0]["steps"]
     assert [node["role"] for node in steps[-1]["nodes"].values()] == ["leader", "follower", "follower"]
     assert {node["leader"] for node in steps[-1]["nodes"].values()} == {"n1"}
@@ -62,7 +62,7 @@ def test_text_of_a_scenario_stays_text(tmp_path):
     assert "<i>" not in page
 
 
-def test_a_wrong_command_is_told_with_its_line(tmp_path, capsys):
+def test_a_wrong_command_is_reported_with_its_line(tmp_path, capsys):
     file = tmp_path / "mine.txt"
     file.write_text("cluster n1\n\nelect n1\n")
     assert main([str(tmp_path / "out.html"), str(file)]) == 1
@@ -71,7 +71,7 @@ def test_a_wrong_command_is_told_with_its_line(tmp_path, capsys):
     )
 
 
-def test_what_is_done_quietly_is_one_step():
+def test_quiet_commands_form_one_step():
     steps = record("cluster n1 n2 n3\nquiet campaign n1\nquiet settle\ncrash n1\nlog\n", "mine")["steps"]
     assert [step["text"] for step in steps] == [
         "The nodes start.",

@@ -25,7 +25,7 @@ from rpcfw.testing import (
 from tests.examples.consensus.store_cluster import NAMES, SERVERS, connect, leader_of
 
 
-def test_a_crash_of_the_leader_amid_writes_costs_no_write_and_doubles_none():
+def test_a_crash_of_the_leader_during_writes_costs_no_write_and_doubles_none():
     async def scenario(simulation: Simulation) -> None:
         async with connect(simulation) as store:
             leader = await leader_of(store)
@@ -45,7 +45,7 @@ def test_a_crash_of_the_leader_amid_writes_costs_no_write_and_doubles_none():
 @pytest.mark.parametrize(
     "trouble", ["pause", *(pytest.param(name, marks=pytest.mark.slow) for name in ("crash", "partition"))]
 )
-def test_writes_go_on_soon_when_the_leader_says_nothing(trouble):
+def test_writes_resume_soon_after_the_leader_becomes_silent(trouble):
     async def scenario(simulation: Simulation) -> None:
         async with connect(simulation) as store:
             await store.put("first", b"")
@@ -62,7 +62,7 @@ def test_writes_go_on_soon_when_the_leader_says_nothing(trouble):
     simulate(scenario)
 
 
-def test_writes_that_a_busy_leader_has_no_room_for_come_again(monkeypatch):
+def test_writes_rejected_by_a_busy_leader_are_retried(monkeypatch):
     options = MemberOptions(max_pending=4)
     monkeypatch.setattr(server_module, "Member", functools.partial(Member, options=options))
 
@@ -74,7 +74,7 @@ def test_writes_that_a_busy_leader_has_no_room_for_come_again(monkeypatch):
     simulate(scenario)
 
 
-def test_without_a_majority_only_those_read_who_bear_old_values():
+def test_only_stale_reads_succeed_without_a_majority():
     async def scenario(simulation: Simulation) -> None:
         async with connect(simulation, timeout_s=2.0) as store:
             await store.put("a", b"1")
@@ -103,7 +103,7 @@ def test_a_restarted_member_without_a_leader_rejects_stale_reads():
     simulate(scenario)
 
 
-def test_a_leader_that_ends_in_order_hands_over_without_an_election_timeout():
+def test_a_graceful_leader_shutdown_hands_over_without_an_election_timeout():
     async def scenario(simulation: Simulation) -> None:
         ending = {name: asyncio.Event() for name in NAMES}
 
@@ -135,7 +135,7 @@ def test_a_leader_that_ends_in_order_hands_over_without_an_election_timeout():
     "leave",
     [pytest.param(Host.crash, id="crash"), pytest.param(Host.pause, id="pause", marks=pytest.mark.slow)],
 )
-def test_a_watch_goes_on_at_the_next_leader_without_gap_or_repetition(leave):
+def test_a_watch_continues_at_the_next_leader_without_gap_or_repetition(leave):
     async def scenario(simulation: Simulation) -> None:
         async with connect(simulation) as store, store.watch(prefix="n/") as changes:
             leader = await leader_of(store)
@@ -153,7 +153,7 @@ def test_a_watch_goes_on_at_the_next_leader_without_gap_or_repetition(leave):
     simulate(scenario)
 
 
-def test_a_watch_outlives_all_servers_and_goes_on_where_another_was(monkeypatch):
+def test_a_watch_survives_a_restart_of_all_servers_and_can_resume_from_a_revision(monkeypatch):
     async def scenario(simulation: Simulation) -> None:
         async with connect(simulation) as store, store.watch("a") as changes:
             first = await store.put("a", b"1")
@@ -172,7 +172,7 @@ def test_a_watch_outlives_all_servers_and_goes_on_where_another_was(monkeypatch)
     simulate(scenario)
 
 
-def test_a_watch_that_is_too_late_or_too_slow_is_told(monkeypatch):
+def test_a_watch_that_is_too_late_or_too_slow_fails(monkeypatch):
     monkeypatch.setattr(changes_module, "MAX_CHANGES", 10)
 
     async def scenario(simulation: Simulation) -> None:
@@ -196,7 +196,7 @@ def test_a_watch_that_is_too_late_or_too_slow_is_told(monkeypatch):
 # ----------------------------------------------------------------------------------------------------------- locks
 
 
-def test_a_holder_that_hangs_loses_its_lock_and_its_token_is_refused():
+def test_a_holder_that_hangs_loses_its_lock_and_its_token_is_rejected():
     async def scenario(simulation: Simulation) -> None:
         told: list[str] = []
 
@@ -227,7 +227,7 @@ def test_a_holder_that_hangs_loses_its_lock_and_its_token_is_refused():
     simulate(scenario)
 
 
-def test_leases_outlive_a_change_of_leader_and_end_when_nobody_keeps_them():
+def test_leases_survive_a_leader_change_and_expire_without_renewal():
     async def scenario(simulation: Simulation) -> None:
         async def work() -> None:
             async with connect(simulation) as store, store.lease(ttl_s=2.0) as lease:
@@ -251,7 +251,7 @@ def test_leases_outlive_a_change_of_leader_and_end_when_nobody_keeps_them():
     simulate(scenario)
 
 
-def test_those_who_wait_for_a_lock_get_it_in_turn_also_when_one_gives_up():
+def test_lock_waiters_are_served_in_order_even_if_one_cancels():
     async def scenario(simulation: Simulation) -> None:
         order: list[int] = []
 
@@ -276,7 +276,7 @@ def test_those_who_wait_for_a_lock_get_it_in_turn_also_when_one_gives_up():
     simulate(scenario)
 
 
-def test_a_client_whose_session_was_forgotten_says_so_once_and_a_quiet_one_begins_another(monkeypatch):
+def test_an_expired_session_is_reported_once_and_an_idle_client_starts_a_new_one(monkeypatch):
     monkeypatch.setattr(server_module, "Sessions", functools.partial(Sessions, max_bytes=1000))
     monkeypatch.setattr(sessions_module, "IDLE_S", 1.0)
 

@@ -28,7 +28,7 @@ async def address(tmp_path: Path) -> AsyncIterator[str]:
         yield address
 
 
-async def test_the_commands_do_what_they_say(address, capfd, monkeypatch):
+async def test_each_command_has_its_documented_effect(address, capfd, monkeypatch):
     monkeypatch.setenv("STORE_SERVERS", address)
 
     async def say(*words: str) -> tuple[int, str]:
@@ -64,7 +64,7 @@ async def test_the_commands_do_what_they_say(address, capfd, monkeypatch):
         ),
     ],
 )
-def test_a_command_says_in_a_line_what_is_wrong(words, message, capsys, monkeypatch):
+def test_a_command_reports_an_error_in_one_line(words, message, capsys, monkeypatch):
     monkeypatch.delenv("STORE_SERVERS", raising=False)
     with contextlib.suppress(SystemExit):
         assert main(words) == 1
@@ -86,7 +86,7 @@ def test_a_command_says_in_a_line_what_is_wrong(words, message, capsys, monkeypa
         ("n1 log n1=tcp://h:1 n2=tcp://h:1", "'n2=tcp://h:1' is listed twice"),
     ],
 )
-def test_a_server_says_in_a_line_what_is_wrong_with_its_arguments(words, message, capsys):
+def test_a_server_reports_invalid_arguments_in_one_line(words, message, capsys):
     with pytest.raises(SystemExit, match="2"):
         parse(words.split())
     told = capsys.readouterr().err
@@ -94,7 +94,7 @@ def test_a_server_says_in_a_line_what_is_wrong_with_its_arguments(words, message
     assert told.count("\n") == 1
 
 
-async def test_servers_with_a_secret_let_in_each_other_and_those_who_have_it(tmp_path):
+async def test_servers_with_a_secret_accept_peers_and_clients_that_have_it(tmp_path):
     addresses = [free_url() for _ in range(2)]
     async with contextlib.AsyncExitStack() as stack:
         for number, address in enumerate(addresses):
@@ -124,7 +124,7 @@ async def test_a_server_joins_a_running_store_and_another_one_leaves(address, tm
             assert await store.get("a") == b"1"
 
 
-async def test_a_server_that_finds_no_store_to_join_says_so(tmp_path, monkeypatch):
+async def test_a_server_that_finds_no_store_to_join_is_reported(tmp_path, monkeypatch):
     monkeypatch.setattr("examples.consensus.store.server.ASK_S", 0.1)
     own, other = (free_url() for _ in range(2))
     with pytest.raises(ConnectionError, match="none of the other servers is reachable"):
@@ -132,7 +132,7 @@ async def test_a_server_that_finds_no_store_to_join_says_so(tmp_path, monkeypatc
 
 
 @pytest.mark.slow
-async def test_what_was_written_is_there_after_all_processes_were_killed(tmp_path):
+async def test_writes_survive_killing_all_processes(tmp_path):
     names = ("n1", "n2", "n3")
     addresses = {name: free_url() for name in names}
     servers = [f"{name}={address}" for name, address in addresses.items()]

@@ -80,7 +80,7 @@ async def three_clients(simulation: Simulation) -> History:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_histories_are_linearizable_whatever_befalls_servers_and_network(seed, monkeypatch):
+def test_histories_are_linearizable_under_server_and_network_faults(seed, monkeypatch):
     if seed % 2 == 0:  # with a snapshot after every few writes
         options = MemberOptions(compact_after_bytes=600, keep_entries=2)
         monkeypatch.setattr(server, "Member", functools.partial(Member, options=options))
@@ -123,7 +123,7 @@ async def lock_users(simulation: Simulation) -> int:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_lock_has_one_holder_whatever_befalls_servers_and_network(seed):
+def test_a_lock_has_one_holder_under_server_and_network_faults(seed):
     assert simulate(lock_users, seed=seed) > 1
 
 

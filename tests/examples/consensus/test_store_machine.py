@@ -74,13 +74,13 @@ def anything(key: str) -> bool:
         ([Grant(1.0), Put("a", b"1", 0, 1)], [1, Refusal.NOT_HELD], {}),  # a lease without a lock is no token
     ],
 )
-def test_commands_do_what_they_say(commands, results, left):
+def test_each_command_has_its_documented_effect(commands, results, left):
     store = StoreMachine()
     assert run(store, *commands) == results
     assert contents(store) == left
 
 
-def test_a_lock_passes_along_its_line_though_some_give_up():
+def test_a_lock_passes_to_the_next_waiter_even_if_some_cancel():
     store = StoreMachine()
     run(store, *[Grant(1.0, "l")] * 4, End(3), End(1))
     assert store.holder("l") == 2
@@ -146,7 +146,7 @@ def random_command(rng: random.Random, store: StoreMachine) -> AnyCommand:
     )
 
 
-def test_a_member_from_a_snapshot_goes_on_like_the_others(monkeypatch):
+def test_a_member_from_a_snapshot_continues_like_the_others(monkeypatch):
     """A snapshot at any moment, and all that follows from it: results, keys, leases, lines for locks, changes."""
     monkeypatch.setattr(changes, "MAX_CHANGES", 20)
     monkeypatch.setattr(machine, "_MANY", 2)
@@ -194,7 +194,7 @@ def test_a_command_of_a_newer_version_is_not_taken_for_one_that_has_failed():
         sessions.apply(Sessions.once(client, 1, msgspec.msgpack.encode(["Increment", "a"])))
 
 
-def test_a_snapshot_of_a_newer_version_is_refused(monkeypatch):
+def test_a_snapshot_of_a_newer_version_is_rejected(monkeypatch):
     with monkeypatch.context() as newer:
         newer.setattr(machine, "FORMAT", 2)
         state = StoreMachine().save()

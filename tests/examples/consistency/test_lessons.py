@@ -25,7 +25,7 @@ def no_middleware(_: Any) -> Any:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("name", command.NAMES)
-def test_a_lesson_shows_what_it_says(name: str) -> None:
+def test_a_lesson_demonstrates_its_guarantee(name: str) -> None:
     simulate(command.lesson(name).play, seed=1)  # the documentation runs seed 0
 
 
@@ -54,7 +54,7 @@ def test_a_lesson_fails_without_its_guarantee(
         simulate(lesson.play)
 
 
-def test_the_command_tells_what_did_not_hold(
+def test_the_command_reports_a_violated_guarantee(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(causal, "in_order", causal.follow)

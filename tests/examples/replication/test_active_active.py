@@ -18,7 +18,7 @@ from tests.sim.replication.active_active import scenario
 NAMES = ("a", "b", "c")
 
 
-def test_stamps_follow_the_time_of_day_and_whatever_was_seen():
+def test_timestamps_follow_the_wall_clock_and_observed_timestamps():
     clock = HybridClock("a")
     assert [clock.stamp(now) for now in (5, 5, 4, 7)] == [
         Stamp(5, 0, "a"), Stamp(5, 1, "a"), Stamp(5, 2, "a"), Stamp(7, 0, "a"),
@@ -41,7 +41,7 @@ def tell(to: Data, sender: Data, rng: random.Random) -> None:
         to.merge(change)
 
 
-def test_servers_agree_whatever_they_hear_first_and_say_which_writes_were_lost():
+def test_servers_converge_in_any_delivery_order_and_report_lost_writes():
     for seed in range(150):
         print(f"seed {seed}")
         rng = random.Random(seed)
@@ -78,7 +78,7 @@ def test_servers_agree_whatever_they_hear_first_and_say_which_writes_were_lost()
             assert write is last or write in lost or any(later.has_seen(write) for later in writes)
 
 
-def test_a_restarted_server_goes_on_counting_where_it_was():
+def test_a_restarted_server_continues_counting_where_it_was():
     data = Data("a")
     changes = [data.add("likes", 2), data.add("likes", 3)]
     restarted = Data("a")

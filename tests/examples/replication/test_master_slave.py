@@ -39,7 +39,7 @@ def drawn_logs(rng: random.Random) -> tuple[Log, Log]:
 
 
 @pytest.mark.parametrize("first", [0])
-def test_a_slave_takes_the_masters_log_and_drops_only_what_that_has_not(first):
+def test_a_slave_adopts_the_masters_log_and_drops_only_divergent_entries(first):
     for seed in range(first, first + 300):
         print(f"seed {seed}")
         master, slave = drawn_logs(random.Random(seed))
@@ -83,7 +83,7 @@ def test_the_slave_with_the_latest_log_is_promoted_once_the_lease_is_over():
     assert servers.failover.decision == Decision(2, "c")
 
 
-def test_nobody_is_promoted_while_the_only_copy_may_be_elsewhere():
+def test_no_slave_is_promoted_while_the_only_copy_may_be_elsewhere():
     servers = Servers()
     assert servers.beat(0.0, a=NEW, b=OLD, c=OLD) == "a"
     assert servers.beat(5.0, b=OLD) is None
@@ -106,7 +106,7 @@ def test_a_failover_service_that_was_restarted_waits_for_the_lease_it_may_have_g
 
 
 @pytest.mark.parametrize("alone", ["refuse", "accept"])
-def test_a_master_without_slaves_refuses_writes_or_says_that_nobody_has_them(alone):
+def test_a_master_without_slaves_rejects_writes_or_reports_them_as_unreplicated(alone):
     async def scenario(simulation: Simulation) -> None:
         servers = SimulatedServers(simulation, [Options(alone=alone, patience_s=0.5)] * 3)
         async with servers.connect() as client:
@@ -150,7 +150,7 @@ def test_a_cold_standby_has_no_data_until_it_is_promoted():
     simulate(scenario)
 
 
-def test_without_the_failover_service_nobody_takes_writes_and_slaves_can_be_read():
+def test_without_the_failover_service_writes_stop_and_slaves_stay_readable():
     async def scenario(simulation: Simulation) -> None:
         servers = SimulatedServers(simulation, [Options()] * 3)
         async with servers.connect() as client:
@@ -172,7 +172,7 @@ def test_without_the_failover_service_nobody_takes_writes_and_slaves_can_be_read
 
 
 @pytest.mark.parametrize("copies", [0, 1])
-def test_semi_synchronous_writes_survive_what_asynchronous_ones_do_not(copies):
+def test_semi_synchronous_writes_survive_faults_that_lose_asynchronous_ones(copies):
     outcome = simulate(partial(play, copies=copies, faults=["cut off"]), seed=1)
     assert (outcome.failovers, outcome.by_ex_masters, bool(outcome.lost)) == (1, 0, not copies)
 

@@ -46,6 +46,6 @@ def test_a_shard_without_a_majority_costs_its_own_keys_alone():
     simulate(scenario)
 
 
-def test_a_store_without_shards_is_refused():
+def test_a_store_without_shards_is_rejected():
     with pytest.raises(ValueError, match="at least one shard is required"):
         ShardedStore({})

@@ -224,7 +224,7 @@ async def test_a_branch_commits_while_all_connections_are_busy(server):
 
 
 @pytest.mark.usefixtures("short_lock_timeout")
-async def test_two_calls_may_change_different_rows_and_are_told_if_they_share_one(server):
+async def test_two_calls_may_change_different_rows_and_sharing_one_is_reported(server):
     async with bank(server.new_url()) as database:
         resource = Resource(database)
         await Xa().run(action("t-1"), resource, lambda tables: tables.run(PAY))

@@ -71,7 +71,7 @@ async def test_rows_are_locked_together_and_in_the_order_of_asking() -> None:
     assert not any(vars(locks).values())
 
 
-async def test_a_deadlock_is_refused_at_once_and_a_long_wait_after_its_time() -> None:
+async def test_a_deadlock_is_rejected_at_once_and_a_long_wait_after_its_time() -> None:
     locks = RowLocks()
     for gid in "123":
         await locks.acquire(gid, [gid], 5.0)
@@ -96,7 +96,7 @@ class Away:
         raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "away")
 
 
-async def test_rows_are_locked_until_the_commit_or_the_undo_whatever_becomes_of_the_coordinator() -> None:
+async def test_rows_stay_locked_until_commit_or_undo_despite_coordinator_failures() -> None:
     participants: Any = {"shop.Stock": Away()}
     async with in_memory(log.TABLES) as database:
         async with CoordinatorServer(DatabaseLog(database), participants, [At]) as coordinator:
@@ -242,7 +242,7 @@ def test_opposite_orders_of_calls_do_not_end_in_a_deadlock() -> None:
     simulate(use)
 
 
-def test_random_transactions_side_by_side_leave_what_the_committed_ones_did() -> None:
+def test_random_concurrent_transactions_leave_only_committed_changes() -> None:
     async def use(simulation: Simulation) -> None:
         rng, committed = simulation.rng, set()
 
@@ -362,7 +362,7 @@ def test_a_crash_after_the_local_commit_is_undone(is_mutant: bool, monkeypatch: 
         simulate(buy)
 
 
-async def test_rows_are_given_to_those_that_wait_in_the_order_of_their_names() -> None:
+async def test_rows_are_granted_to_waiters_in_name_order() -> None:
     locks, rows, got = RowLocks(), [f"stock.{number}" for number in range(9)], list[str]()
 
     async def wait(row: str) -> None:

@@ -55,7 +55,7 @@ class Slow:
         self.now -= 1
 
 
-async def test_a_coordinator_that_starts_finishes_what_is_in_its_log_without_a_flood() -> None:
+async def test_a_starting_coordinator_finishes_logged_transactions_at_a_bounded_rate() -> None:
     branches = Branch("a", "shop.Stock/reserve"), Branch("b", "shop.Stock/reserve")
     log = Memory(
         [tell(State(f"tcc-{number}", 5.0, branches=branches), "cancel", "aborted") for number in range(200)]
@@ -79,7 +79,7 @@ class Gone:
         raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "gone")
 
 
-async def test_what_is_abandoned_is_over_and_says_why_until_it_is_pruned(tmp_path: Path) -> None:
+async def test_an_abandoned_transaction_keeps_its_reason_until_it_is_pruned(tmp_path: Path) -> None:
     now = 1_000.0
     database = SqliteDatabase(tmp_path / "log.db", log.TABLES)
     kept = log.DatabaseLog(database, now=lambda: now)
@@ -120,7 +120,7 @@ class Flaky(Memory):
             raise OSError("the connection is lost")
 
 
-async def test_a_write_that_failed_and_took_effect_all_the_same_is_not_decided_anew() -> None:
+async def test_a_log_write_that_took_effect_despite_an_error_is_not_decided_again() -> None:
     log, slow = Flaky([]), Slow()
     async with Coordinator(log, {"shop.Stock": slow}, [Tcc]) as coordinator:
         await coordinator.begin("tcc-1", 5.0)
@@ -142,7 +142,7 @@ class Fence:
         raise EpochOver(2)
 
 
-async def test_a_coordinator_that_branches_refuse_stops_and_tells_all_who_wait() -> None:
+async def test_a_coordinator_that_branches_reject_stops_and_notifies_all_waiters() -> None:
     log = Memory([])
     async with Coordinator(log, {"shop.Stock": Fence()}, [Tcc]) as coordinator:
         await coordinator.begin("tcc-1", 5.0)
@@ -153,7 +153,7 @@ async def test_a_coordinator_that_branches_refuse_stops_and_tells_all_who_wait()
         assert coordinator.has_stopped
 
 
-async def test_a_branch_that_a_commit_could_not_reach_is_refused_before_it_is_called() -> None:
+async def test_a_branch_that_a_commit_could_not_reach_is_rejected_before_it_is_called() -> None:
     log = Memory([State("tcc-1", 5.0)])
     async with Coordinator(log, {"shop.Stock": Slow()}, [Tcc]) as coordinator:
         with pytest.raises(rpcfw.RpcError, match=r"no participant for bank\.Accounts: add it .* shop\.Stock"):

@@ -40,7 +40,7 @@ async def test_a_transaction_ends_before_the_next_although_its_caller_has_left(t
     await database.close()
 
 
-async def test_what_raises_changes_nothing_and_what_is_kept_is_synced(tmp_path: Path) -> None:
+async def test_an_exception_rolls_back_and_a_commit_is_synced(tmp_path: Path) -> None:
     database = SqliteDatabase(tmp_path / "db", [COUNTS])
 
     def fail(tables: Tables) -> None:
@@ -59,7 +59,7 @@ async def test_what_raises_changes_nothing_and_what_is_kept_is_synced(tmp_path: 
     await database.close()
 
 
-async def test_a_transaction_that_is_held_lets_nobody_else_in_until_it_ends(tmp_path: Path) -> None:
+async def test_a_held_transaction_blocks_others_until_it_ends(tmp_path: Path) -> None:
     database = SqliteDatabase(tmp_path / "db", [COUNTS])
     held = await database.hold()
     await held.run(lambda tables: tables.add("counts", name="a", count=1))
@@ -75,7 +75,7 @@ async def test_a_transaction_that_is_held_lets_nobody_else_in_until_it_ends(tmp_
     await database.close()
 
 
-async def test_a_transaction_whose_caller_left_as_it_began_holds_nobody_up(tmp_path: Path) -> None:
+async def test_a_transaction_cancelled_at_its_start_blocks_no_other(tmp_path: Path) -> None:
     database = SqliteDatabase(tmp_path / "db", [COUNTS])
     for turns in range(4):
         holding = asyncio.create_task(database.hold())

@@ -71,7 +71,7 @@ async def test_texts_of_users_stay_as_they_are(url: str) -> None:
     await database.close()
 
 
-async def test_what_raises_changes_nothing(url: str) -> None:
+async def test_an_exception_rolls_back(url: str) -> None:
     database = database_at(url, [NOTES])
 
     def fail(tables: Tables) -> None:
@@ -84,7 +84,7 @@ async def test_what_raises_changes_nothing(url: str) -> None:
     await database.close()
 
 
-async def test_transactions_have_the_effect_of_one_after_the_other(url: str) -> None:
+async def test_transactions_are_serializable(url: str) -> None:
     database = database_at(url, [NOTES])
 
     def count(tables: Tables) -> None:
@@ -110,7 +110,7 @@ async def test_a_held_transaction_is_seen_when_it_is_committed(url: str) -> None
     await database.close()
 
 
-async def test_a_database_tells_of_keys_and_of_what_changes_further_rows(url: str) -> None:
+async def test_a_database_describes_its_keys_and_cascading_changes(url: str) -> None:
     shops = """CREATE TABLE IF NOT EXISTS shops (
         Town VARCHAR(9), no INTEGER PRIMARY KEY, street VARCHAR(9), UNIQUE (Town, street)
     )"""
@@ -184,7 +184,7 @@ async def test_a_server_that_was_killed_is_used_again(server: DatabaseServer) ->
     await database.close()
 
 
-async def test_a_server_that_hangs_keeps_nobody_for_long(server: DatabaseServer) -> None:
+async def test_a_hung_server_does_not_block_callers_for_long(server: DatabaseServer) -> None:
     patient = database_at(server.new_url(), [NOTES])
     assert isinstance(patient, ServerDatabase)
     await patient.transact(note("a"))
@@ -198,7 +198,7 @@ async def test_a_server_that_hangs_keeps_nobody_for_long(server: DatabaseServer)
     await patient.close()
 
 
-async def test_a_commit_without_an_answer_is_no_failure(postgresql: DatabaseServer) -> None:
+async def test_an_unanswered_commit_is_not_reported_as_failed(postgresql: DatabaseServer) -> None:
     commits_late = """CREATE FUNCTION late() RETURNS trigger LANGUAGE plpgsql
         AS 'BEGIN PERFORM pg_sleep(60); RETURN NULL; END'"""
     trigger = """CREATE CONSTRAINT TRIGGER late AFTER INSERT ON notes DEFERRABLE INITIALLY DEFERRED
@@ -223,7 +223,7 @@ async def test_a_commit_without_an_answer_is_no_failure(postgresql: DatabaseServ
     await database.close()
 
 
-async def test_a_failure_that_the_work_has_swallowed_is_told(postgresql: DatabaseServer) -> None:
+async def test_a_failure_that_the_work_has_swallowed_is_reported(postgresql: DatabaseServer) -> None:
     database = database_at(postgresql.new_url(), [NOTES])
 
     def swallow(tables: Tables) -> None:
@@ -238,7 +238,7 @@ async def test_a_failure_that_the_work_has_swallowed_is_told(postgresql: Databas
     await database.close()
 
 
-async def test_a_url_that_is_wrong_is_told_at_once(server: DatabaseServer) -> None:
+async def test_a_url_that_is_wrong_is_reported_at_once(server: DatabaseServer) -> None:
     database = database_at(re.sub("@/[a-z_0-9]+", "@/nothing", server.new_url()))
     with pytest.raises(rpcfw.RpcError, match=r"nothing.*(does not exist|Unknown database).*create"):
         await names(database)
@@ -247,7 +247,7 @@ async def test_a_url_that_is_wrong_is_told_at_once(server: DatabaseServer) -> No
         database_at("oracle://host/shop")
 
 
-def test_only_question_marks_that_stand_for_values_are_replaced() -> None:
+def test_only_placeholder_question_marks_are_replaced() -> None:
     statement = """SELECT '?''?', "a?", `b?`, a % 2 -- ?\n /* ? */ FROM t WHERE a = ? AND b = '\\'"""
     expected = """SELECT '?''?', "a?", `b?`, a %% 2 -- ?\n /* ? */ FROM t WHERE a = %s AND b = '\\'"""
     assert with_percents(statement) == expected

@@ -43,7 +43,7 @@ class RecordedWorld(World):
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("scheme", SCHEMES, ids=lambda scheme: scheme.scheme)
-def test_besides_telling_it_what_to_do_a_branch_costs_two_calls_at_most(scheme: Any) -> None:
+def test_a_branch_needs_at_most_two_extra_calls(scheme: Any) -> None:
     record = io.BytesIO()
 
     async def buy(simulation: Simulation) -> None:
@@ -78,7 +78,7 @@ def test_commits_in_the_log_of_sqlite_are_the_syncs_of_the_disk() -> None:
     simulate(buy)
 
 
-def test_a_recorded_process_ends_where_it_is_told_to(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_recorded_process_exits_at_the_requested_point(monkeypatch: pytest.MonkeyPatch) -> None:
     signals: list[int] = []
     monkeypatch.setattr(os, "kill", lambda _, number: signals.append(number))
     record = io.BytesIO()

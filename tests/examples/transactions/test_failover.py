@@ -38,7 +38,7 @@ CANCEL = "tcc-1", "a", "tcc.Stock/reserve", "cancel"
 
 
 @pytest.mark.parametrize("is_checked", [True, False], ids=["checked", "not checked"])
-async def test_a_late_command_of_an_old_coordinator_is_refused_also_after_a_restart(
+async def test_a_late_command_of_an_old_coordinator_is_rejected_also_after_a_restart(
     is_checked: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not is_checked:
@@ -57,7 +57,7 @@ async def test_a_late_command_of_an_old_coordinator_is_refused_also_after_a_rest
     assert refusals == ([(Epoch("log", 1), 2)] if is_checked else [])
 
 
-async def test_an_epoch_is_remembered_even_if_its_first_command_is_refused(tmp_path: Path) -> None:
+async def test_an_epoch_is_remembered_even_if_its_first_command_is_rejected(tmp_path: Path) -> None:
     database = await open_database("stock", tmp_path / "stock.db")
     branches = BranchDatabase(database)
     participant = Participant(branches, tcc.Stock(branches))
@@ -77,7 +77,7 @@ class Preparing(SqliteDatabase):
         return f"{name} {commit}"
 
 
-async def test_all_that_a_database_can_do_is_refused_to_an_old_coordinator(tmp_path: Path) -> None:
+async def test_every_database_operation_rejects_an_old_coordinator(tmp_path: Path) -> None:
     database = Preparing(tmp_path / "stock.db", [fence.TABLE])
     new, old = (Fenced(database, Epoch("log", number)) for number in (2, 1))
     assert (await new.finish("a", commit=True), new.size) == ("a True", 3)
@@ -90,7 +90,7 @@ async def test_all_that_a_database_can_do_is_refused_to_an_old_coordinator(tmp_p
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_decided", [False, True], ids=["before the decision", "after the decision"])
-def test_another_coordinator_goes_on_where_one_has_died(
+def test_another_coordinator_continues_where_one_has_died(
     is_decided: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def buy(simulation: Simulation) -> None:
@@ -255,7 +255,7 @@ def test_a_coordinator_takes_the_lease_when_its_holder_is_silent() -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("is_checked", [True, False], ids=["checked", "not checked"])
-def test_no_participant_obeys_a_leader_that_stood_still_after_the_next_one(
+def test_participants_reject_a_paused_leader_after_its_successor(
     is_checked: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     check, act = fence.check, Messenger._act

@@ -130,7 +130,9 @@ def test_guard_rows_go_when_no_duplicate_can_need_them(monkeypatch: pytest.Monke
     simulate(wait)
 
 
-def test_no_guard_row_goes_while_not_all_that_is_unfinished_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guard_rows_are_kept_until_all_unfinished_transactions_are_known(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def wait(_: Simulation) -> None:
         monkeypatch.setattr(guard, "now", asyncio.get_running_loop().time)
         coordinator: Any = Unfinished(*(f"tcc-{number}" for number in range(1000)))

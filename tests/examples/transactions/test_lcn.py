@@ -50,7 +50,7 @@ def test_changes_survive_a_crash_after_the_decision_only_with_redo_records(is_ke
 
 
 @modes
-def test_what_is_open_is_committed_soon_after_the_coordinator_is_back(is_kept: bool) -> None:
+def test_open_transactions_commit_soon_after_the_coordinator_returns(is_kept: bool) -> None:
     async def play(simulation: Simulation) -> None:
         world = World(simulation)
         async with rpcfw.connect(URLS["coordinator"]) as client:

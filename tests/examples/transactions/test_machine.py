@@ -30,9 +30,7 @@ def played(*events: Event) -> tuple[State, list[str]]:
         ([Decide(True), Decide(True)], "committed", ["confirm a", "confirm b"]),
     ],
 )
-def test_the_first_decision_counts_and_is_told_once(
-    events: list[Event], outcome: str, told: list[str]
-) -> None:
+def test_the_first_decision_wins_and_is_sent_once(events: list[Event], outcome: str, told: list[str]) -> None:
     state, all_told = played(*TWO, *events)
     assert (state.outcome, all_told) == (outcome, told)
 
@@ -53,7 +51,7 @@ def test_a_decided_transaction_takes_no_more_branches() -> None:
     assert len(state.branches) == 2
 
 
-def test_a_branch_in_trouble_is_told_again_when_somebody_resumes() -> None:
+def test_resuming_resends_the_decision_to_a_stuck_branch() -> None:
     state, told = played(*TWO, Decide(True), Answer("a", "confirm", "no such column"), Answer("b", "confirm"))
     assert (state.is_over, state.branches[0].trouble, told) == (
         False,

@@ -110,7 +110,7 @@ async def test_a_message_that_arrives_again_has_no_further_effect(pair: Pair) ->
     assert pair.handled == ["hello"]
 
 
-async def test_the_broker_asks_for_half_messages_of_which_it_hears_no_more(
+async def test_the_broker_checks_unconfirmed_half_messages(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def forget(*_: object) -> None: ...
@@ -125,7 +125,7 @@ async def test_the_broker_asks_for_half_messages_of_which_it_hears_no_more(
     assert (await pair.broker.undelivered(), pair.handled) == ([], ["by halves"])
 
 
-async def test_a_transaction_that_comes_after_the_broker_has_asked_is_refused(
+async def test_a_transaction_that_comes_after_the_broker_has_asked_is_rejected(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepare = pair.broker.prepare
@@ -155,7 +155,7 @@ async def test_a_message_that_cannot_be_handled_waits_for_an_operator(
     assert await pair.broker.undelivered() == []
 
 
-def test_without_the_broker_half_messages_are_refused_and_an_outbox_waits() -> None:
+def test_without_the_broker_half_messages_are_rejected_and_an_outbox_waits() -> None:
     async def buy(simulation: Simulation) -> None:
         world = World(simulation)
         async with rpcfw.connect(URLS["orders"]) as client:

@@ -31,7 +31,7 @@ class Line:
         await self.receiver.notify(notice)
 
 
-async def test_a_receiver_that_was_away_for_the_whole_schedule_takes_what_it_missed(tmp_path: Path) -> None:
+async def test_a_receiver_that_missed_every_attempt_fetches_its_notices(tmp_path: Path) -> None:
     here, there = (
         SqliteDatabase(tmp_path / "here.db", SENDER_TABLES),
         SqliteDatabase(tmp_path / "there.db", RECEIVER_TABLES),

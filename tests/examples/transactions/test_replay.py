@@ -28,7 +28,7 @@ EVENTS = [
 ]
 
 
-def test_a_scene_begins_with_its_customer_and_says_the_same_once() -> None:
+def test_a_scene_begins_with_its_customer_and_omits_duplicates() -> None:
     found = rows(EVENTS, "sold out")
     assert [(row.kind, row.what, row.times) for row in found] == [
         ("call", "place_order", 1),
@@ -53,5 +53,5 @@ def test_the_page_needs_no_network_and_texts_stay_texts() -> None:
     assert json.loads(data[1])["stories"][0]["scenes"][0]["rows"][0]["text"] == "</script><b>tea</b>"
 
 
-def test_each_scheme_says_what_it_is() -> None:
+def test_each_scheme_has_a_description() -> None:
     assert all(len(about(scheme)) > 20 for scheme in SHOPS)

@@ -66,7 +66,7 @@ async def test_a_write_whose_answer_is_lost_is_kept_once_and_survives_a_snapshot
     assert following.number > epoch.number
 
 
-async def test_who_was_replaced_writes_nothing_and_cannot_begin_again() -> None:
+async def test_a_replaced_coordinator_cannot_write_or_restart() -> None:
     machine = LogMachine()
     old, new = new_log(machine), new_log(machine)
     await old.start()
@@ -78,7 +78,7 @@ async def test_who_was_replaced_writes_nothing_and_cannot_begin_again() -> None:
     assert await new.read("tcc-1") is None
 
 
-async def test_only_what_is_over_for_long_is_forgotten() -> None:
+async def test_only_long_finished_transactions_are_pruned() -> None:
     machine = LogMachine()
     log = new_log(machine)
     await log.start()
@@ -90,7 +90,7 @@ async def test_only_what_is_over_for_long_is_forgotten() -> None:
     assert await log.read("tcc-1") == OPEN
 
 
-async def test_of_what_was_over_long_ago_a_snapshot_has_the_outcome_and_what_needed_attention(
+async def test_a_snapshot_keeps_the_outcomes_and_problems_of_old_transactions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(replicated_log, "WHOLE", 1)

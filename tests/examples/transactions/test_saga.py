@@ -50,13 +50,13 @@ def test_steps_are_compensated_one_by_one_the_last_first() -> None:
     assert (state.is_over, told) == (True, ["compensate c", "compensate b", "compensate a"])
 
 
-def test_a_commit_is_told_to_retriable_steps_alone() -> None:
+def test_a_commit_is_sent_only_to_retriable_steps() -> None:
     state, told = played(Decide(True))
     assert (state.is_over, told) == (False, ["complete c"])
     assert played(Decide(True), Answer("c", "complete"))[0].is_over
 
 
-def test_a_compensation_in_trouble_does_not_hold_up_the_others() -> None:
+def test_a_stuck_compensation_does_not_block_the_others() -> None:
     events = [Decide(False), Answer("c", "compensate"), Answer("b", "compensate", "a mistake")]
     state, told = played(*events, Answer("a", "compensate"))
     assert (state.is_over, told) == (False, ["compensate c", "compensate b", "compensate a"])

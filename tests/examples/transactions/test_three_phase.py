@@ -34,7 +34,7 @@ def played(*events: Event) -> tuple[str, str]:
     return state.action, state.outcome
 
 
-def test_a_commit_needs_the_promise_and_the_knowledge_of_every_branch() -> None:
+def test_a_commit_needs_the_vote_and_pre_commit_of_every_branch() -> None:
     can = Decide(True), Answer("a", "can_commit"), Answer("b", "can_commit")
     assert played(*can[:2]) == ("can_commit", "open")
     for no in (Answer("b", "can_commit", "no"), Expire(), Decide(False)):
@@ -43,7 +43,7 @@ def test_a_commit_needs_the_promise_and_the_knowledge_of_every_branch() -> None:
     assert played(*can, Answer("a", "pre_commit"), Answer("b", "pre_commit")) == ("do_commit", "committed")
 
 
-def test_after_pre_commit_the_coordinator_decides_what_the_participants_have_done() -> None:
+def test_after_pre_commit_the_coordinator_adopts_the_participants_outcome() -> None:
     pre = Decide(True), Answer("a", "can_commit"), Answer("b", "can_commit"), Answer("a", "pre_commit")
     for lost in (Expire(), Answer("b", "pre_commit", ABORTED)):
         assert played(*pre, lost) == ("settle", "open")
@@ -52,7 +52,7 @@ def test_after_pre_commit_the_coordinator_decides_what_the_participants_have_don
         assert played(*pre, lost, Answer("a", "settle", ABORTED)) == ("abort", "aborted")
 
 
-def test_a_participant_has_missed_something_only_if_it_was_away_since_its_first_call() -> None:
+def test_a_participant_has_missed_messages_only_if_it_was_down_since_its_first_call() -> None:
     known = Operational()
     known.add("3pc-1", served_at=100.0)  # after a rest
     known.tick(100.3)
@@ -94,7 +94,7 @@ async def buy(world: World) -> str:
     ],
     ids=["before PreCommit", "PreCommit is written", "PreCommit is told to one"],
 )
-def test_participants_end_it_when_the_coordinator_dies(
+def test_participants_finish_the_transaction_if_the_coordinator_dies(
     action: str, told: list[str], outcome: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def play(simulation: Simulation) -> None:

@@ -67,7 +67,7 @@ def test_an_order_changes_all_three_databases_or_none(shop: Any) -> None:
 @pytest.mark.slow
 @shops
 @pytest.mark.seeds(2)
-async def test_the_money_is_all_there_after_crashes_and_late_calls(simulation: Simulation, shop: Any) -> None:
+async def test_money_is_conserved_after_crashes_and_late_calls(simulation: Simulation, shop: Any) -> None:
     told = await play(simulation, shop, orders=5)
     assert told.bought
 
@@ -116,7 +116,7 @@ def not_closing(self: Guard, action: str) -> str | None:
     ],
 )
 @pytest.mark.long
-def test_without_a_guard_or_a_sync_it_is_not(
+def test_money_is_not_conserved_without_the_guard_or_syncing(
     scheme: str, owner: Any, name: str, mutant: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owner, name, mutant)
@@ -152,7 +152,7 @@ async def failing_when_unknown(self: Transactions, gid: str, timeout_s: float) -
 
 
 @pytest.mark.parametrize("is_mutant", [False, True], ids=["unknown", "unknown taken for a failure"])
-def test_a_commit_whose_answer_is_lost_is_no_failure(
+def test_a_commit_whose_reply_is_lost_is_not_reported_as_failed(
     is_mutant: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def lose(self: CoordinatorServer, gid: str, commit: bool) -> Any:
@@ -174,7 +174,7 @@ def test_a_commit_whose_answer_is_lost_is_no_failure(
         simulate(order)
 
 
-def test_a_reservation_outside_of_a_transaction_is_refused() -> None:
+def test_a_reservation_outside_of_a_transaction_is_rejected() -> None:
     async def reserve(simulation: Simulation) -> None:
         World(simulation)
         async with rpcfw.connect(URLS["stock"]) as client:

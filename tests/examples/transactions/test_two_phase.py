@@ -139,7 +139,7 @@ def test_opposite_orders_of_calls_do_not_end_in_a_deadlock() -> None:
     simulate(buy)
 
 
-def test_those_who_wait_for_a_lock_get_it_in_turn() -> None:
+def test_lock_waiters_are_served_in_order() -> None:
     async def buy(simulation: Simulation) -> None:
         World(simulation)
         served = []

@@ -55,7 +55,7 @@ def content(tables: Tables) -> list[Any]:
     ]
 
 
-async def test_undoing_what_random_statements_did_is_identity() -> None:
+async def test_undoing_random_statements_restores_the_original_rows() -> None:
     def play(tables: Tables) -> None:
         for seed in range(150):
             print("seed", seed)
@@ -119,7 +119,7 @@ REFUSED = {
 """Statements, and what is said of them."""
 
 
-async def test_what_cannot_be_undone_is_refused_with_a_way_out() -> None:
+async def test_a_statement_that_cannot_be_undone_is_rejected_with_an_alternative() -> None:
     def play(tables: Tables) -> None:
         before = content(tables)
         for statement, why in REFUSED.items():

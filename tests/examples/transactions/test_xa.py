@@ -195,7 +195,7 @@ def unprepared() -> Iterator[Postgresql]:
 
 
 @pytest.mark.integration
-async def test_postgresql_as_it_comes_is_told_what_it_needs(unprepared: Postgresql) -> None:
+async def test_a_default_postgresql_is_reported_with_the_required_setting(unprepared: Postgresql) -> None:
     async with stocked(unprepared.new_url()) as database:
         branch = Branch(database)
         with pytest.raises(
@@ -207,7 +207,7 @@ async def test_postgresql_as_it_comes_is_told_what_it_needs(unprepared: Postgres
         assert await pieces(database) == 10
 
 
-async def test_names_that_xa_does_not_take_are_refused(tmp_path: Path) -> None:
+async def test_names_that_xa_does_not_take_are_rejected(tmp_path: Path) -> None:
     async with stocked(str(tmp_path / "db")) as database:
         for gid in "xa-" + 62 * "a", "xa-é":
             with pytest.raises(rpcfw.RpcError, match="64 ASCII characters"):

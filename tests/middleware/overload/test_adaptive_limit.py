@@ -102,7 +102,7 @@ class Run:
 
 @pytest.mark.long
 @virtual_time
-async def test_of_three_times_the_load_what_is_let_in_is_all_that_can_be_done_and_is_done_fast() -> None:
+async def test_at_triple_load_admitted_calls_use_the_full_capacity_and_stay_fast() -> None:
     limit = AdaptiveLimit()
     async with Run(Engine(workers=10), limit) as engine:
         result = await offer(lambda: engine.ask(0.02), 3 * 500, 25.0, settle_s=10.0)
@@ -120,7 +120,7 @@ async def test_of_three_times_the_load_what_is_let_in_is_all_that_can_be_done_an
 
 @pytest.mark.slow
 @virtual_time
-async def test_without_it_the_same_load_waits_for_seconds() -> None:
+async def test_without_the_limit_the_same_load_waits_for_seconds() -> None:
     async with Run(Engine(workers=10)) as engine:
         result = await offer(lambda: engine.ask(0.02), 3 * 500, 3.0)
     assert result.late_s() > 4.0
@@ -128,7 +128,7 @@ async def test_without_it_the_same_load_waits_for_seconds() -> None:
 
 @virtual_time
 @pytest.mark.slow
-async def test_a_loop_that_computes_too_much_is_told_by_its_lag_alone() -> None:
+async def test_a_cpu_bound_loop_is_detected_by_its_lag() -> None:
     limit = AdaptiveLimit(max_lag_s=0.1)
     async with Run(Engine(), limit) as engine:
         result = await offer(lambda: engine.compute(0.002), 3 * 500, 20.0, settle_s=5.0)
@@ -144,7 +144,7 @@ async def test_a_loop_that_computes_too_much_is_told_by_its_lag_alone() -> None:
 
 
 @virtual_time
-async def test_a_burst_that_the_loop_works_off_in_time_is_not_refused() -> None:
+async def test_a_burst_that_the_loop_works_off_in_time_is_not_rejected() -> None:
     async with Run(Engine(), AdaptiveLimit(max_lag_s=0.1)) as engine:
         for _ in range(5):
             await asyncio.gather(*(engine.compute(0.002) for _ in range(24)))  # 0.048 s in one turn
@@ -153,7 +153,7 @@ async def test_a_burst_that_the_loop_works_off_in_time_is_not_refused() -> None:
 
 @virtual_time
 @pytest.mark.parametrize("calls_s", [[0.06] * 2, [0.06] + [0.0] * 10, [0.02] * 4, [0.015] * 5])
-async def test_an_idle_server_refuses_none_of_a_few_long_calls(calls_s: list[float]) -> None:
+async def test_an_idle_server_rejects_none_of_a_few_long_calls(calls_s: list[float]) -> None:
     async with Run(Engine(), AdaptiveLimit()) as engine:
         for _ in range(3):
             await asyncio.gather(*(engine.compute(seconds) for seconds in calls_s))
@@ -161,7 +161,7 @@ async def test_an_idle_server_refuses_none_of_a_few_long_calls(calls_s: list[flo
 
 
 @virtual_time
-async def test_calls_that_take_long_on_the_loop_are_not_refused_while_they_come_one_by_one() -> None:
+async def test_calls_that_take_long_on_the_loop_are_not_rejected_while_they_come_one_by_one() -> None:
     async with Run(Engine(), AdaptiveLimit(max_lag_s=0.1)) as engine:
         for _ in range(20):
             await engine.compute(0.05)
@@ -169,7 +169,7 @@ async def test_calls_that_take_long_on_the_loop_are_not_refused_while_they_come_
 
 @pytest.mark.slow
 @virtual_time
-async def test_a_load_that_can_be_done_is_done_and_leaves_the_limit_alone() -> None:
+async def test_a_sustainable_load_is_served_without_changing_the_limit() -> None:
     limit = AdaptiveLimit()
     async with Run(Engine(workers=10), limit) as engine:
         result = await offer(lambda: engine.ask(0.02), 0.3 * 500, 20.0)
@@ -179,7 +179,7 @@ async def test_a_load_that_can_be_done_is_done_and_leaves_the_limit_alone() -> N
 
 @pytest.mark.long
 @virtual_time
-async def test_within_seconds_of_an_overload_nothing_is_refused_any_more() -> None:
+async def test_within_seconds_of_an_overload_nothing_is_rejected_any_more() -> None:
     async with Run(Engine(workers=10), AdaptiveLimit()) as engine:
         await offer(lambda: engine.ask(0.02), 3 * 500, 15.0)
         result = await offer(lambda: engine.ask(0.02), 0.5 * 500, 6.0, settle_s=3.0)
@@ -187,7 +187,7 @@ async def test_within_seconds_of_an_overload_nothing_is_refused_any_more() -> No
 
 
 @virtual_time
-async def test_when_the_loop_is_late_what_matters_less_is_refused_first() -> None:
+async def test_loop_lag_rejects_lower_priorities_first() -> None:
     lag = LagMeter(0.05)
     lag.start()
     limit = AdaptiveLimit(lag=lag, max_lag_s=0.1)
@@ -227,7 +227,7 @@ async def test_when_the_loop_is_late_what_matters_less_is_refused_first() -> Non
 
 
 @virtual_time
-async def test_its_own_meter_rests_when_there_are_no_calls() -> None:
+async def test_the_lag_meter_stops_when_there_are_no_calls() -> None:
     limit = AdaptiveLimit()
     async with Run(Engine(), limit) as engine:
         await engine.ask(0.0)
@@ -237,7 +237,7 @@ async def test_its_own_meter_rests_when_there_are_no_calls() -> None:
 
 
 @virtual_time
-async def test_failures_that_are_no_overload_do_not_shrink_it_and_deadlines_do() -> None:
+async def test_deadlines_shrink_the_limit_but_other_failures_do_not() -> None:
     gradient = Gradient(50)
     limit = AdaptiveLimit(gradient)
 
@@ -262,6 +262,6 @@ async def test_failures_that_are_no_overload_do_not_shrink_it_and_deadlines_do()
 
 
 @pytest.mark.parametrize("max_lag_s", [0, -1.0, float("nan")])
-def test_a_lag_that_is_none_is_refused(max_lag_s: float) -> None:
+def test_an_invalid_lag_is_rejected(max_lag_s: float) -> None:
     with pytest.raises(ValueError, match="max_lag_s"):
         AdaptiveLimit(max_lag_s=max_lag_s)

@@ -28,7 +28,7 @@ async def test_a_noisy_service_does_not_starve_another() -> None:
 
 
 @virtual_time
-async def test_a_service_can_have_a_share_of_its_own_and_its_refusal_names_it() -> None:
+async def test_a_service_can_have_a_share_of_its_own_and_its_rejection_names_it() -> None:
     limit = Bulkhead(10, shares={"tests.Shop": 0.15})
     async with Scene(limit) as scene:
         tasks = await scene.fill(2)  # rounded up
@@ -48,6 +48,6 @@ async def test_a_service_can_have_a_share_of_its_own_and_its_refusal_names_it() 
         ({"shares": {"shop.Reports": -1.0}}, "shop.Reports"),
     ],
 )
-def test_what_cannot_be_is_refused_by_name(options: dict[str, float], word: str) -> None:
+def test_invalid_options_are_rejected_by_name(options: dict[str, float], word: str) -> None:
     with pytest.raises(ValueError, match=word):
         Bulkhead(**{"max_running": 1, **options})  # type: ignore[arg-type]

@@ -16,7 +16,7 @@ from tests.support.virtual_time import now, virtual_time
 
 
 @virtual_time
-async def test_those_that_wait_are_served_in_the_order_they_came() -> None:
+async def test_waiters_are_served_in_arrival_order() -> None:
     limit = ConcurrencyLimit(1, queue=5, max_wait_s=10.0)
     async with Scene(limit) as scene:
         names = [str(number) for number in range(6)]
@@ -27,7 +27,7 @@ async def test_those_that_wait_are_served_in_the_order_they_came() -> None:
 
 
 @virtual_time
-async def test_those_of_a_higher_priority_are_served_first_and_take_the_place_of_lower_ones() -> None:
+async def test_higher_priorities_are_served_first_and_evict_lower_ones() -> None:
     limit = ConcurrencyLimit(1, queue=3, max_wait_s=10.0)
     async with Scene(limit) as scene:
         (running,) = await scene.fill(1)
@@ -75,7 +75,7 @@ async def test_a_call_waits_for_half_of_its_time_at_the_most_so_that_another_ser
 
 
 @virtual_time
-async def test_a_call_that_cannot_get_a_slot_in_time_is_refused_at_once() -> None:
+async def test_a_call_that_cannot_get_a_slot_in_time_is_rejected_at_once() -> None:
     async with Scene(ConcurrencyLimit(1, queue=50, max_wait_s=60.0)) as scene:
         tasks = [asyncio.ensure_future(scene.shop.work(0.5, str(number))) for number in range(10)]
         await asyncio.sleep(2.1)  # four have ended, in two seconds
@@ -88,7 +88,7 @@ async def test_a_call_that_cannot_get_a_slot_in_time_is_refused_at_once() -> Non
 
 
 @virtual_time
-async def test_who_gives_up_in_the_queue_leaves_it_at_once_and_blocks_nobody() -> None:
+async def test_a_cancelled_call_leaves_the_queue_at_once_and_blocks_no_other() -> None:
     limit = ConcurrencyLimit(1, queue=5, max_wait_s=60.0)
     async with Scene(limit) as scene:
         (running,) = await scene.fill(1)
@@ -103,7 +103,7 @@ async def test_who_gives_up_in_the_queue_leaves_it_at_once_and_blocks_nobody() -
 
 
 @virtual_time
-async def test_one_cancelled_in_the_turn_in_which_it_gets_its_slot_hands_it_on() -> None:
+async def test_a_call_cancelled_as_it_gets_its_slot_passes_it_on() -> None:
     limit = ConcurrencyLimit(1, queue=5, max_wait_s=60.0)
     gate, began = asyncio.Event(), list[str]()
     method = rpcfw.spec_of(Shop).methods["wait"]
@@ -134,7 +134,7 @@ async def test_one_cancelled_in_the_turn_in_which_it_gets_its_slot_hands_it_on()
 
 
 @virtual_time
-async def test_without_a_queue_nobody_waits() -> None:
+async def test_without_a_queue_no_call_waits() -> None:
     async with Scene(ConcurrencyLimit(1)) as scene:
         tasks = await scene.fill(1)
         began = now()
@@ -151,13 +151,13 @@ async def test_without_a_queue_nobody_waits() -> None:
     ("options", "word"),
     [({"max_running": 0}, "max_running"), ({"queue": -1}, "queue"), ({"max_wait_s": 0.0}, "max_wait_s")],
 )
-def test_what_cannot_be_is_refused_by_name(options: dict[str, float], word: str) -> None:
+def test_invalid_options_are_rejected_by_name(options: dict[str, float], word: str) -> None:
     with pytest.raises(ValueError, match=word):
         ConcurrencyLimit(**{"max_running": 1, **options})  # type: ignore[arg-type]
 
 
 @virtual_time
-async def test_on_a_client_it_limits_what_is_under_way() -> None:
+async def test_on_a_client_it_limits_calls_in_flight() -> None:
     async with Scene() as scene:
         limit = ConcurrencyLimit(2)
         client = scene.place.connect(scene.place.servers[0], middleware=[limit])

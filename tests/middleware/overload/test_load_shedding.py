@@ -25,7 +25,7 @@ def hasty(scene: Scene, timeout_s: float) -> Shop:
 
 
 @virtual_time
-async def test_a_call_that_cannot_end_in_time_is_refused_at_once_and_never_begins() -> None:
+async def test_a_call_that_cannot_end_in_time_is_rejected_at_once_and_never_begins() -> None:
     async with Scene(LoadShedding()) as scene:
         await learn(scene, 1.0)
         await probe(scene)
@@ -45,7 +45,7 @@ async def probe(scene: Scene) -> None:
 
 
 @virtual_time
-async def test_nothing_is_refused_before_enough_is_known_nor_of_another_method() -> None:
+async def test_shedding_needs_enough_samples_of_the_same_method() -> None:
     async with Scene(LoadShedding()) as scene:
         await learn(scene, 1.0, times=19)
         for _ in range(2):  # the first of these makes twenty, the second is the probe
@@ -57,7 +57,7 @@ async def test_nothing_is_refused_before_enough_is_known_nor_of_another_method()
 
 
 @virtual_time
-async def test_one_in_a_hundred_passes_and_one_a_second() -> None:
+async def test_one_call_in_a_hundred_and_one_per_second_pass_as_probes() -> None:
     async with Scene(LoadShedding()) as scene:
         await learn(scene, 1.0)
         runs = len(scene.service.began)
@@ -74,7 +74,7 @@ async def test_one_in_a_hundred_passes_and_one_a_second() -> None:
 
 
 @virtual_time
-async def test_a_method_that_is_fast_again_is_refused_no_more_after_one_probe() -> None:
+async def test_one_probe_ends_shedding_for_a_method_that_is_fast_again() -> None:
     async with Scene(LoadShedding()) as scene:
         await learn(scene, 1.0, times=60)
         await probe(scene)
@@ -85,7 +85,7 @@ async def test_a_method_that_is_fast_again_is_refused_no_more_after_one_probe() 
 
 
 @virtual_time
-async def test_what_is_cut_off_at_its_deadline_counts_as_that_long_so_survivors_do_not_lie() -> None:
+async def test_timed_out_calls_count_towards_the_duration_estimate() -> None:
     async with Scene(LoadShedding()) as scene:
         for _ in range(20):
             with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):

@@ -35,7 +35,7 @@ def of(scene: Scene, priority: Priority) -> Shop:
     ],
     ids=["concurrency", "bulkhead", "adaptive"],
 )
-def test_a_high_class_passes_while_a_low_one_is_refused(make: Callable[[], Middleware]) -> None:
+def test_a_high_class_passes_while_a_low_one_is_rejected(make: Callable[[], Middleware]) -> None:
     @virtual_time
     async def scenario() -> None:
         async with Scene(make()) as scene:
@@ -60,7 +60,7 @@ def test_a_high_class_passes_while_a_low_one_is_refused(make: Callable[[], Middl
 
 
 @virtual_time
-async def test_a_refusal_says_what_is_kept_from_whom() -> None:
+async def test_a_rejection_names_the_reserved_capacity_and_the_priority() -> None:
     async with Scene(ConcurrencyLimit(10)) as scene:
         tasks = await scene.fill(8)
         error = await refusal_of(of(scene, Priority.SHEDDABLE).wait())
@@ -129,11 +129,11 @@ async def test_other_metadata_stay_beside_the_priority() -> None:
         b":priority",
     ],
 )
-def test_what_says_nothing_that_is_known_is_normal(data: bytes) -> None:
+def test_an_unknown_priority_is_treated_as_normal(data: bytes) -> None:
     assert priority_of(Call(METHOD, ("",), metadata_bytes=data)) is Priority.NORMAL
 
 
 @pytest.mark.parametrize("priority", list(Priority))
-def test_what_is_said_is_read(priority: Priority) -> None:
+def test_the_priority_is_read_from_the_metadata(priority: Priority) -> None:
     data = pack_metadata({"who": "ada", **priority.metadata})
     assert priority_of(Call(METHOD, ("",), metadata_bytes=data)) is priority

@@ -36,7 +36,7 @@ async def test_the_rate_and_the_burst_hold_exactly() -> None:
 
 
 @virtual_time
-async def test_a_refusal_says_when_there_is_room_and_retry_heeds_it() -> None:
+async def test_a_rejection_includes_a_retry_delay_that_retry_honors() -> None:
     async with Scene(RateLimit(2, 1)) as scene:
         await scene.shop.work(0)
         error = await refusal_of(scene.shop.work(0))
@@ -74,7 +74,7 @@ async def test_keys_do_not_share_a_limit() -> None:
 
 
 @virtual_time
-async def test_keys_without_end_take_no_memory_without_end_and_those_in_use_stay() -> None:
+async def test_memory_is_bounded_for_any_number_of_keys_and_active_keys_are_kept() -> None:
     limit = RateLimit(1, 1, key=lambda call: call.argument("name"), max_keys=100)
     async with Scene(limit) as scene:
         await scene.shop.work(0, "busy")
@@ -99,6 +99,6 @@ def test_a_caller_is_its_certificate_or_its_host_over_all_connections(peer: str,
     assert per_caller(Call(METHODS["work"], (), exchange=exchange)) == key
 
 
-def test_a_number_of_keys_that_is_none_is_refused() -> None:
+def test_an_invalid_key_limit_is_rejected() -> None:
     with pytest.raises(ValueError, match="max_keys"):
         RateLimit(1, max_keys=0)

@@ -31,7 +31,7 @@ from tests.support.virtual_time import virtual_time
     ],
     ids=["concurrency", "bulkhead", "adaptive", "rate"],
 )
-def test_a_refused_call_is_made_again_on_another_server(make: Any) -> None:
+def test_a_rejected_call_is_retried_on_another_server(make: Any) -> None:
     @virtual_time
     async def scenario() -> None:
         async with Scene(make()) as scene:
@@ -55,7 +55,7 @@ def test_a_refused_call_is_made_again_on_another_server(make: Any) -> None:
     scenario()
 
 
-def test_an_error_that_a_handler_passes_on_is_no_refusal_of_its_own() -> None:
+def test_an_error_that_a_handler_passes_on_does_not_count_as_a_rejection() -> None:
     @virtual_time
     async def scenario() -> None:
         async with Scene(ConcurrencyLimit(5)) as scene:
@@ -116,7 +116,7 @@ def ask_another_server(handler: Handler) -> Handler:
         (ask_another_server, True),
     ],
 )
-def test_a_middleware_refuses_only_what_has_not_reached_the_handler(
+def test_a_middleware_error_is_unexecuted_only_if_it_rejects_before_the_handler(
     middleware: Middleware, *, executed: bool
 ) -> None:
     @virtual_time
@@ -133,7 +133,7 @@ def test_a_middleware_refuses_only_what_has_not_reached_the_handler(
 
 
 @virtual_time
-async def test_reply_metadata_of_a_refusal_arrive() -> None:
+async def test_reply_metadata_of_a_rejection_arrive() -> None:
     def tell(handler: Handler) -> Handler:
         async def telling(call: Call) -> Any:
             rpcfw.set_reply_metadata({"limit": "7"})

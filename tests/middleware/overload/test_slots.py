@@ -67,7 +67,7 @@ def each(limits: list[Make]) -> Callable[[Callable[[Make], Awaitable[None]]], Ca
 
 
 @each(ALL)
-async def test_as_many_run_as_the_limit_says_and_the_next_is_refused_until_one_ends(
+async def test_calls_beyond_the_limit_are_rejected_until_one_ends(
     make: Make,
 ) -> None:
     limit, held = make()
@@ -87,7 +87,7 @@ async def test_as_many_run_as_the_limit_says_and_the_next_is_refused_until_one_e
 
 
 @each(ALL)
-async def test_a_call_that_fails_is_cancelled_or_cut_off_gives_its_slot_back(
+async def test_a_call_that_fails_is_cancelled_or_cut_off_releases_its_slot(
     make: Make,
 ) -> None:
     limit, held = make()
@@ -124,7 +124,7 @@ async def test_a_stream_holds_its_slot_until_its_last_item(make: Make) -> None:
 
 
 @each(COUNT_STREAMS)
-async def test_a_stream_that_is_left_fails_or_was_none_gives_its_slot_back(
+async def test_an_abandoned_failed_or_invalid_stream_releases_its_slot(
     make: Make,
 ) -> None:
     limit, held = make()
@@ -148,7 +148,7 @@ async def test_a_stream_that_is_left_fails_or_was_none_gives_its_slot_back(
 @each(COUNT_STREAMS)
 @pytest.mark.usefixtures("small_heap")
 @pytest.mark.usefixtures("small_heap")
-async def test_a_stream_that_nobody_iterates_over_gives_its_slot_back(make: Make) -> None:
+async def test_an_unread_stream_releases_its_slot(make: Make) -> None:
     limit, held = make()
 
     def drop(handler: Handler) -> Handler:
@@ -166,7 +166,7 @@ async def test_a_stream_that_nobody_iterates_over_gives_its_slot_back(make: Make
 
 
 @each(ALL)
-async def test_a_stream_of_the_callers_own_is_read_through(make: Make) -> None:
+async def test_a_request_stream_is_read_to_its_end(make: Make) -> None:
     async def numbers() -> AsyncIterator[int]:
         for number in (1, 2, 3):
             yield number
@@ -178,7 +178,7 @@ async def test_a_stream_of_the_callers_own_is_read_through(make: Make) -> None:
 
 
 @virtual_time
-async def test_streams_are_refused_by_an_adaptive_limit_that_is_full_but_do_not_fill_it() -> None:
+async def test_streams_are_rejected_by_an_adaptive_limit_that_is_full_but_do_not_fill_it() -> None:
     limit = AdaptiveLimit(Gradient(2, max_limit=2))
     async with Scene(limit) as scene:
         streams = [scene.shop.count(number) for number in range(5)]

@@ -50,7 +50,7 @@ async def stream(*items: Any) -> AsyncIterator[Any]:
         yield item
 
 
-async def test_a_server_refuses_only_the_value_that_it_does_not_know(here: Harness) -> None:
+async def test_a_server_rejects_only_the_value_that_it_does_not_know(here: Harness) -> None:
     stub = here.connect(await here.serve(paint(Red)())).stub(paint(RedAndGreen))
     assert await stub.mix(RedAndGreen.RED) == "red"
     assert await stub.pour(stream(RedAndGreen.RED)) == ["red"]
@@ -63,7 +63,7 @@ async def test_a_server_refuses_only_the_value_that_it_does_not_know(here: Harne
         await stub.pour(stream(RedAndGreen.RED, RedAndGreen.GREEN))
 
 
-async def test_a_client_refuses_only_the_value_that_it_does_not_know(here: Harness) -> None:
+async def test_a_client_rejects_only_the_value_that_it_does_not_know(here: Harness) -> None:
     stub = here.connect(await here.serve(paint(RedAndGreen)())).stub(paint(Red))
     assert await stub.last("red") is Red.RED
     told = r"'green'.*Red: this client does not know the value 'green', which the server may send"
@@ -100,7 +100,7 @@ async def test_an_old_client_calls_a_server_whose_parameter_got_a_default(here: 
     assert await here.connect(await here.serve(Old())).stub(New).f() == 1
 
 
-async def test_a_difference_is_told_by_side_and_not_by_time(here: Harness) -> None:
+async def test_a_difference_refers_to_client_and_server_instead_of_old_and_new(here: Harness) -> None:
     @rpcfw.service("tests.Stock")
     class Wide:
         async def get(self, sku: str, region: str) -> str:
@@ -165,7 +165,7 @@ async def test_fields_that_changed_places_are_not_swapped_silently(here: Harness
     assert (caught.value.code, caught.value.executed) == (Code.FAILED_PRECONDITION, False)
 
 
-async def test_equal_sides_do_not_compare_and_a_server_that_does_not_tell_places_is_asked(
+async def test_equal_interfaces_skip_comparison_unless_the_server_omits_field_positions(
     here: Harness,
 ) -> None:
     @rpcfw.service("tests.Map")
@@ -199,7 +199,7 @@ class PaperGift:
     paper: str
 
 
-async def test_a_part_that_calls_can_do_without_stops_only_those_that_have_it(here: Harness) -> None:
+async def test_an_incompatible_optional_part_fails_only_calls_that_use_it(here: Harness) -> None:
     def declare(gift: Any) -> Any:
         @rpcfw.service("tests.Shop")
         class Shop:
@@ -289,9 +289,7 @@ async def test_a_call_waits_for_a_description_no_longer_than_it_may(here: Harnes
 
 
 @pytest.mark.parametrize("code", [Code.PERMISSION_DENIED, Code.UNAUTHENTICATED])
-async def test_a_server_that_does_not_describe_itself_is_called_all_the_same(
-    here: Harness, code: Code
-) -> None:
+async def test_a_server_that_does_not_describe_itself_is_called_anyway(here: Harness, code: Code) -> None:
     gate = Gate(code)
     gate.open.set()
     stub = here.connect(await here.serve(large(Literal["a"])(), middleware=[gate])).stub(
@@ -300,7 +298,7 @@ async def test_a_server_that_does_not_describe_itself_is_called_all_the_same(
     assert await stub.call_0("a") == "a"
 
 
-async def test_a_server_that_wants_a_token_of_each_call_gets_it_for_its_description(here: Harness) -> None:
+async def test_the_description_request_carries_the_calls_token(here: Harness) -> None:
     def with_token(handler: Handler) -> Handler:
         async def passed(call: Call) -> Any:
             if call.metadata.get("token") != "t":
@@ -314,7 +312,7 @@ async def test_a_server_that_wants_a_token_of_each_call_gets_it_for_its_descript
     assert await rpcfw.with_options(stub, metadata={"token": "t"}).call_0("a") == "a"
 
 
-async def test_a_call_is_made_again_whose_connection_is_lost_before_the_server_has_described_itself(
+async def test_a_call_is_retried_if_the_connection_is_lost_before_the_description_arrives(
     here: Harness,
 ) -> None:
     asked: list[str] = []

@@ -79,7 +79,7 @@ def write(poller: BusyPoller, times: int = 1) -> None:
         poller.expect()
 
 
-async def test_after_something_large_it_goes_on_longer_and_yields_each_turn(core: Core) -> None:
+async def test_polling_lasts_longer_after_a_large_message_and_yields_each_turn(core: Core) -> None:
     poller = BusyPoller(TURNS)
     poller.large()
     write(poller, LARGE_WRITES + FIRST_PAUSE)
@@ -90,7 +90,7 @@ async def test_after_something_large_it_goes_on_longer_and_yields_each_turn(core
     assert await core.turns_until_rest() == 4 * TURNS
 
 
-async def test_a_large_message_that_comes_makes_it_go_on_longer(core: Core) -> None:
+async def test_receiving_a_large_message_extends_polling(core: Core) -> None:
     poller = BusyPoller(TURNS)
     write(poller, FIRST_PAUSE + 1)
     poller.large()
@@ -98,7 +98,7 @@ async def test_a_large_message_that_comes_makes_it_go_on_longer(core: Core) -> N
     assert await core.turns_until_rest() == 4 * TURNS
 
 
-async def test_what_a_spin_was_worth_counts_for_the_kind_that_it_began_with(core: Core) -> None:
+async def test_the_benefit_of_a_spin_is_credited_to_its_initial_kind(core: Core) -> None:
     poller = BusyPoller(TURNS)
     for attempt in range(3):  # that begin after large messages, end after small ones, and do not pay
         for _ in range((FIRST_PAUSE << attempt) + 1):
@@ -118,7 +118,7 @@ async def test_what_a_spin_was_worth_counts_for_the_kind_that_it_began_with(core
     assert await core.turns_until_rest() == TURNS, "small ones have not been tried before"
 
 
-async def test_whether_it_pays_after_large_messages_is_learnt_apart(core: Core) -> None:
+async def test_the_benefit_after_large_messages_is_tracked_separately(core: Core) -> None:
     poller = BusyPoller(TURNS)
     for pause in (FIRST_PAUSE, 2 * FIRST_PAUSE, 4 * FIRST_PAUSE):
         write(poller, pause + 1)
@@ -137,7 +137,7 @@ async def test_whether_it_pays_after_large_messages_is_learnt_apart(core: Core) 
     assert await core.turns_until_rest() == TURNS
 
 
-async def test_the_first_attempt_comes_after_some_writes_and_ends_when_nothing_is_heard(core: Core) -> None:
+async def test_polling_starts_after_several_writes_and_stops_if_nothing_arrives(core: Core) -> None:
     poller = BusyPoller(TURNS)
     write(poller, FIRST_PAUSE)
     assert await core.turns_until_rest() == 0
@@ -145,7 +145,7 @@ async def test_the_first_attempt_comes_after_some_writes_and_ends_when_nothing_i
     assert await core.turns_until_rest() == TURNS
 
 
-async def test_each_attempt_that_did_not_pay_makes_the_next_pause_twice_as_long(core: Core) -> None:
+async def test_each_useless_attempt_doubles_the_next_pause(core: Core) -> None:
     poller = BusyPoller(TURNS)
     pause = FIRST_PAUSE
     for _ in range(4):
@@ -157,14 +157,14 @@ async def test_each_attempt_that_did_not_pay_makes_the_next_pause_twice_as_long(
 
 
 @pytest.mark.slow_cases
-async def test_pauses_end_at_their_longest(core: Core) -> None:
+async def test_pauses_are_capped(core: Core) -> None:
     poller = BusyPoller(TURNS)
     for _ in range(20):
         write(poller, 65_536 + 1)
         assert await core.turns_until_rest() == TURNS
 
 
-async def test_it_goes_on_as_long_as_frames_come_and_begins_at_once_when_that_paid(core: Core) -> None:
+async def test_polling_continues_while_frames_arrive_and_restarts_at_once_if_it_helped(core: Core) -> None:
     poller = BusyPoller(TURNS)
     write(poller, FIRST_PAUSE + 1)
     assert await core.turns_until_rest() == TURNS
@@ -183,7 +183,7 @@ async def test_it_goes_on_as_long_as_frames_come_and_begins_at_once_when_that_pa
     assert await core.turns_until_rest() == TURNS, "what did not pay before it did is forgotten"
 
 
-async def test_it_ends_when_others_want_the_core(core: Core) -> None:
+async def test_polling_stops_under_cpu_contention(core: Core) -> None:
     poller = BusyPoller(TURNS)
     write(poller, FIRST_PAUSE + 1)
     for _ in range(8):
@@ -207,7 +207,7 @@ async def lone_calls(core: Core, poller: BusyPoller, count: int, wait_s: float, 
     return core.yields - before
 
 
-async def test_it_ends_where_frames_come_as_soon_to_who_sleeps(core: Core) -> None:
+async def test_polling_stops_if_sleeping_is_as_fast(core: Core) -> None:
     core.now = 1.0
     poller = BusyPoller(TURNS)
     assert await lone_calls(core, poller, FIRST_PAUSE, 50e-6) == 0
@@ -219,7 +219,7 @@ async def test_it_ends_where_frames_come_as_soon_to_who_sleeps(core: Core) -> No
     assert await lone_calls(core, poller, 4 * FIRST_PAUSE, 50e-6) == 0
 
 
-async def test_it_goes_on_where_frames_come_sooner_to_who_is_awake_and_is_compared_anew(core: Core) -> None:
+async def test_polling_continues_if_it_is_faster_and_is_reevaluated(core: Core) -> None:
     core.now = 1.0
     poller = BusyPoller(TURNS)
     await lone_calls(core, poller, FIRST_PAUSE, 100e-6)
@@ -237,7 +237,7 @@ async def test_it_goes_on_where_frames_come_sooner_to_who_is_awake_and_is_compar
 
 
 @pytest.mark.parametrize(("work_s", "goes_on"), [(25e-6, True), (28e-6, False)])
-async def test_it_takes_little_more_processor_time_than_sleeping(
+async def test_polling_takes_little_more_cpu_time_than_sleeping(
     core: Core, work_s: float, goes_on: bool
 ) -> None:
     core.now = 1.0
@@ -248,7 +248,7 @@ async def test_it_takes_little_more_processor_time_than_sleeping(
     assert (await lone_calls(core, poller, SAMPLES, 40e-6, work_s) > 0) is goes_on
 
 
-async def test_it_looks_no_longer_than_a_loop_that_sleeps_has_to_wait(core: Core) -> None:
+async def test_polling_lasts_no_longer_than_a_sleeping_loop_would_wait(core: Core) -> None:
     core.now = 1.0
     poller = BusyPoller(100)
     await lone_calls(core, poller, FIRST_PAUSE, 100e-6)
@@ -257,7 +257,7 @@ async def test_it_looks_no_longer_than_a_loop_that_sleeps_has_to_wait(core: Core
     assert 20 <= await core.turns_until_rest() <= 23
 
 
-async def test_an_interrupt_now_and_then_does_not_end_it(core: Core) -> None:
+async def test_occasional_interrupts_do_not_stop_polling(core: Core) -> None:
     poller = BusyPoller(TURNS)
     write(poller, FIRST_PAUSE + 1)
     for _ in range(5):
@@ -270,7 +270,7 @@ async def test_an_interrupt_now_and_then_does_not_end_it(core: Core) -> None:
     assert await core.turns_until_rest() == TURNS
 
 
-async def test_zero_turns_never_spin_and_fewer_are_refused(core: Core) -> None:
+async def test_zero_turns_never_spin_and_fewer_are_rejected(core: Core) -> None:
     poller = BusyPoller(0)
     write(poller, 1000)
     assert await core.turns_until_rest() == 0
@@ -280,7 +280,7 @@ async def test_zero_turns_never_spin_and_fewer_are_refused(core: Core) -> None:
         BusyPoller(-1)
 
 
-def test_a_write_while_no_loop_runs_is_no_reason_to_spin() -> None:
+def test_a_write_without_a_running_loop_does_not_start_polling() -> None:
     write(BusyPoller(TURNS), FIRST_PAUSE + 1)
 
 
@@ -301,7 +301,7 @@ async def test_calls_over_a_socket_spin(core: Core) -> None:
     assert core.yields > 0
 
 
-async def test_calls_over_a_socket_do_not_spin_when_told_not_to(core: Core) -> None:
+async def test_calls_over_a_socket_do_not_spin_if_disabled(core: Core) -> None:
     await _calls("tcp://127.0.0.1:0", turns=0)
     assert core.yields == 0
 
@@ -311,7 +311,7 @@ async def test_calls_within_the_process_do_not_spin_as_the_other_side_needs_this
     assert core.yields == 0
 
 
-async def test_a_large_message_is_told_where_it_is_written_and_where_it_is_read(
+async def test_the_poller_is_notified_of_large_writes_and_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     told: list[BusyPoller] = []

@@ -68,7 +68,7 @@ async def test_a_call_whose_turn_does_not_come_in_time_names_the_limit() -> None
 
 
 @virtual_time
-async def test_calls_that_are_given_up_leave_the_queue_to_the_others() -> None:
+async def test_cancelled_calls_leave_the_queue() -> None:
     place, desk = Harness("mem"), Desk()
     client = place.connect(await place.serve(desk, limits=SMALL))
     stub = client.stub(Desk)
@@ -85,7 +85,7 @@ async def test_calls_that_are_given_up_leave_the_queue_to_the_others() -> None:
 
 
 @virtual_time
-async def test_the_turn_of_a_call_that_is_given_up_in_progress_is_free_at_once() -> None:
+async def test_cancelling_a_running_call_frees_its_slot_at_once() -> None:
     place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, middleware=[]).stub(Desk)
@@ -100,7 +100,7 @@ async def test_the_turn_of_a_call_that_is_given_up_in_progress_is_free_at_once()
 
 
 @virtual_time
-async def test_one_way_calls_that_run_take_no_turn_of_others() -> None:
+async def test_running_one_way_calls_occupy_no_slot() -> None:
     place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, middleware=[]).stub(Desk)
@@ -112,7 +112,7 @@ async def test_one_way_calls_that_run_take_no_turn_of_others() -> None:
 
 
 @virtual_time
-async def test_a_turn_that_is_not_used_goes_to_the_next() -> None:
+async def test_an_unused_slot_passes_to_the_next_call() -> None:
     place, desk = Harness("mem"), Desk()
     stub: Any = place.connect(await place.serve(desk, limits=SMALL)).stub(Desk)
     first = [asyncio.create_task(stub.ask(number)) for number in range(STREAMS)]
@@ -126,7 +126,7 @@ async def test_a_turn_that_is_not_used_goes_to_the_next() -> None:
 
 
 @virtual_time
-async def test_the_queue_has_an_end() -> None:
+async def test_the_queue_is_bounded() -> None:
     place, desk = Harness("mem"), Desk()
     options = ConnectionOptions(max_waiting=2)
     stub = place.connect(await place.serve(desk, limits=SMALL), options=options).stub(Desk)
@@ -193,7 +193,7 @@ async def test_a_burst_is_spread_evenly_over_the_pool(
 
 
 @virtual_time
-async def test_a_full_connection_of_a_pool_is_passed_over() -> None:
+async def test_a_full_connection_of_a_pool_is_skipped() -> None:
     place, desk = Harness("mem"), Desk()
     server = await place.serve(desk, limits=SMALL)
     stub = place.connect(server, options=ConnectionOptions(pool_size=2)).stub(Desk)

@@ -270,7 +270,7 @@ def level_between(old: ModuleType, new: ModuleType) -> str:
 @pytest.mark.one_loop
 @pytest.mark.parametrize("kind", HEADS)
 @pytest.mark.parametrize("change", CHANGES)
-async def test_the_check_says_what_happens_to_messages(
+async def test_the_check_predicts_the_effect_of_message_changes(
     memory: Harness, module: Module, change: str, kind: str
 ) -> None:
     before, after, level, others = CHANGES[change]
@@ -318,7 +318,9 @@ async def failures(place: Harness, client: ModuleType, server: ModuleType) -> li
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("change", METHODS)
-async def test_the_check_says_what_happens_to_calls(memory: Harness, module: Module, change: str) -> None:
+async def test_the_check_predicts_the_effect_of_method_changes(
+    memory: Harness, module: Module, change: str
+) -> None:
     before, after, level = METHODS[change]
     old, new = with_methods(module, before), with_methods(module, after)
     assert level_between(old, new) == level

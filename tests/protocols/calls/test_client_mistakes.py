@@ -13,7 +13,7 @@ from tests.support.contract import Service
 from tests.support.harness import Harness
 
 
-def test_endpoints_given_as_a_list_and_stubs_of_instances_are_told_how_to_be_given() -> None:
+def test_a_list_of_endpoints_and_a_stub_of_an_instance_are_rejected_with_the_fix() -> None:
     with pytest.raises(ValueError, match="pass each URL as a separate argument"):
         rpcfw.connect(["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"])  # type: ignore[arg-type]  # on purpose
     client = rpcfw.connect("tcp://127.0.0.1:1")
@@ -27,7 +27,7 @@ class Users:
         return user_id
 
 
-async def test_a_forgotten_await_is_told_with_the_name_of_the_method() -> None:
+async def test_a_forgotten_await_is_reported_with_the_name_of_the_method() -> None:
     place = Harness("mem")
     client = place.connect(await place.serve(Users()))
     users = client.stub(Users)

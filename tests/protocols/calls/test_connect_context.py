@@ -139,7 +139,9 @@ async def collected(reference: weakref.ref[Any]) -> bool:
 # ---------------------------------------------------------------------------------------------- for whom it runs
 
 
-async def test_a_connection_is_opened_for_nobody_and_runs_for_nobody(place: Harness, noting: Noting) -> None:
+async def test_a_connection_opens_and_runs_outside_any_callers_context(
+    place: Harness, noting: Noting
+) -> None:
     service = Asked()
     client = place.connect(await place.serve(service))
     for who in ("ada", "bob"):
@@ -152,7 +154,7 @@ async def test_a_connection_is_opened_for_nobody_and_runs_for_nobody(place: Harn
     assert service.by == {"nobody"}
 
 
-async def test_what_a_connection_logs_is_not_said_to_be_of_the_call_that_opened_it(
+async def test_connection_logs_are_not_attributed_to_the_call_that_opened_it(
     place: Harness, noting: Noting, caplog: pytest.LogCaptureFixture
 ) -> None:
     def name_the_caller(record: logging.LogRecord) -> bool:

@@ -45,7 +45,7 @@ def with_options(stub: Contract, **options: Any) -> Contract:
 
 @pytest.mark.slow_cases
 @each_kind
-async def test_a_call_gives_its_result(served: Served, kind: CallKind) -> None:
+async def test_a_call_returns_its_result(served: Served, kind: CallKind) -> None:
     assert await call(served.stub, kind, Step.SUCCEED) == SUCCESS[kind]
 
 
@@ -61,9 +61,7 @@ async def test_a_declared_error_arrives_as_itself_with_its_fields(served: Served
 
 @pytest.mark.slow_cases
 @each_kind
-async def test_an_undeclared_error_tells_its_name_and_keeps_its_text_on_the_server(
-    served: Served, kind: CallKind
-) -> None:
+async def test_an_undeclared_error_sends_its_name_but_not_its_text(served: Served, kind: CallKind) -> None:
     with pytest.raises(RpcError, match="ZeroDivisionError") as caught:
         await call(served.stub, kind, Step.UNDECLARED)
     error = caught.value
@@ -100,7 +98,7 @@ async def test_in_dev_mode_an_undeclared_error_brings_its_traceback(place: Harne
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("what", ["object", "number", "date", "text"])
-async def test_an_error_whose_details_cannot_travel_still_arrives(served: Served, what: str) -> None:
+async def test_an_error_whose_details_cannot_be_serialized_still_arrives(served: Served, what: str) -> None:
     with pytest.raises(RpcError) as caught:
         await served.stub.details(what)
     assert caught.value.code is Code.NOT_FOUND
@@ -174,13 +172,13 @@ async def test_a_generated_stub_and_a_stub_made_here_make_the_same_call(served: 
 # ---------------------------------------------------------------------------------------------- validation
 
 
-async def test_a_wrong_argument_is_refused_with_its_path_and_value(served: Served) -> None:
+async def test_a_wrong_argument_is_rejected_with_its_path_and_value(served: Served) -> None:
     with pytest.raises(RpcError, match=r"add: b: expected `int`, got `str`: 'three'") as caught:
         await served.stub.add(1, cast(Any, "three"))
     assert (caught.value.code, caught.value.executed) == (Code.INVALID_ARGUMENT, False)
 
 
-async def test_a_wrong_field_deep_inside_is_refused_with_its_path_and_value(place: Harness) -> None:
+async def test_a_wrong_field_deep_inside_is_rejected_with_its_path_and_value(place: Harness) -> None:
     stub = place.connect(await place.serve(Messages())).stub(Messages)
     order = {"id": 1, "lines": [{"sku": "a"}, {"sku": "b", "count": "many"}], "at": ORDER.at}
     with pytest.raises(RpcError, match=r"value\.lines\[1\]\.count: .*'many'"):
@@ -189,7 +187,7 @@ async def test_a_wrong_field_deep_inside_is_refused_with_its_path_and_value(plac
         await stub.model(cast(Any, {"name": "Ada", "born": "yesterday"}))
 
 
-async def test_an_argument_that_cannot_travel_is_refused_before_it_is_sent(served: Served) -> None:
+async def test_an_argument_that_cannot_be_serialized_is_rejected_before_it_is_sent(served: Served) -> None:
     with pytest.raises(RpcError, match="out of range for a 64-bit integer") as caught:
         await served.stub.add(1 << 70)
     assert (caught.value.code, caught.value.origin) == (Code.INVALID_ARGUMENT, Origin.LOCAL)
@@ -197,7 +195,7 @@ async def test_an_argument_that_cannot_travel_is_refused_before_it_is_sent(serve
         await served.stub.add(1, label=cast(Any, object()))
 
 
-async def test_a_wrong_result_is_refused_by_the_caller_with_its_path_and_value(served: Served) -> None:
+async def test_a_wrong_result_is_rejected_by_the_caller_with_its_path_and_value(served: Served) -> None:
     with pytest.raises(RpcError, match=r"\[2\]: expected `int`, got `str`: 'three'") as caught:
         await served.stub.wrong("type")
     error = caught.value
@@ -212,13 +210,13 @@ async def test_a_result_that_cannot_be_serialized_is_the_servers_error(served: S
     assert (caught.value.code, caught.value.origin) == (Code.INTERNAL, Origin.REMOTE)
 
 
-async def test_a_wrong_item_of_the_caller_is_refused_with_its_value(served: Served) -> None:
+async def test_a_wrong_item_of_the_caller_is_rejected_with_its_value(served: Served) -> None:
     with pytest.raises(RpcError, match="'two'") as caught:
         await served.stub.into(Step.SUCCEED, numbers(1, cast(Any, "two"), 3))
     assert caught.value.code is Code.INVALID_ARGUMENT
 
 
-async def test_a_wrong_item_of_the_server_is_told_where_it_was_made(
+async def test_an_invalid_response_item_is_reported_on_the_server(
     served: Served, caplog: pytest.LogCaptureFixture
 ) -> None:
     with pytest.raises(
@@ -232,7 +230,7 @@ async def test_a_wrong_item_of_the_server_is_told_where_it_was_made(
     assert "'two'" in str(logged.exc_info[1])
 
 
-async def test_an_item_that_cannot_travel_ends_the_call_and_no_other(served: Served) -> None:
+async def test_an_item_that_cannot_be_serialized_ends_the_call_and_no_other(served: Served) -> None:
     with pytest.raises(RpcError, match="cannot be serialized") as caught:
         await served.stub.into(Step.SUCCEED, numbers(1, cast(Any, object())))
     assert caught.value.code is Code.INVALID_ARGUMENT
@@ -270,13 +268,13 @@ async def test_each_call_has_its_own_metadata_whatever_came_before(served: Serve
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("metadata", [{"Upper": "x"}, {"": "x"}, {"number": 7}, {7: "x"}])
-async def test_metadata_that_cannot_travel_is_refused_by_name(served: Served, metadata: Any) -> None:
+async def test_metadata_that_cannot_be_serialized_is_rejected_by_name(served: Served, metadata: Any) -> None:
     with pytest.raises(RpcError, match=r"metadata") as caught:
         with_options(served.stub, metadata=metadata)
     assert caught.value.code is Code.INVALID_ARGUMENT
 
 
-async def test_too_much_metadata_is_refused_with_both_sizes_and_harms_no_other_call(served: Served) -> None:
+async def test_too_much_metadata_is_rejected_with_both_sizes_and_harms_no_other_call(served: Served) -> None:
     waiting = asyncio.create_task(served.stub.one(Step.WAIT))
     await served.service.diary.until("waiting")
     with pytest.raises(
@@ -320,7 +318,7 @@ async def test_small_calls_overtake_a_large_one(served: Served) -> None:
     assert order[1:-1] == ["small"] * 10
 
 
-async def test_a_message_over_the_limit_is_refused_by_its_sender_and_harms_no_other_call(
+async def test_a_message_over_the_limit_is_rejected_by_its_sender_and_harms_no_other_call(
     served: Served,
 ) -> None:
     waiting = asyncio.create_task(served.stub.one(Step.WAIT))
@@ -360,7 +358,7 @@ async def test_large_items_go_both_ways_at_once(served: Served) -> None:
 
 @pytest.mark.slow_cases
 @each_kind
-async def test_many_calls_go_on_at_the_same_time(served: Served, kind: CallKind) -> None:
+async def test_many_calls_run_concurrently(served: Served, kind: CallKind) -> None:
     results = await asyncio.gather(*(call(served.stub, kind, Step.SUCCEED, n, 2, 3) for n in range(200)))
     for n, result in enumerate(results):
         expected = {CallKind.CLIENT_STREAM: [n + 5], CallKind.BIDIRECTIONAL: [2 * n, 4, 6]}
@@ -486,7 +484,7 @@ async def test_with_mutual_tls_a_handler_knows_its_callers_name(here: Harness, m
     assert peers[0].count("CN=") == 1
 
 
-async def test_a_method_or_service_that_the_server_lacks_is_told_with_what_it_has(place: Harness) -> None:
+async def test_an_unknown_method_or_service_error_lists_the_available_ones(place: Harness) -> None:
     client: Client = place.connect(await place.serve(Messages()))
     with pytest.raises(
         RpcError, match=r"does not serve 'tests.Contract'; it serves .*tests.Messages"

@@ -62,7 +62,7 @@ async def test_heartbeats_are_answered(datagrams: Datagrams) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value.replace(" ", "_"))
-async def test_a_call_that_wants_a_reply_is_refused_with_the_mend(
+async def test_a_call_that_needs_a_reply_is_rejected_with_the_fix(
     datagrams: Datagrams, kind: CallKind
 ) -> None:
     with pytest.raises(
@@ -72,7 +72,7 @@ async def test_a_call_that_wants_a_reply_is_refused_with_the_mend(
     assert (caught.value.code, caught.value.executed) == (Code.UNIMPLEMENTED, False)
 
 
-async def test_a_call_too_large_for_a_datagram_is_refused_with_the_mend(datagrams: Datagrams) -> None:
+async def test_a_call_too_large_for_a_datagram_is_rejected_with_the_fix(datagrams: Datagrams) -> None:
     with pytest.raises(RpcError, match=r"at most 65507 bytes.*use tcp://") as caught:
         await datagrams[3].send(bytes(70_000))
     assert caught.value.code is Code.INVALID_ARGUMENT
@@ -97,7 +97,7 @@ async def test_a_closed_client_sends_nothing_more(datagrams: Datagrams) -> None:
     await service.diary.until("told")
 
 
-async def test_datagrams_that_are_no_calls_are_passed_over(datagrams: Datagrams) -> None:
+async def test_invalid_datagrams_are_ignored(datagrams: Datagrams) -> None:
     service, server, _, stub = datagrams
     loop = asyncio.get_running_loop()
     where = (server.endpoint.host, server.endpoint.port)

@@ -121,7 +121,7 @@ def test_calls_that_were_never_written_are_made_over_another_connection(size: in
 
 
 @pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
-def test_a_call_whose_stream_was_read_is_not_made_again_with_the_rest_of_it(
+def test_a_call_whose_stream_was_read_is_not_retried_with_the_rest_of_it(
     cluster: ClusterOptions | None,
 ) -> None:
     @virtual_time

@@ -57,7 +57,7 @@ def test_a_call_ends_at_its_deadline_on_both_sides(kind: CallKind) -> None:
 
 @pytest.mark.parametrize("left_s", [0, 0.0, -0.001, -7.3])
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value.replace(" ", "_"))
-def test_what_is_left_of_a_time_that_is_over_is_a_passed_deadline(kind: CallKind, left_s: float) -> None:
+def test_a_non_positive_remaining_time_is_an_expired_deadline(kind: CallKind, left_s: float) -> None:
     @virtual_time
     async def scenario() -> None:
         place = Harness("mem")
@@ -75,14 +75,14 @@ def test_what_is_left_of_a_time_that_is_over_is_a_passed_deadline(kind: CallKind
 
 
 @pytest.mark.parametrize("timeout_s", [-1, -1.0, -30, float("nan"), float("-inf")])
-async def test_a_timeout_that_is_no_time_left_is_refused(here: Harness, timeout_s: float) -> None:
+async def test_an_invalid_timeout_is_rejected(here: Harness, timeout_s: float) -> None:
     stub = here.connect(await here.serve(Service())).stub(Contract)
     with pytest.raises(ValueError, match="must be None or a positive number"):
         within(stub, timeout_s)
 
 
 @virtual_time
-async def test_a_one_way_call_ends_at_its_deadline_though_nobody_waits_for_it() -> None:
+async def test_a_one_way_call_ends_at_its_deadline_without_a_waiting_caller() -> None:
     place = Harness("mem")
     service, stub, client = await begin(place)
     await within(stub, 3).tell_slowly("x")
@@ -93,7 +93,7 @@ async def test_a_one_way_call_ends_at_its_deadline_though_nobody_waits_for_it() 
     await place.close()
 
 
-async def test_a_server_keeps_the_deadline_of_a_caller_that_does_not(here: Harness) -> None:
+async def test_a_server_enforces_the_deadline_even_if_the_caller_does_not(here: Harness) -> None:
     server = await here.serve(service := Service())
     peer = await RawPeer.connect(server)
     for name, argument in (("one", "step"), ("out", "step")):
@@ -122,7 +122,7 @@ async def test_only_unary_calls_have_the_clients_timeout() -> None:
 
 
 @virtual_time
-async def test_the_interfaces_timeout_goes_before_the_clients_and_the_callers_before_both() -> None:
+async def test_timeout_precedence_is_caller_then_interface_then_client() -> None:
     @rpcfw.service
     class Slow:
         @rpcfw.method(timeout_s=20)
@@ -156,7 +156,7 @@ async def test_many_deadlines_each_end_their_own_call() -> None:
 
 
 @virtual_time
-async def test_a_handler_is_cancelled_once_at_its_deadline_and_may_tidy_up() -> None:
+async def test_a_handler_is_cancelled_once_at_its_deadline_and_may_clean_up() -> None:
     place = Harness("mem")
     service, stub, _ = await begin(place)
     others = [asyncio.create_task(within(stub, 2.0 + n).one(Step.WAIT)) for n in range(3)]
@@ -189,7 +189,7 @@ async def test_a_deadline_ends_the_wait_for_a_link_that_takes_no_bytes() -> None
 
 
 @virtual_time
-async def test_a_deadline_amid_a_large_item_ends_the_call_and_no_other() -> None:
+async def test_a_deadline_during_a_large_item_ends_the_call_and_no_other() -> None:
     place = Harness("mem")
     service, stub, client = await begin(place)
     connection = connection_of(client)
@@ -244,7 +244,7 @@ async def stranger(place: Harness, says: bytes = b"", **options: Any) -> tuple[r
 
 
 @virtual_time
-async def test_a_listener_that_says_nothing_is_given_up_after_the_handshake_timeout() -> None:
+async def test_a_silent_listener_fails_after_the_handshake_timeout() -> None:
     place = Harness("mem")
     _, stub = await stranger(place)
     with pytest.raises(
@@ -269,7 +269,7 @@ async def test_a_deadline_ends_the_wait_for_a_connection() -> None:
 
 
 @pytest.mark.parametrize("says", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-OpenSSH_9.6\r\n", bytes(16)])
-def test_another_protocol_is_told_by_its_first_bytes_and_at_once(says: bytes) -> None:
+def test_another_protocol_is_detected_at_once_from_its_first_bytes(says: bytes) -> None:
     @virtual_time
     async def scenario() -> None:
         place = Harness("mem")
@@ -357,7 +357,7 @@ async def test_a_server_that_drains_says_hello_first_to_a_client_that_has_not_ye
 
 
 @virtual_time
-async def test_a_server_that_drains_while_a_client_connects_says_so() -> None:
+async def test_a_server_that_drains_while_a_client_connects_is_reported() -> None:
     place = Harness("mem")
     server = await place.serve(Service())
     client = place.connect(server, middleware=[])

@@ -151,7 +151,7 @@ os.wait()
 
 
 @pytest.mark.slow
-async def test_a_client_used_after_a_fork_says_so() -> None:
+async def test_a_client_used_after_a_fork_is_reported() -> None:
     async with server_process() as (_, url):
         arguments = ("-c", FORKING, url)
         process = await asyncio.create_subprocess_exec(sys.executable, *arguments, cwd=ROOT, stdout=PIPE)
@@ -164,7 +164,7 @@ async def test_a_client_used_after_a_fork_says_so() -> None:
     )
 
 
-async def test_a_client_of_another_loop_says_so(here: Harness) -> None:
+async def test_a_client_of_another_loop_is_reported(here: Harness) -> None:
     client = here.connect(await here.serve(Service()))
     stub = client.stub(Contract)
     await stub.nothing()
@@ -185,7 +185,7 @@ async def test_a_client_of_another_loop_says_so(here: Harness) -> None:
 # ---------------------------------------------------------------------------------------------- strangers
 
 
-async def test_an_http_server_is_told_from_an_rpcfw_server() -> None:
+async def test_an_http_server_is_distinguished_from_an_rpcfw_server() -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1)
         writer.write(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")
@@ -203,7 +203,7 @@ async def test_an_http_server_is_told_from_an_rpcfw_server() -> None:
     await server.wait_closed()
 
 
-async def test_a_silent_listener_is_given_up_after_the_timeout_of_the_handshake() -> None:
+async def test_a_silent_listener_fails_after_the_handshake_timeout() -> None:
     async def nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         writer.close()
@@ -221,7 +221,7 @@ async def test_a_silent_listener_is_given_up_after_the_timeout_of_the_handshake(
     await server.wait_closed()
 
 
-async def test_a_listener_that_hangs_up_is_told_at_once() -> None:
+async def test_a_listener_that_hangs_up_is_reported_at_once() -> None:
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
 
@@ -244,7 +244,7 @@ TLS_HANDSHAKE = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(50)
     [(HTTP_REQUEST, b"rpcfw run --http"), (TLS_HANDSHAKE, b"does not speak rpcfw")],
     ids=["http", "tls"],
 )
-async def test_a_server_tells_another_protocol_at_its_first_bytes(
+async def test_a_server_detects_another_protocol_from_its_first_bytes(
     here: Harness, says: bytes, answer: bytes
 ) -> None:
     server = await here.serve(Service())

@@ -83,7 +83,7 @@ async def test_a_task_that_outlives_its_handler_does_not_inherit_the_deadline() 
 @pytest.mark.parametrize(
     ("number", "ended_by"), [(signal.SIGTERM, SystemExit), (signal.SIGINT, KeyboardInterrupt)]
 )
-def test_a_signal_amid_a_handler_ends_the_process_and_not_only_the_call(
+def test_a_signal_during_a_handler_ends_the_process_and_not_only_the_call(
     new_loop: LoopFactory, number: signal.Signals, ended_by: type[BaseException]
 ) -> None:
     place = Harness("tcp")

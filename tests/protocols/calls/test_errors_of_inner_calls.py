@@ -67,7 +67,7 @@ async def test_an_outside_caller_does_not_see_where_a_servers_calls_go(
     assert "secret-a.sock" in caplog.text
 
 
-async def test_nor_does_one_whom_a_middleware_refuses() -> None:
+async def test_a_caller_rejected_by_middleware_does_not_see_internal_addresses() -> None:
     transports = {"mem": MemoryTransport()}
     server = rpcfw.serve(Inner(), listen="mem://x", limits=QUIET, transports=transports, middleware=[asks])
     async with server, rpcfw.connect("mem://x", transports=transports, retry=None) as client:
@@ -77,7 +77,7 @@ async def test_nor_does_one_whom_a_middleware_refuses() -> None:
     assert "secret" not in str(caught.value)
 
 
-async def test_the_answer_of_another_service_goes_on_and_in_dev_mode_all_does() -> None:
+async def test_a_downstream_error_response_is_forwarded_and_dev_mode_forwards_all_errors() -> None:
     transports = {"mem": MemoryTransport()}
     async with rpcfw.serve(Inner(), listen="mem://inner", limits=QUIET, transports=transports):
         outer = Outer("mem://inner", transports=transports)

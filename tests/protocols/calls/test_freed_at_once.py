@@ -21,7 +21,7 @@ TURNS_TO_END = 10
 @pytest.mark.slow_cases
 @KIND
 @pytest.mark.parametrize("step", [Step.DECLARED, Step.UNDECLARED, Step.REFUSE, Step.WAIT])
-async def test_the_error_of_a_call_is_freed_with_whoever_caught_it(
+async def test_a_caught_call_error_is_freed_without_the_garbage_collector(
     served: Served, kind: CallKind, step: Step
 ) -> None:
     stub = with_options(served.stub, timeout_s=0.05) if step is Step.WAIT else served.stub

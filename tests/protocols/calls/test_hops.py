@@ -74,7 +74,7 @@ async def test_the_remaining_time_never_grows_from_hop_to_hop(place: Harness) ->
 
 
 @virtual_time
-async def test_time_spent_on_the_way_is_gone_for_the_hops_below() -> None:
+async def test_elapsed_time_is_deducted_from_downstream_deadlines() -> None:
     place = Harness("mem")
     chain = Chain(place)
     stub = await chain.build()

@@ -160,7 +160,7 @@ async def test_several_tasks_may_read_one_stream() -> None:
 
 
 @virtual_time
-async def test_a_stream_that_several_slow_tasks_read_goes_on() -> None:
+async def test_a_stream_that_several_slow_tasks_read_continues() -> None:
     place, small = Harness("mem"), ConnectionLimits(window_bytes=1000)
     server = await place.serve(Ticks(), limits=Limits(block_threshold_s=None, connection=small))
     stub = place.connect(server, options=ConnectionOptions(settings=small)).stub(Ticks)
@@ -184,7 +184,7 @@ async def test_a_stream_that_several_slow_tasks_read_goes_on() -> None:
 
 
 @pytest.mark.parametrize("stack", ["retry", "generator"])
-def test_a_stream_that_is_closed_does_not_look_complete_to_who_waits(stack: str) -> None:
+def test_a_closed_stream_does_not_appear_complete_to_a_waiting_reader(stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
         place = Harness("mem")
@@ -208,7 +208,7 @@ def test_a_stream_that_is_closed_does_not_look_complete_to_who_waits(stack: str)
 @pytest.mark.parametrize("stack", STACKS)
 @pytest.mark.parametrize("end", ["dropped", "broken", "closed"])
 @pytest.mark.usefixtures("small_heap")
-def test_a_stream_whose_wait_was_cut_short_ends_its_call_when_it_is_let_go(end: str, stack: str) -> None:
+def test_dropping_a_stream_after_a_cancelled_read_ends_its_call(end: str, stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
         place = Harness("mem")
@@ -269,7 +269,7 @@ async def test_waits_cut_short_leave_nothing_behind() -> None:
 
 
 @virtual_time
-async def test_the_deadline_of_a_stream_tells_what_came() -> None:
+async def test_a_stream_deadline_error_reports_the_items_received() -> None:
     place = Harness("mem")
     stub: Any = place.connect(await place.serve(Ticks())).stub(Ticks)
     with pytest.raises(RpcError, match=r"did not finish before the deadline; 3 items were received"):

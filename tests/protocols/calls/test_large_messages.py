@@ -209,9 +209,7 @@ async def test_a_caller_with_credit_stops_where_the_link_takes_no_more(hands: Ha
 
 
 @pytest.mark.parametrize("turns", range(4))
-async def test_who_has_waited_for_the_link_obeys_the_credit_that_is_left_then(
-    hands: Hands, turns: int
-) -> None:
+async def test_a_sender_rechecks_its_credit_after_waiting_for_the_link(hands: Hands, turns: int) -> None:
     frame_bytes, sizes = 20_000, [30_000, 2_000, 2_000, 2_000]
     peer, stub = await hands.serve(window_bytes=31_000, max_frame_bytes=frame_bytes)
     peer.hold()

@@ -105,7 +105,7 @@ async def test_a_peer_that_takes_huge_frames_gets_no_more_memory_for_that(opened
     assert not await asker.memory_is_free()
 
 
-async def test_the_resets_of_replies_that_are_being_sent_are_heard_before_they_are_out(opened: Open) -> None:
+async def test_resets_are_processed_while_replies_are_still_being_sent(opened: Open) -> None:
     asker = await opened()
     await asker.ask(MB, ASKED)
     assert not await asker.memory_is_free()
@@ -126,7 +126,7 @@ async def test_a_small_call_is_not_held_up_by_the_large_replies_before_it(opened
     assert whole < BUDGET // MB - 5, "it came behind them all"
 
 
-async def test_replies_that_are_not_out_at_their_deadline_are_given_up_and_their_memory_with_them(
+async def test_unsent_replies_are_dropped_and_freed_at_their_deadline(
     opened: Open,
 ) -> None:
     asker = await opened()

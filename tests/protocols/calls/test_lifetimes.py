@@ -122,7 +122,7 @@ async def test_a_pool_opens_as_many_connections_and_uses_all() -> None:
 
 
 @virtual_time
-async def test_a_pool_goes_on_with_fewer_connections_when_the_server_grants_no_more() -> None:
+async def test_a_pool_continues_with_fewer_connections_when_the_server_grants_no_more() -> None:
     complaints: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
     place = Harness("mem")
@@ -136,7 +136,7 @@ async def test_a_pool_goes_on_with_fewer_connections_when_the_server_grants_no_m
 
 
 @virtual_time
-async def test_used_up_stream_ids_lead_to_another_connection_while_calls_go_on() -> None:
+async def test_used_up_stream_ids_lead_to_another_connection_while_calls_continue() -> None:
     place = Harness("mem")
     service, stub, client = await begin(place)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
@@ -203,7 +203,7 @@ async def test_quiet_connections_live_on_as_long_as_pings_are_answered() -> None
 
 
 @virtual_time
-async def test_a_client_that_pings_too_often_is_sent_away_with_the_reason() -> None:
+async def test_a_client_that_pings_too_often_is_disconnected_with_the_reason() -> None:
     place = Harness("mem")
     service, stub, client = await begin(place, keepalive_s=None)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
@@ -219,7 +219,7 @@ async def test_a_client_that_pings_too_often_is_sent_away_with_the_reason() -> N
 
 
 @pytest.mark.parametrize("least_s", [1.0, 5.0])
-def test_keepalive_is_no_more_frequent_than_the_server_bears(least_s: float) -> None:
+def test_keepalive_respects_the_servers_minimum_interval(least_s: float) -> None:
     @virtual_time
     async def scenario() -> None:
         place = Harness("mem")
@@ -243,7 +243,7 @@ def test_keepalive_is_no_more_frequent_than_the_server_bears(least_s: float) -> 
 
 
 @pytest.mark.parametrize(("heartbeat_s", "max_missed_heartbeats"), [(0.2, 3), (0.5, 2), (0.9, 3)])
-def test_heartbeats_are_no_more_frequent_than_the_server_bears(
+def test_heartbeats_respect_the_servers_minimum_interval(
     heartbeat_s: float, max_missed_heartbeats: int
 ) -> None:
     @virtual_time
@@ -317,7 +317,7 @@ async def test_an_unused_connection_is_closed_and_opened_again_by_the_next_call(
 
 
 @virtual_time
-async def test_one_way_calls_are_use() -> None:
+async def test_one_way_calls_keep_a_connection_from_being_idle() -> None:
     place = Harness("mem")
     _, stub, client = await begin(place, idle_s=100)
     await stub.tell("x")
@@ -330,7 +330,7 @@ async def test_one_way_calls_are_use() -> None:
 
 
 @virtual_time
-async def test_a_server_sends_unused_connections_away() -> None:
+async def test_a_server_closes_idle_connections() -> None:
     place = Harness("mem")
     _, stub, _ = await begin(place, {"idle_s": 50}, idle_s=None)
     await stub.nothing()
@@ -370,7 +370,7 @@ def test_an_old_connection_is_replaced_while_its_calls_end_on_it(side: str) -> N
 
 @pytest.mark.usefixtures("small_heap")
 @virtual_time
-async def test_connections_that_are_lost_young_are_not_kept_until_their_age() -> None:
+async def test_lost_connections_are_freed_before_their_maximum_age() -> None:
     place = Harness("mem")
     _, stub, client = await begin(place, max_age_s=3600)
     for _ in range(10):
@@ -473,7 +473,7 @@ async def test_cancelling_a_drain_ends_it_at_once() -> None:
 
 
 @virtual_time
-async def test_a_handler_that_does_not_end_does_not_hold_up_the_server_for_ever() -> None:
+async def test_a_handler_that_does_not_end_does_not_hold_up_the_server_forever() -> None:
     place = Harness("mem")
     service, stub, _ = await begin(place)
     waiting = asyncio.create_task(stub.mend_slowly())
@@ -507,7 +507,7 @@ async def test_a_peer_that_reads_nothing_does_not_hold_up_the_end() -> None:
 
 
 @virtual_time
-async def test_a_message_that_comes_to_a_stand_ends_its_connection_and_gives_its_memory_back() -> None:
+async def test_a_stalled_message_closes_its_connection_and_releases_its_memory() -> None:
     place = Harness("mem")
     _, stub, client = await begin(place)
     await stub.nothing()

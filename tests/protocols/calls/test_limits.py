@@ -139,7 +139,7 @@ class Anything:
 @pytest.mark.one_loop
 @pytest.mark.parametrize("bomb", BOMBS)
 @pytest.mark.parametrize("method", ["anything", "lists"])
-async def test_a_bomb_is_refused_at_little_cost(here: Harness, memory: Any, method: str, bomb: str) -> None:
+async def test_a_bomb_is_rejected_at_little_cost(here: Harness, memory: Any, method: str, bomb: str) -> None:
     server = await here.serve(Anything())
     peer = await RawPeer.connect(server)
     body = b"\x81\xa5value" + BOMBS[bomb]
@@ -169,7 +169,7 @@ async def test_a_bomb_in_metadata_is_the_callers_error(opened: Opened) -> None:
         assert "failed to decode the metadata" in error.message
 
 
-async def test_a_bomb_among_items_is_refused(opened: Opened) -> None:
+async def test_a_bomb_among_items_is_rejected(opened: Opened) -> None:
     shop = await opened()
     peer = await shop.peer()
     peer.write(peer.request("into", {"step": "succeed"}, flags=0))
@@ -184,7 +184,7 @@ async def test_a_bomb_among_items_is_refused(opened: Opened) -> None:
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [REQUEST, CHUNK, PING, 0, 77])
-async def test_a_length_of_four_gigabytes_is_refused_at_its_header(
+async def test_a_length_of_four_gigabytes_is_rejected_at_its_header(
     opened: Opened, memory: Any, kind: int
 ) -> None:
     shop = await opened()
@@ -196,7 +196,9 @@ async def test_a_length_of_four_gigabytes_is_refused_at_its_header(
     assert memory() < 5 * MB
 
 
-async def test_a_message_of_four_gigabytes_is_refused_at_its_first_chunk(opened: Opened, memory: Any) -> None:
+async def test_a_message_of_four_gigabytes_is_rejected_at_its_first_chunk(
+    opened: Opened, memory: Any
+) -> None:
     shop = await opened()
     peer = await shop.peer()
     peer.write(frame(CHUNK, 0, 0, 1, U32, bytes(10)))
@@ -205,7 +207,7 @@ async def test_a_message_of_four_gigabytes_is_refused_at_its_first_chunk(opened:
     assert memory() < 5 * MB
 
 
-async def test_a_hello_of_four_gigabytes_is_refused(here: Harness) -> None:
+async def test_a_hello_of_four_gigabytes_is_rejected(here: Harness) -> None:
     server = await here.serve(Service())
     peer = RawPeer(*await asyncio.open_connection(server.endpoint.host, server.endpoint.port))
     peer.write(header(U32, HELLO, extra=MAGIC))
@@ -214,7 +216,7 @@ async def test_a_hello_of_four_gigabytes_is_refused(here: Harness) -> None:
     await peer.close()
 
 
-async def test_too_many_chunked_messages_are_refused(opened: Opened) -> None:
+async def test_too_many_chunked_messages_are_rejected(opened: Opened) -> None:
     shop = await opened()
     peer = await shop.peer()
     for stream in range(1, 20):
@@ -224,7 +226,7 @@ async def test_too_many_chunked_messages_are_refused(opened: Opened) -> None:
 
 
 @pytest.mark.parametrize("extra", ["too_much", "too_little"])
-async def test_chunks_that_do_not_add_up_are_refused(opened: Opened, extra: str) -> None:
+async def test_chunks_that_do_not_add_up_are_rejected(opened: Opened, extra: str) -> None:
     shop = await opened()
     peer = await shop.peer()
     peer.write(frame(CHUNK, 0, 0, 1, 1000, bytes(500)))
@@ -234,7 +236,7 @@ async def test_chunks_that_do_not_add_up_are_refused(opened: Opened, extra: str)
     assert "the message has 500 bytes remaining" in reason
 
 
-async def test_endless_metadata_is_refused_with_its_size(opened: Opened, memory: Any) -> None:
+async def test_endless_metadata_is_rejected_with_its_size(opened: Opened, memory: Any) -> None:
     shop = await opened()
     peer = await shop.peer()
     big = msgpack.packb({f"name-{number}": "x" * 100 for number in range(2000)})
@@ -251,7 +253,7 @@ async def test_endless_metadata_is_refused_with_its_size(opened: Opened, memory:
     assert memory() < 5 * MB
 
 
-async def test_memory_for_large_messages_is_refused_beyond_the_budget_and_given_back(opened: Opened) -> None:
+async def test_memory_for_large_messages_is_rejected_beyond_the_budget_and_given_back(opened: Opened) -> None:
     shop = await opened(max_memory_bytes=5 * MB)
     peer = await shop.peer()
     blob = bytes(msgpack.packb({"data": bytes(3 * MB)}))
@@ -276,7 +278,7 @@ async def test_memory_for_large_messages_is_refused_beyond_the_budget_and_given_
     await until(lambda: not shop.server._resources.budget.used)
 
 
-async def test_large_requests_that_are_refused_give_their_memory_back(opened: Opened) -> None:
+async def test_large_requests_that_are_rejected_release_their_memory(opened: Opened) -> None:
     shop = await opened(max_memory_bytes=5 * MB)
     peer = await shop.peer()
     wrong = bytes(msgpack.packb({"data": [1] * 2 * MB}))
@@ -286,7 +288,7 @@ async def test_large_requests_that_are_refused_give_their_memory_back(opened: Op
     assert shop.server._resources.budget.used == 0
 
 
-async def test_a_large_item_without_memory_for_it_is_refused_by_name(opened: Opened) -> None:
+async def test_a_large_item_without_memory_for_it_is_rejected_by_name(opened: Opened) -> None:
     shop = await opened(max_memory_bytes=1 * MB)
     with pytest.raises(RpcError, match=r"not enough memory.*of 1,000,000 bytes in use") as caught:
         await shop.bystander.upload(b"", _items(2 * MB))
@@ -294,7 +296,7 @@ async def test_a_large_item_without_memory_for_it_is_refused_by_name(opened: Ope
     assert await shop.bystander.upload(b"", _items(500_000, 500_000)) == MB
 
 
-async def test_a_large_reply_without_memory_for_it_is_refused_by_the_client(here: Harness) -> None:
+async def test_a_large_reply_without_memory_for_it_is_rejected_by_the_client(here: Harness) -> None:
     server = await here.serve(Service())
     stub = here.connect(server, options=ConnectionOptions(max_memory_bytes=MB)).stub(Contract)
     with pytest.raises(RpcError, match=r"not enough memory.*max_memory_bytes") as caught:
@@ -316,7 +318,7 @@ async def _items(*sizes: int) -> AsyncIterator[bytes]:
 
 
 @pytest.mark.long
-async def test_ten_thousand_open_streams_are_refused_beyond_the_limit(opened: Opened, memory: Any) -> None:
+async def test_ten_thousand_open_streams_are_rejected_beyond_the_limit(opened: Opened, memory: Any) -> None:
     shop = await opened()
     peer = await shop.peer()
     await peer.write_all(b"".join(peer.request("one", {"step": "wait"}) for _ in range(10_000)))
@@ -345,7 +347,7 @@ async def test_running_handlers_are_limited_over_all_connections(opened: Opened)
     await shop.service.diary.until("cancelled", 5)
 
 
-async def test_connections_beyond_the_limit_are_refused_with_the_reason(opened: Opened) -> None:
+async def test_connections_beyond_the_limit_are_rejected_with_the_reason(opened: Opened) -> None:
     shop = await opened(max_connections=2)
     await shop.peer()
     client = shop.place.connect(shop.server, middleware=[])
@@ -414,7 +416,7 @@ async def test_threads_of_cancelled_calls_do_not_pile_up(opened: Opened) -> None
     assert shop.service.diary.counts["in thread"] <= 2
 
 
-async def test_a_flood_of_pings_is_sent_away(opened: Opened) -> None:
+async def test_a_ping_flood_closes_the_connection(opened: Opened) -> None:
     shop = await opened()
     peer = await shop.peer()
     peer.write(b"".join(frame(PING, 0, 0, 0, number) for number in range(10_000)))
@@ -470,7 +472,7 @@ RULES = {
 
 
 @pytest.mark.parametrize("rule", RULES)
-async def test_a_peer_that_breaks_a_rule_is_told_which_and_sent_away(opened: Opened, rule: str) -> None:
+async def test_a_protocol_violation_is_named_and_closes_the_connection(opened: Opened, rule: str) -> None:
     shop = await opened()
     peer = await shop.peer()
     data, expected = RULES[rule]
@@ -480,7 +482,7 @@ async def test_a_peer_that_breaks_a_rule_is_told_which_and_sent_away(opened: Ope
     assert expected in reason
 
 
-async def test_credit_for_the_other_way_may_come_amid_a_large_item(opened: Opened) -> None:
+async def test_credit_for_the_other_way_may_come_during_a_large_item(opened: Opened) -> None:
     shop = await opened()
     peer = await shop.peer()
     peer.write(peer.request("mirror", {}, flags=0))
@@ -493,7 +495,7 @@ async def test_credit_for_the_other_way_may_come_amid_a_large_item(opened: Opene
     assert bytes(found[5]) == batch
 
 
-async def test_frames_of_calls_that_are_over_are_passed_over(opened: Opened) -> None:
+async def test_frames_of_calls_that_are_over_are_skipped(opened: Opened) -> None:
     shop = await opened()
     peer = await shop.peer()
     late = [frame(RESET, 0, 0, 77, 1), frame(CREDIT, 0, 0, 77, 5), frame(ITEMS, END, 0, 77, 1, b"\x91\x01")]

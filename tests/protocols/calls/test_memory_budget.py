@@ -154,7 +154,7 @@ async def unread_replies(yard: Yard) -> RawPeer:
     return peer
 
 
-async def test_large_replies_that_nobody_reads_are_refused_beyond_the_budget(opened: Open) -> None:
+async def test_unread_large_replies_are_rejected_beyond_the_budget(opened: Open) -> None:
     yard = await opened(BUDGET)
     peer = await unread_replies(yard)
     assert not await yard.is_free()
@@ -166,7 +166,7 @@ async def test_large_replies_that_nobody_reads_are_refused_beyond_the_budget(ope
 
 
 @pytest.mark.parametrize("ending", ["read", "closed"])
-async def test_the_memory_of_large_replies_is_free_once_they_are_sent_or_given_up(
+async def test_the_memory_of_large_replies_is_free_once_they_are_sent_or_cancelled(
     opened: Open, ending: str
 ) -> None:
     yard = await opened(BUDGET)
@@ -240,7 +240,7 @@ async def unread_items(yard: Yard, method: str, calls: int, *items: Any, flags: 
     return peer
 
 
-async def test_items_that_no_handler_takes_are_refused_beyond_the_budget(opened: Open) -> None:
+async def test_items_that_no_handler_takes_are_rejected_beyond_the_budget(opened: Open) -> None:
     yard = await opened(MB)
     peer = await unread_items(yard, "take_later", 20, bytes(ITEM_BYTES), flags=END)
     assert not await yard.is_free()
@@ -309,7 +309,7 @@ async def test_the_memory_of_items_never_taken_is_free_when_their_call_is_over(
     assert await yard.is_free()
 
 
-async def test_large_items_that_do_not_fit_their_type_give_their_memory_back(opened: Open) -> None:
+async def test_large_items_that_do_not_fit_their_type_release_their_memory(opened: Open) -> None:
     yard = await opened(MB)
     peer = await unread_items(yard, "take_later", 3, "text" * 50_000)
     yard.service.gate.set()
@@ -319,7 +319,7 @@ async def test_large_items_that_do_not_fit_their_type_give_their_memory_back(ope
     assert await yard.is_free()
 
 
-async def test_a_large_batch_that_lies_about_its_count_gives_its_memory_back(opened: Open) -> None:
+async def test_a_large_batch_that_lies_about_its_count_releases_its_memory(opened: Open) -> None:
     yard = await opened(MB)
     for _ in range(6):
         peer = await yard.peer()
@@ -331,7 +331,7 @@ async def test_a_large_batch_that_lies_about_its_count_gives_its_memory_back(ope
     assert await yard.is_free()
 
 
-async def test_a_client_refuses_items_it_does_not_take_beyond_its_budget(here: Harness) -> None:
+async def test_a_client_rejects_items_it_does_not_take_beyond_its_budget(here: Harness) -> None:
     server = await here.serve(Warehouse())
     client = here.connect(server, options=ConnectionOptions(max_memory_bytes=500_000))
     stub = client.stub(Warehouse)
@@ -373,7 +373,7 @@ async def test_a_message_that_is_announced_and_never_sent_costs_next_to_nothing(
     assert len(await yard.stub.give(10 * MB - 100)) == 10 * MB - 100
 
 
-async def test_a_stranger_gets_no_memory_for_a_long_hello_and_is_told_so(opened: Open) -> None:
+async def test_an_oversized_client_hello_is_rejected_without_allocating_memory(opened: Open) -> None:
     yard = await opened(MB)
     reader, writer = await asyncio.open_connection(yard.server.endpoint.host, yard.server.endpoint.port)
     writer.write(header(4097, HELLO, extra=MAGIC))
@@ -385,7 +385,7 @@ async def test_a_stranger_gets_no_memory_for_a_long_hello_and_is_told_so(opened:
 
 
 @pytest.mark.slow
-async def test_a_server_may_say_more_in_its_hello_than_a_stranger(here: Harness) -> None:
+async def test_a_server_hello_may_be_larger_than_a_client_hello(here: Harness) -> None:
     async def nothing(self: Any) -> None:
         pass
 

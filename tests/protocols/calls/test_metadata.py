@@ -56,7 +56,7 @@ def limited(handler: rpcfw.Handler) -> rpcfw.Handler:
 
 
 @pytest.mark.parametrize("middleware", [[login], [login, limited], [limited, login]])
-async def test_a_handler_sees_what_the_middleware_of_both_sides_handed_on(
+async def test_a_handler_sees_metadata_from_client_and_server_middleware(
     middleware: list[rpcfw.Middleware],
 ) -> None:
     async with in_memory(Echo(), middleware=middleware, client_middleware=[traced]) as client:
@@ -70,7 +70,7 @@ async def test_a_handler_sees_what_the_middleware_of_both_sides_handed_on(
         assert replied == {"node": "a"}
 
 
-async def test_a_call_that_a_middleware_made_anew_is_the_one_being_served() -> None:
+async def test_a_call_replaced_by_middleware_becomes_the_current_call() -> None:
     def anew(handler: rpcfw.Handler) -> rpcfw.Handler:
         return lambda call: handler(Call(call.method, call.arguments).with_metadata({"new": "yes"}))
 

@@ -204,7 +204,7 @@ async def test_failures_say_how_a_call_ended() -> None:
     await here.close()
 
 
-async def test_what_is_refused_before_there_is_a_call_is_told(here: Harness) -> None:
+async def test_requests_rejected_before_dispatch_are_reported(here: Harness) -> None:
     @rpcfw.service("shop.Orders")
     class Older(Protocol):
         async def get(self, number: str) -> str: ...
@@ -228,7 +228,7 @@ async def test_what_is_refused_before_there_is_a_call_is_told(here: Harness) -> 
     assert busy.peer.startswith("127.0.0.1:")
 
 
-async def test_what_a_middleware_refuses_is_seen_as_refused(here: Harness) -> None:
+async def test_a_middleware_rejection_is_observed_as_a_rejection(here: Harness) -> None:
     def closed(handler: rpcfw.Handler) -> rpcfw.Handler:
         async def refuse(call: rpcfw.Call) -> Any:
             raise RpcError(Code.UNAUTHENTICATED, "no token", executed=False)
@@ -262,7 +262,7 @@ async def test_attempts_of_retries_and_hedges_belong_to_their_call(here: Harness
     assert mine == [(1, name), (2, name)]
 
 
-async def test_an_observer_that_fails_is_logged_and_the_call_goes_on(
+async def test_an_observer_that_fails_is_logged_and_the_call_continues(
     here: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Broken(Observer):
@@ -290,7 +290,7 @@ async def test_an_observer_that_fails_is_logged_and_the_call_goes_on(
     assert len(caplog.records) == 6  # each observer of each side once a minute
 
 
-async def test_a_counter_that_fails_is_logged_and_the_call_goes_on(
+async def test_a_counter_that_fails_is_logged_and_the_call_continues(
     here: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -323,7 +323,7 @@ async def test_a_counter_that_fails_is_logged_and_the_call_goes_on(
     assert caplog.text.count("the observer") == 4  # each observer of each side once a minute
 
 
-async def test_an_observer_that_counts_some_methods_is_told_of_each_call_of_the_others(here: Harness) -> None:
+async def test_an_observer_that_counts_some_methods_is_notified_of_each_other_call(here: Harness) -> None:
     class Choosy(EventLog):
         def counter(self, method: rpcfw.MethodSpec) -> CallCounter | None:
             return None
@@ -383,7 +383,7 @@ async def test_the_errors_of_observed_calls_are_freed_at_once(
         gc.enable()
 
 
-async def test_only_observers_are_taken() -> None:
+async def test_objects_that_are_not_observers_are_rejected() -> None:
     with pytest.raises(
         TypeError, match=r"observers\[0\]=<class EventLog> is a class, not an instance; use EventLog\(\)"
     ):

@@ -118,12 +118,14 @@ async def asked(here: Harness) -> AsyncIterator[Asked]:
     await peer.close()
 
 
-async def test_a_context_variable_set_to_an_equal_value_is_the_next_ones_as_it_was(asked: Asked) -> None:
+async def test_a_context_variable_set_to_an_equal_value_does_not_leak_into_the_next_call(
+    asked: Asked,
+) -> None:
     assert await asked.replies(asked.send(*["equal"] * 4)) == [True] * 4
 
 
 @pytest.mark.parametrize("method", ["kept_by_task", "with_attribute"])
-async def test_what_is_kept_by_a_task_is_the_calls_own(asked: Asked, method: str) -> None:
+async def test_task_local_state_belongs_to_one_call(asked: Asked, method: str) -> None:
     numbers = asked.send(*[method] * 4)
     assert await asked.replies(numbers) == list(numbers)
 
@@ -134,7 +136,7 @@ async def test_a_callback_on_the_task_is_called_when_the_handler_has_ended(asked
     assert asked.office.released == [numbers[0], numbers[2]]
 
 
-async def test_a_cancellation_that_was_taken_back_hits_nobody_else(asked: Asked) -> None:
+async def test_a_withdrawn_cancellation_affects_no_other_call(asked: Asked) -> None:
     numbers = asked.send("quick", "cancelled_and_not", "slow", "quick")
     await until(lambda: len(asked.office.begun) == 3)
     asked.office.go.set()
@@ -149,26 +151,26 @@ async def test_calls_are_answered_whose_tasks_were_cancelled_before_they_began(a
     assert await asked.peer.reply(numbers[2]) == "tests.Contract/quick"
 
 
-async def test_who_cancels_all_tasks_leaves_no_call_unanswered_that_came_with_its_own(asked: Asked) -> None:
+async def test_cancelling_all_tasks_still_answers_batched_calls(asked: Asked) -> None:
     asked.office.go.set()
     for number in asked.send("cancelling", *["quick", "cancelling"] * MANY):
         await asked.peer.reply(number)
 
 
-async def test_a_task_has_the_name_of_its_method_or_what_its_handler_calls_it(asked: Asked) -> None:
+async def test_a_task_is_named_after_its_method_unless_the_handler_renames_it(asked: Asked) -> None:
     asked.office.go.set()
     numbers = asked.send("quick", "renamed", "slow", "quick")
     quick, slow = "tests.Contract/quick", "tests.Contract/slow"
     assert await asked.replies(numbers) == [quick, f"job {numbers[1]}", slow, quick]
 
 
-async def test_handlers_begin_in_the_order_of_their_requests_in_one_turn_whichever_wait(asked: Asked) -> None:
+async def test_handlers_start_in_request_order_in_one_turn_even_if_some_wait(asked: Asked) -> None:
     numbers = asked.send(*["slow", "quick"] * MANY)
     await until(lambda: bool(asked.office.begun))
     assert asked.office.begun == list(numbers)
 
 
-async def test_what_a_handler_leaves_behind_knows_whose_it_is(asked: Asked) -> None:
+async def test_work_that_outlives_a_handler_keeps_its_call_context(asked: Asked) -> None:
     numbers = asked.send(*["leaving"] * MANY)
     await asked.replies(numbers)
     asked.office.go.set()

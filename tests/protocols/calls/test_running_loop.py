@@ -67,7 +67,7 @@ async def test_calls_do_not_ask_for_the_loop(here: Harness, monkeypatch: pytest.
     await asyncio.gather(*calls)
 
 
-async def test_a_thread_is_refused_while_the_loop_runs(here: Harness) -> None:
+async def test_a_thread_is_rejected_while_the_loop_runs(here: Harness) -> None:
     stub = await used(here)
 
     async def call() -> None:
@@ -80,7 +80,7 @@ async def test_a_thread_is_refused_while_the_loop_runs(here: Harness) -> None:
     await stub.nothing()
 
 
-def test_loops_of_one_thread_are_told_apart_and_one_that_stands_still_runs_nothing() -> None:
+def test_loops_of_one_thread_are_distinguished_and_a_stopped_loop_runs_nothing() -> None:
     first, second = asyncio.new_event_loop(), asyncio.new_event_loop()
 
     async def begin() -> tuple[Contract, Harness]:
@@ -141,7 +141,7 @@ async def test_a_process_that_was_forked_by_a_handler_has_no_loop() -> None:
     assert output.decode().split() == ["no", "running", "event", "loop"]
 
 
-def test_what_a_simulation_runs_in_place_of_a_thread_has_no_loop() -> None:
+def test_a_simulated_thread_has_no_running_loop() -> None:
     async def scenario(simulation: Simulation) -> None:
         async with rpcfw.serve(Service()) as server, rpcfw.connect(server.endpoint) as client:
             stub = client.stub(Contract)

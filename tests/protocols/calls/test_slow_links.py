@@ -114,7 +114,7 @@ async def test_a_stream_that_its_reader_has_reset_is_sent_no_more(hands: Hands) 
         assert peer.breaches == []
 
 
-async def test_what_a_callers_stream_does_at_its_end_is_not_cut_short(hands: Hands) -> None:
+async def test_the_cleanup_of_a_request_stream_is_not_interrupted(hands: Hands) -> None:
     peer, stub = await hands.serve()
     tidied: list[str] = []
 

@@ -106,7 +106,7 @@ async def test_a_handler_may_end_before_its_callers_stream(served: Served) -> No
     assert sent < WINDOW_BYTES / 64 + BATCH_ITEMS
 
 
-async def test_a_stream_whose_call_is_over_ends_for_whoever_still_reads_it(place: Harness) -> None:
+async def test_a_stream_ends_for_remaining_readers_when_its_call_is_over(place: Harness) -> None:
     @rpcfw.service
     class Careless:
         def __init__(self) -> None:
@@ -143,7 +143,7 @@ async def test_a_caller_that_leaves_a_stream_closes_it_in_the_handler(served: Se
     await served.service.diary.until("closed")
 
 
-async def test_a_stream_that_its_handler_still_holds_is_closed_all_the_same(place: Harness) -> None:
+async def test_a_stream_that_its_handler_still_holds_is_closed_anyway(place: Harness) -> None:
     @rpcfw.service
     class Holding:
         def __init__(self) -> None:
@@ -183,7 +183,7 @@ async def test_a_stream_never_begun_makes_no_call(served: Served) -> None:
     assert not served.service.diary.counts["produced"]
 
 
-async def test_leaving_a_stream_both_ways_closes_the_callers_own(served: Served) -> None:
+async def test_leaving_a_bidirectional_stream_closes_the_request_stream(served: Served) -> None:
     closed = asyncio.Event()
 
     async def endless() -> AsyncIterator[bytes]:
@@ -202,7 +202,7 @@ async def test_leaving_a_stream_both_ways_closes_the_callers_own(served: Served)
 
 
 @pytest.mark.slow_cases
-async def test_a_stream_left_amid_a_large_item_harms_no_other_call(served: Served) -> None:
+async def test_a_stream_left_during_a_large_item_harms_no_other_call(served: Served) -> None:
     await served.stub.nothing()
     connection = connection_of(served.client)
     for _ in range(5):
@@ -218,7 +218,7 @@ async def test_a_stream_left_amid_a_large_item_harms_no_other_call(served: Serve
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("kind", [CallKind.CLIENT_STREAM, CallKind.BIDIRECTIONAL], ids=["into", "both"])
 @pytest.mark.parametrize("wait", [False, True], ids=["at_once", "later"])
-async def test_an_error_in_the_callers_own_stream_is_the_callers(
+async def test_an_error_in_the_request_stream_is_raised_to_the_caller(
     served: Served, kind: CallKind, wait: bool
 ) -> None:
     async def broken() -> AsyncIterator[int]:
@@ -326,7 +326,7 @@ async def test_a_large_message_cancelled_at_any_turn_keeps_the_connection(served
 @pytest.mark.slow_cases
 @pytest.mark.long_cases(but="uvloop-tcp")
 @pytest.mark.parametrize("side", ["client", "server"])
-async def test_links_closed_amid_much_traffic_make_no_complaint(served: Served, side: str) -> None:
+async def test_closing_links_under_heavy_traffic_logs_no_error(served: Served, side: str) -> None:
     complaints: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
     for turns in range(0, 40, 4):
@@ -349,7 +349,7 @@ async def test_links_closed_amid_much_traffic_make_no_complaint(served: Served, 
     assert complaints == []
 
 
-async def test_bytes_that_arrive_after_the_end_are_passed_over(served: Served) -> None:
+async def test_bytes_that_arrive_after_the_end_are_skipped(served: Served) -> None:
     await served.stub.nothing()
     session = connection_of(served.client).session
     session.close("the test closes it")

@@ -27,7 +27,7 @@ class Slow:
 
 
 @pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
-def test_a_client_that_is_dropped_warns_and_lets_go_of_its_connections(
+def test_a_dropped_client_warns_and_closes_its_connections(
     cluster: ClusterOptions | None,
 ) -> None:
     @virtual_time
@@ -71,7 +71,7 @@ def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOption
 
 @virtual_time
 @pytest.mark.usefixtures("small_heap")
-async def test_a_client_that_is_closed_or_was_not_used_is_dropped_without_a_word() -> None:
+async def test_dropping_a_closed_or_unused_client_does_not_warn() -> None:
     place = Harness("mem")
     server = await place.serve(Slow())
     clients: list[Any] = [rpcfw.connect(server.endpoint, transports=place.transports) for _ in range(2)]

@@ -51,7 +51,7 @@ class Line:
     sku: str
 
 
-def test_the_items_that_fit_are_those_before_the_first_that_does_not():
+def test_items_before_the_first_invalid_one_are_delivered():
     plan = plan_of_items(Line)
     batch = encode_value([{"sku": "a"}, {"sku": "b"}, {"sku": 5}, {"sku": "c"}])
     assert fitting_items(plan, batch) == [Line("a"), Line("b")]
@@ -68,7 +68,7 @@ class Listed(Numbers):
         return [1, 2]
 
 
-async def test_a_list_in_place_of_a_stream_is_refused_with_the_fix(caplog):
+async def test_a_list_in_place_of_a_stream_is_rejected_with_the_fix(caplog):
     async with rpcfw.serve(Listed()) as server, rpcfw.connect(server.endpoint) as client:
         with pytest.raises(
             rpcfw.RpcError, match="must be an async iterator, not list; use `async def`"

@@ -61,7 +61,7 @@ async def collect() -> None:
 
 @pytest.mark.slow_cases
 @WAY
-async def test_a_stream_dropped_before_it_was_begun_is_given_up_on_both_sides(
+async def test_a_stream_dropped_before_it_starts_is_cancelled_on_both_sides(
     served: Served, place: Harness, kind: CallKind
 ) -> None:
     client = place.connect(served.server, middleware=[])
@@ -136,7 +136,7 @@ async def test_a_stream_never_begun_does_not_outlive_its_client(served: Served, 
     await source.closed.wait()
 
 
-def test_a_stream_dropped_after_the_end_of_its_loop_makes_no_complaint() -> None:
+def test_a_stream_dropped_after_its_loop_closes_logs_no_error() -> None:
     async def ask_and_leave() -> AsyncIterator[Any]:
         # the program closes neither the client nor the stream
         place = Harness("mem")
@@ -152,7 +152,7 @@ def test_a_stream_dropped_after_the_end_of_its_loop_makes_no_complaint() -> None
     gc.collect()  # what a finalizer raises here fails the test
 
 
-def test_a_stream_dropped_between_two_runs_of_its_loop_is_given_up_on_both_sides() -> None:
+def test_a_stream_dropped_between_two_runs_of_its_loop_is_cancelled_on_both_sides() -> None:
     place = Harness("tcp")
 
     async def ask_and_pause() -> AsyncIterator[Any]:
@@ -177,7 +177,7 @@ def test_a_stream_dropped_between_two_runs_of_its_loop_is_given_up_on_both_sides
 
 @pytest.mark.slow_cases
 @WAY
-async def test_a_stream_dropped_half_read_is_given_up_on_both_sides(served: Served, kind: CallKind) -> None:
+async def test_a_stream_dropped_half_read_is_cancelled_on_both_sides(served: Served, kind: CallKind) -> None:
     source = Source()
     if kind is CallKind.SERVER_STREAM:
         stream = served.stub.flood(LARGE_BYTES)

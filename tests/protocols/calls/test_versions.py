@@ -116,7 +116,9 @@ async def test_a_new_client_calls_an_old_server(place: Harness) -> None:
     assert vars(caught.value) == {"name": "none", "similar": []}
 
 
-async def test_a_method_that_an_old_server_lacks_is_told_with_what_it_has(place: Harness) -> None:
+async def test_the_error_for_a_method_that_an_old_server_lacks_lists_the_available_ones(
+    place: Harness,
+) -> None:
     stub = place.connect(await place.serve(OLD.server)).stub(NEW.Shop)
     with pytest.raises(
         RpcError, match=r"tests.Shop 1.0 at .* has no method 'added'; it has all, find, keep"
@@ -125,7 +127,7 @@ async def test_a_method_that_an_old_server_lacks_is_told_with_what_it_has(place:
     assert (caught.value.code, caught.value.executed) == (Code.UNIMPLEMENTED, False)
 
 
-async def test_a_parameter_added_without_a_default_is_told_by_name_before_anything_is_sent(
+async def test_a_parameter_added_without_a_default_is_reported_by_name_before_anything_is_sent(
     place: Harness,
 ) -> None:
     @rpcfw.service("tests.Shop", version="2.0")

@@ -245,7 +245,7 @@ async def test_cancellation_releases_a_waiting_thread(notes, method):
         assert await asyncio.to_thread(ended.wait, 30)
 
 
-def test_mistakes_are_reported_at_startup(notes):
+def test_errors_are_reported_at_startup(notes):
     base = notes.stubs.NotesServicer
     for arguments, message in [
         ((base, notes.pb2), r"pass NotesServicer\(\)"),

@@ -56,7 +56,7 @@ def batches(link: FakeLink) -> list[int]:
     ],
 )
 @virtual_time
-async def test_a_batch_is_full_as_the_document_says(size: int, expected: list[int]) -> None:
+async def test_batch_limits_match_the_specification(size: int, expected: list[int]) -> None:
     link = FakeLink(Silent())
     await sender(link).send_all(items(601, size))
     await turn()
@@ -64,7 +64,7 @@ async def test_a_batch_is_full_as_the_document_says(size: int, expected: list[in
 
 
 @virtual_time
-async def test_what_is_there_leaves_when_the_producer_waits() -> None:
+async def test_pending_items_are_sent_when_the_producer_waits() -> None:
     link, gate = FakeLink(Silent()), asyncio.Event()
 
     async def slow() -> AsyncIterator[bytes]:
@@ -85,7 +85,7 @@ async def test_what_is_there_leaves_when_the_producer_waits() -> None:
 
 
 @virtual_time
-async def test_without_credit_nothing_leaves_and_a_grant_lets_it_go_on() -> None:
+async def test_sending_stops_without_credit_and_resumes_after_a_grant() -> None:
     link = FakeLink(Silent())
     paced = sender(link, window_bytes=100)
     sending = asyncio.ensure_future(paced.send_all(items(601, 1)))

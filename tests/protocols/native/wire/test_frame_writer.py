@@ -91,7 +91,7 @@ async def test_a_lone_frame_is_written_at_once() -> None:
     assert sender.said() == ["REQUEST 1"]
 
 
-async def test_under_load_a_write_leaves_when_two_thirds_of_what_was_read_are_answered() -> None:
+async def test_under_load_replies_are_flushed_once_two_thirds_of_the_requests_are_answered() -> None:
     sender = Sender()
     sender.writer.expect(15)
     for stream in range(1, 26):
@@ -151,7 +151,7 @@ async def test_a_small_call_is_written_between_the_chunks_of_a_large_message() -
 
 
 @pytest.mark.parametrize("most", [1, 2, 3])
-async def test_at_most_so_many_messages_are_interleaved_as_the_peer_allows(most: int) -> None:
+async def test_interleaved_messages_stay_within_the_peers_limit(most: int) -> None:
     sender = Sender(ConnectionLimits(max_frame_bytes=FRAME, max_assemblies=most))
     for stream in range(1, 8):
         sender.send(stream, (2 + stream % 4) * FRAME)
@@ -203,7 +203,7 @@ async def test_nothing_is_written_while_the_link_is_full_and_all_of_it_in_order_
     assert [stream for _, stream, _ in sender.received()] == [2, 3, 1]
 
 
-async def test_who_waits_for_a_full_link_is_woken_when_it_takes_bytes_again() -> None:
+async def test_a_writer_waiting_on_a_full_link_wakes_when_it_drains() -> None:
     sender = Sender(full_at=0)
     sender.send(1, 10)
     await turn()
@@ -218,7 +218,7 @@ async def test_who_waits_for_a_full_link_is_woken_when_it_takes_bytes_again() ->
     assert waiting[1].done()
 
 
-async def test_who_waits_for_a_message_is_woken_when_it_is_written_dropped_or_lost() -> None:
+async def test_a_waiter_wakes_when_its_message_is_written_dropped_or_lost() -> None:
     sender = Sender(full_at=FRAME)
     for stream in (1, 2, 3):
         sender.send(stream, 5 * FRAME)
@@ -239,7 +239,7 @@ async def test_who_waits_for_a_message_is_woken_when_it_is_written_dropped_or_lo
     assert sender.writer.is_empty()
 
 
-async def test_a_message_dropped_half_way_says_so_that_its_receiver_can_be_told() -> None:
+async def test_dropping_a_partly_sent_message_reports_that_the_receiver_needs_a_reset() -> None:
     sender = Sender(full_at=FRAME)
     sender.send(1, 5 * FRAME)
     await turn(3)

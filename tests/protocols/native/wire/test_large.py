@@ -108,7 +108,7 @@ def test_a_binary_value_is_found_only_where_it_ends_the_message(value: object, e
     assert binary_start(packed[:4096], len(packed)) == expected
 
 
-def test_a_value_that_looks_like_the_head_of_a_binary_one_is_none() -> None:
+def test_a_value_that_resembles_a_binary_header_is_not_mistaken_for_one() -> None:
     size = MB
     lookalike = b"\xc6" + (size - 16).to_bytes(4, "big")
     body = b"\x81\xa1k\xda\x10\x00" + b"....." + lookalike  # within a text
@@ -179,7 +179,7 @@ def test_only_replies_and_requests_that_are_nothing_but_a_value_come_in_parts() 
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_however_it_is_cut_what_is_read_is_what_was_sent(seed: int) -> None:
+def test_a_message_arrives_intact_however_it_is_split(seed: int) -> None:
     rng = random.Random(seed)
     queues: list[list[bytes]] = []
     sent: dict[int, tuple[int, bytes]] = {}
@@ -208,7 +208,7 @@ def test_however_it_is_cut_what_is_read_is_what_was_sent(seed: int) -> None:
     assert listener.reader.budget.used == 0
 
 
-def test_memory_that_is_taken_at_once_counts_at_once() -> None:
+def test_preallocated_memory_is_counted_at_once() -> None:
     budget = Budget(10 * MB)
     reader = made(budget)
     reader.feed(frame(CHUNK, 0, 0, 1, 500_000, bytes(100_000)))  # 64 KiB of it in the first read
@@ -217,7 +217,7 @@ def test_memory_that_is_taken_at_once_counts_at_once() -> None:
     assert budget.used == 0
 
 
-def test_a_peer_that_has_sent_as_much_before_is_given_memory_at_once() -> None:
+def test_memory_is_preallocated_for_a_peer_that_has_sent_as_much_before() -> None:
     budget = Budget(64 * MB)
     reader = made(budget)
     reader.feed(frame(CHUNK, 0, 0, 1, MB, bytes(1000)))
@@ -245,7 +245,7 @@ def earned(budget: Budget, size: int, times: int = 1) -> FrameReader:
     return reader
 
 
-def test_all_messages_half_way_together_take_no_more_at_once_than_the_peer_has_sent() -> None:
+def test_total_preallocation_never_exceeds_the_bytes_that_the_peer_has_sent() -> None:
     size = 2 << 20
     for times, at_once in [(1, size), (2, 2 * size), (5, 2 * size)]:  # four megabytes are the most
         budget = Budget(1 << 30)
@@ -286,7 +286,7 @@ def test_however_many_peers_stop_half_way_most_of_the_budget_is_left() -> None:
     assert budget.used == 0
 
 
-def test_a_stranger_is_given_a_small_multiple_of_what_it_has_sent() -> None:
+def test_a_new_peer_is_allocated_a_small_multiple_of_the_bytes_it_has_sent() -> None:
     budget = Budget(1 << 30)
     reader = made(budget)
     data = frame(CHUNK, 0, 0, 1, 2_090_000, bytes(65_504))
@@ -327,7 +327,7 @@ def test_a_frame_on_its_way_counts_while_its_memory_is_taken() -> None:
         assert budget.used == 0
 
 
-def test_a_frame_that_memory_was_not_earned_for_is_given_it_as_it_comes() -> None:
+def test_a_frame_without_a_preallocation_allowance_grows_as_it_arrives() -> None:
     body = bytes(range(250)) * 1000
     data = frame(REQUEST, END, 1, 1, 0, body)
     stranger, budget = made(), Budget(4 * len(body) - 1)
@@ -357,7 +357,7 @@ def test_frames_half_way_on_many_connections_take_a_part_of_the_budget_together(
     assert budget.used == 0
 
 
-def test_large_frames_that_came_whole_earn_memory_at_once() -> None:
+def test_complete_large_frames_raise_the_preallocation_allowance() -> None:
     budget = Budget(64 * MB)
     reader = made(budget)
     data = frame(REQUEST, END, 1, 1, 0, bytes(200_000))
@@ -371,7 +371,7 @@ def test_large_frames_that_came_whole_earn_memory_at_once() -> None:
         assert budget.used == 0
 
 
-def test_a_breach_amid_messages_gives_all_memory_back() -> None:
+def test_a_protocol_violation_releases_the_memory_of_partial_messages() -> None:
     budget = Budget(64 * MB)
     reader = earned(budget, MB)
     reader.feed(frame(CHUNK, 0, 0, 2, MB, b"x"))
@@ -382,7 +382,7 @@ def test_a_breach_amid_messages_gives_all_memory_back() -> None:
     assert budget.used == 0
 
 
-def test_a_peer_that_has_sent_little_is_given_memory_only_for_what_comes() -> None:
+def test_a_peer_that_has_sent_little_gets_memory_only_for_received_bytes() -> None:
     budget = Budget(64 * MB)
     reader = made(budget)
     tracemalloc.start()
@@ -425,7 +425,7 @@ def test_a_body_in_parts_is_of_the_size_announced() -> None:
         ({"name": "x", "data": bytes(9 * MB)}, REQUEST, True, True),
     ],
 )
-def test_bytes_of_any_size_are_read_to_where_they_stay(
+def test_bytes_of_any_size_are_read_into_their_final_buffer(
     value: Any, kind: int, of_server: bool, parted: bool
 ) -> None:
     reader = made(max_hello_bytes=4096 if of_server else None)
@@ -436,7 +436,7 @@ def test_bytes_of_any_size_are_read_to_where_they_stay(
     assert isinstance(body.obj, bytes) == parted
 
 
-def test_a_message_for_which_the_system_has_no_memory_is_read_past(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_for_which_the_system_has_no_memory_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(size: int) -> Any:
         raise MemoryError
 
@@ -456,7 +456,7 @@ def test_a_message_for_which_the_system_has_no_memory_is_read_past(monkeypatch: 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_heap")
-def test_a_body_that_the_collector_frees_half_filled_complains_of_nothing() -> None:
+def test_collecting_a_half_filled_body_raises_no_error() -> None:
     complaints: list[object] = []
     usual, sys.unraisablehook = sys.unraisablehook, lambda found: complaints.append(found.exc_value)
     try:
@@ -502,7 +502,7 @@ def test_memory_that_is_not_zeroed_has_the_size_asked_for() -> None:
 
 
 @pytest.mark.parametrize(("begins", "size"), [(b"\xc6\x01\x00\x00", 65_541), (b"\xc6\xff\xff", 65_540)])
-def test_a_length_of_which_part_has_come_is_not_taken_for_one(begins: bytes, size: int) -> None:
+def test_a_partly_received_length_is_not_parsed(begins: bytes, size: int) -> None:
     body = begins + b"y" * (size - len(begins))
     assert binary_start(begins, size) == 0
     for cut in range(1, 8):

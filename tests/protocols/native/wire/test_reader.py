@@ -49,7 +49,7 @@ def last(stream: int, body: bytes) -> bytes:
     return frame(REQUEST, END, 1, stream, 0, body)
 
 
-def test_a_length_of_four_gibibytes_is_refused_before_any_memory_is_taken() -> None:
+def test_a_length_of_four_gibibytes_is_rejected_before_any_memory_is_taken() -> None:
     reader = made()
     tracemalloc.start()
     try:
@@ -93,7 +93,7 @@ def test_a_broken_rule_of_chunks_ends_the_connection_with_its_name(data: bytes, 
     assert budget.used == 0
 
 
-def test_what_comes_before_the_violation_counts_and_nothing_after_it() -> None:
+def test_only_frames_before_a_violation_are_delivered() -> None:
     reader = made()
     good, bad = last(1, b"\x80"), chunk(0, 3, b"a")
     assert [stream for _, _, _, stream, _, _ in reader.feed(good + bad + good)] == [1]
@@ -103,7 +103,7 @@ def test_what_comes_before_the_violation_counts_and_nothing_after_it() -> None:
 @pytest.mark.parametrize(
     "data", [b"GET / HTTP/1.1\r\n\r\n", bytes(16), HEADER.pack(0, REQUEST, END, 1, 1, 0)]
 )
-def test_a_stranger_is_told_at_its_first_sixteen_bytes(data: bytes) -> None:
+def test_another_protocol_is_detected_from_its_first_sixteen_bytes(data: bytes) -> None:
     reader = FrameReader(
         memoryview(bytearray(64)), max_frame_bytes=1, max_message_bytes=1, max_assemblies=1, budget=Budget(0)
     )
@@ -181,7 +181,7 @@ def test_two_messages_and_a_small_frame_may_be_on_their_way_at_a_time() -> None:
 
 @pytest.mark.parametrize("other", [CREDIT, PING])
 @pytest.mark.parametrize("cut", [10, 4500])
-def test_frames_that_are_no_message_may_come_between_the_chunks_of_one(other: int, cut: int) -> None:
+def test_control_frames_may_come_between_the_chunks_of_a_message(other: int, cut: int) -> None:
     reader = made()
     stream = 1 if other == CREDIT else 0
     between = frame(other, 0, 0, stream, 5, b"?" * cut)
@@ -193,7 +193,7 @@ def test_frames_that_are_no_message_may_come_between_the_chunks_of_one(other: in
 
 @pytest.mark.parametrize("reason", [b"", b"r" * 5000])
 @pytest.mark.parametrize("pieces", [1, 2])
-def test_a_reset_gives_up_a_message_half_way_and_its_memory(reason: bytes, pieces: int) -> None:
+def test_a_reset_discards_a_partial_message_and_releases_its_memory(reason: bytes, pieces: int) -> None:
     budget = Budget(1 << 30)
     reader = made(budget)
     reset = frame(RESET, 0, 0, 1, 1, reason)
@@ -206,7 +206,7 @@ def test_a_reset_gives_up_a_message_half_way_and_its_memory(reason: bytes, piece
     assert len(reader.feed(chunk(2, 2, b"a") + chunk(3, 2, b"a") + last(2, b"b") + last(3, b"b"))) == 2
 
 
-def test_a_message_for_which_there_is_no_memory_is_read_past() -> None:
+def test_a_message_for_which_there_is_no_memory_is_skipped() -> None:
     budget = Budget(1500)
     reader = made(budget)
     frames = reader.feed(

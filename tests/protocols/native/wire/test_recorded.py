@@ -157,7 +157,7 @@ def test_recordings_are_read_as_they_were_written() -> None:
         assert read(render(load(name))) == load(name)
 
 
-def test_the_greetings_are_encoded_and_decoded_as_recorded() -> None:
+def test_the_hellos_are_encoded_and_decoded_as_recorded() -> None:
     (_, asked), (_, answered) = load("unary")[:2]
     assert Hello(ConnectionLimits()).pack() == asked
     assert Hello.unpack(asked[HEADER_BYTES:]) == Hello(ConnectionLimits(), {})
@@ -255,7 +255,7 @@ def test_a_mutated_stream_gives_frames_or_a_named_violation_and_keeps_no_memory(
     assert budget.used == 0
 
 
-def test_random_bytes_are_no_greeting() -> None:
+def test_random_bytes_are_rejected_as_a_hello() -> None:
     rng = seeded_rng()
     for _ in range(2000):
         data = rng.randbytes(rng.randrange(16, 200))

@@ -112,7 +112,9 @@ def request(method: int, stream: int, body: bytes = ARGUMENTS, flags: int = END,
         (frame(PONG, 0, 0, 0, 1, b"\xc1"), "invalid load report in PONG frame"),
     ],
 )
-async def test_a_client_that_breaks_a_rule_is_told_which_and_cut_off(said: bytes, reason: str) -> None:
+async def test_a_clients_protocol_violation_is_named_and_closes_the_connection(
+    said: bytes, reason: str
+) -> None:
     guest = Guest()
     guest.say(said)
     kind, _, _, _, code, body = (await guest.answers())[-1]
@@ -123,7 +125,7 @@ async def test_a_client_that_breaks_a_rule_is_told_which_and_cut_off(said: bytes
 
 
 @pytest.mark.parametrize("said", [request(GET, 1), frame(PING, 0, 0, 0, 1), b"SSH-2.0-OpenSSH_9.6\r\n"])
-async def test_nothing_may_come_before_the_greeting(said: bytes) -> None:
+async def test_nothing_may_come_before_the_hello(said: bytes) -> None:
     guest = Guest(greet=False)
     guest.say(said)
     ((kind, _, _, _, _, body),) = await guest.answers()
@@ -132,7 +134,7 @@ async def test_nothing_may_come_before_the_greeting(said: bytes) -> None:
     await guest.leave()
 
 
-async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
+async def test_an_invalid_hello_is_rejected_with_the_reason() -> None:
     guest = Guest(greet=False)
     guest.say(frame(HELLO, 0, 0, 0, MAGIC, msgpack.packb({"version": 9})))
     ((kind, *_, body),) = await guest.answers()
@@ -174,7 +176,9 @@ async def test_a_greeting_that_cannot_be_read_is_told_why() -> None:
         ),
     ],
 )
-async def test_a_request_that_cannot_be_served_is_refused_alone(said: bytes, code: Code, reason: str) -> None:
+async def test_a_request_that_cannot_be_served_is_rejected_alone(
+    said: bytes, code: Code, reason: str
+) -> None:
     guest = Guest()
     guest.say(said, request(GET, 2))
     refusal, reply = await guest.answers()
@@ -196,7 +200,7 @@ async def test_a_method_may_be_named_instead_of_numbered() -> None:
 
 
 @pytest.mark.parametrize("metadata", [b"", with_metadata(b"\x80", b"")])
-async def test_a_large_message_that_finds_no_memory_is_refused_alone(metadata: bytes) -> None:
+async def test_a_large_message_that_finds_no_memory_is_rejected_alone(metadata: bytes) -> None:
     guest = Guest(SMALL)
     body = metadata + msgpack.packb({"picture": bytes(2000)})
     flags = END | (METADATA if metadata else 0)
@@ -238,7 +242,7 @@ async def test_a_deadline_cancels_the_handler_and_a_reset_silences_it() -> None:
     await guest.leave()
 
 
-async def test_frames_for_streams_that_are_not_there_are_passed_over() -> None:
+async def test_frames_for_streams_that_are_not_there_are_skipped() -> None:
     guest = Guest()
     guest.say(
         frame(ITEMS, 0, 0, 5, 1, b"\x91\x01"),
@@ -253,7 +257,7 @@ async def test_frames_for_streams_that_are_not_there_are_passed_over() -> None:
     await guest.leave()
 
 
-async def test_an_item_that_does_not_fit_fails_its_call_and_what_follows_it_is_dropped() -> None:
+async def test_an_invalid_item_fails_its_call_and_later_items_are_dropped() -> None:
     guest = Guest()
     good = msgpack.packb([{"id": 1, "item": "x"}])
     guest.say(
@@ -285,7 +289,7 @@ async def test_nothing_that_comes_after_the_end_of_a_stream_is_delivered() -> No
     assert granted == []
 
 
-async def test_what_waits_behind_an_item_that_does_not_fit_is_let_go_and_no_more_of_it_taken() -> None:
+async def test_items_queued_behind_an_invalid_one_are_freed_and_no_more_are_accepted() -> None:
     budget, told = Budget(1 << 20), list[RpcError | None]()
     receiver = ItemReceiver(plan_of_items(str), "a.B/c", 1 << 20, budget, lambda _: None, told.append)
     large: bytes = msgpack.packb(["x" * 100_000])
@@ -341,7 +345,9 @@ async def test_an_absurd_credit_ends_the_connection(credit: int) -> None:
 
 
 @pytest.mark.parametrize("silent_s", [0.0, 30.0])
-async def test_a_call_given_up_on_the_way_does_not_run_when_it_comes_after_a_silence(silent_s: float) -> None:
+async def test_a_call_cancelled_in_transit_does_not_run_if_it_arrives_after_a_silence(
+    silent_s: float,
+) -> None:
     begun: list[int] = []
 
     class Noting(Orders):
@@ -519,7 +525,7 @@ async def test_an_item_that_does_not_fit_comes_after_those_before_it_and_nothing
     assert [order async for order in stream] == []
 
 
-async def test_a_large_reply_is_the_bytes_that_came_and_one_that_does_not_fit_says_so() -> None:
+async def test_a_large_reply_keeps_its_bytes_and_an_invalid_one_is_reported() -> None:
     host = Host()
     payload = bytes(range(256)) * 1200
     call = await host.asked(host.orders().scan(b"x"))
@@ -533,7 +539,7 @@ async def test_a_large_reply_is_the_bytes_that_came_and_one_that_does_not_fit_sa
     assert "expected `Order`, got `bytes`: b'\\x00\\x01" in error.message
 
 
-async def test_a_large_argument_that_does_not_fit_is_refused_with_its_name() -> None:
+async def test_a_large_argument_that_does_not_fit_is_rejected_with_its_name() -> None:
     guest = Guest()
     body: bytes = msgpack.packb({"order_id": bytes(300_000)})
     guest.say(frame(CHUNK, 0, 0, 1, len(body), body[:200_000]), request(GET, 1, body[200_000:]))
@@ -543,7 +549,7 @@ async def test_a_large_argument_that_does_not_fit_is_refused_with_its_name() -> 
     await guest.leave()
 
 
-async def test_an_error_that_is_a_bomb_is_refused_without_its_memory() -> None:
+async def test_an_error_that_is_a_bomb_is_rejected_without_its_memory() -> None:
     host = Host()
     call = await host.asked(host.orders().get(1))
     lists = b"\xdc\x27\x10" + b"\x90" * 10_000

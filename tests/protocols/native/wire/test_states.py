@@ -97,7 +97,7 @@ def test_a_pause_of_this_side_is_not_taken_for_the_silence_of_the_peer() -> None
     assert liveness.look(154.1) is Verdict.LOST, "a little late is no pause"
 
 
-def test_a_side_that_is_late_all_the_time_gives_a_lost_peer_up() -> None:
+def test_a_lost_peer_is_detected_even_if_the_local_loop_always_lags() -> None:
     liveness = Liveness(10, 3, now=100)
     now, verdicts = 110.0, []
     while Verdict.LOST not in verdicts:
@@ -118,7 +118,7 @@ def test_any_byte_is_a_sign_of_life_and_measures_the_round_trip() -> None:
     assert liveness.next_check() == 126.5
 
 
-def test_a_look_at_the_very_moment_that_was_asked_for_decides() -> None:
+def test_a_check_exactly_at_the_scheduled_time_is_decisive() -> None:
     for number in range(1_000):  # at some of these, (now + interval) - now is less than the interval
         liveness = Liveness(15, 5, now=1_000 + 0.0123 * number)
         assert liveness.look(liveness.next_check()) is Verdict.PING
@@ -131,13 +131,13 @@ def test_without_an_interval_nothing_is_ever_pinged() -> None:
     assert liveness.next_check() == math.inf
 
 
-def test_ten_early_pings_are_borne_and_the_eleventh_is_not() -> None:
+def test_ten_early_pings_are_tolerated_and_the_eleventh_is_not() -> None:
     guard = PingGuard(1.0)
     assert all(guard.ping(now=5.0) for _ in range(11))
     assert not guard.ping(now=5.5)
 
 
-def test_a_ping_in_time_forgives_the_early_ones() -> None:
+def test_a_timely_ping_resets_the_count_of_early_pings() -> None:
     guard = PingGuard(1.0, strikes=1)
     assert [guard.ping(now) for now in (0, 0.5, 1.5, 2.0, 2.1)] == [True, True, True, True, False]
 
@@ -150,13 +150,13 @@ def _hello(**changes: Any) -> bytes:
     return bytes(msgpack.packb({**fields, **changes}))
 
 
-def test_a_greeting_says_sizes_and_services_and_unknown_entries_are_passed_over() -> None:
+def test_a_hello_carries_sizes_and_services_and_unknown_entries_are_ignored() -> None:
     hello = Hello(ConnectionLimits(max_streams=5), {"a.B": ("2.0", {"c": MethodEntry(65_535, "f" * 16)})})
     assert Hello.unpack(hello.pack()[HEADER_BYTES:]) == hello
     assert Hello.unpack(_hello(new=[1, {"x": 2}])) == Hello(ConnectionLimits())
 
 
-def test_names_of_fields_sent_by_their_places_are_in_an_entry_that_older_sides_pass_over() -> None:
+def test_positional_field_names_are_in_an_entry_that_older_peers_ignore() -> None:
     methods = {"c": MethodEntry(1, "f" * 16, "e" * 16), "d": MethodEntry(2, "f" * 16)}
     body = Hello(ConnectionLimits(), {"a.B": ("2.0", methods)}).pack()[HEADER_BYTES:]
     assert Hello.unpack(body).services["a.B"][1] == methods
@@ -165,7 +165,7 @@ def test_names_of_fields_sent_by_their_places_are_in_an_entry_that_older_sides_p
     assert fields["places"] == {"a.B": {"c": "e" * 16}}
 
 
-def test_a_greeting_without_services_is_as_good_as_one_with_none() -> None:
+def test_a_hello_without_services_is_as_good_as_one_with_none() -> None:
     fields = msgpack.unpackb(_hello())
     del fields["services"]
     assert Hello.unpack(msgpack.packb(fields)).services == {}
@@ -203,14 +203,14 @@ def test_a_greeting_without_services_is_as_good_as_one_with_none() -> None:
         (_hello(services={"a": ["1", {"m": ["x", "f"]}]}), "'x' is not a valid method number"),
     ],
 )
-def test_a_greeting_that_cannot_be_read_is_refused_with_what_is_wrong(body: bytes, reason: str) -> None:
+def test_an_invalid_hello_is_rejected_with_the_reason(body: bytes, reason: str) -> None:
     with pytest.raises(ProtocolError) as refusal:
         Hello.unpack(body)
     assert reason in str(refusal.value)
 
 
 @given(st.binary(max_size=200))
-def test_no_greeting_raises_anything_else(body: bytes) -> None:
+def test_parsing_a_hello_raises_no_unexpected_exception(body: bytes) -> None:
     with pytest.raises(ProtocolError):
         Hello.unpack(body)
 
@@ -233,7 +233,7 @@ def test_ticks_are_ten_microseconds_rounded_down_and_none_is_zero() -> None:
 # metadata and errors
 
 
-def test_metadata_stands_before_the_rest_of_the_body() -> None:
+def test_metadata_precedes_the_rest_of_the_body() -> None:
     assert split_metadata(with_metadata(b"meta", b"rest"), 4) == (b"meta", b"rest")
     assert split_metadata(memoryview(with_metadata(b"", b"")), 0) == (b"", b"")
 
@@ -259,7 +259,7 @@ def test_metadata_stands_before_the_rest_of_the_body() -> None:
         ),
     ],
 )
-def test_metadata_that_does_not_fit_refuses_its_call(body: bytes, code: Code, reason: str) -> None:
+def test_metadata_that_does_not_fit_rejects_its_call(body: bytes, code: Code, reason: str) -> None:
     with pytest.raises(RpcError) as refusal:
         split_metadata(body, 100)
     assert (refusal.value.code, refusal.value.executed) == (code, False)
@@ -280,7 +280,7 @@ def test_errors_travel_with_code_message_details_and_whether_they_ran() -> None:
 
 
 @pytest.mark.parametrize("details", [{"x": object()}, {"x": 1 << 70}, {"x": "\udc80"}, {"x": {1, 2}}])
-def test_details_that_cannot_travel_are_left_out_and_the_rest_arrives(details: dict[str, Any]) -> None:
+def test_details_that_cannot_be_serialized_are_left_out_and_the_rest_arrives(details: dict[str, Any]) -> None:
     read = unpack_error(pack_error(RpcError(Code.ABORTED, "\udc80 why", details)))
     assert read.code is Code.ABORTED
     assert "why (its details cannot be serialized" in read.message
@@ -303,7 +303,7 @@ def test_details_that_cannot_travel_are_left_out_and_the_rest_arrives(details: d
         msgpack.packb({"code": 5, "message": "x", "details": [1]}),
     ],
 )
-def test_an_error_that_cannot_be_read_becomes_one_that_says_so(body: bytes) -> None:
+def test_an_unreadable_error_is_reported_as_unreadable(body: bytes) -> None:
     read = unpack_error(body)
     assert read.code is Code.INTERNAL
     assert read.message.startswith("failed to decode the peer's error reply: ")
