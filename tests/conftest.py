@@ -1,7 +1,7 @@
-"""What every test gets: a choice of event loops, a guard against hangs, checks for left tasks and warnings.
+"""Suite-wide setup: event loops, a guard against hangs, and checks for leaked tasks and warnings.
 
-Only what is true of the whole suite lives here; a fixture of one area belongs to that area's own conftest.
-The check for left tasks is trio's nursery rule, applied from outside: what a test starts ends before it.
+Fixtures for one area belong in that area's conftest.
+The leak check follows trio's nursery rule: every task that a test starts must end before the test does.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ UVLOOP_MARKERS = {"tls": ["slow"], "unix": ["long"], "mem": ["long"]}
 SERVER_FIXTURES = {"etcd", "redis", "postgresql", "mariadb"}
 """A test that uses one of these fixtures is an integration test."""
 TIME_LIMIT_S = 180.0
-"""A test that takes longer hangs. Generous: it must not fail a slow machine, only end what would not end."""
+"""A test that takes longer is considered hung. The limit is generous, to allow for slow machines."""
 GRACE_S = 30.0
-"""What a hung test gets on top to end in, before the run does: C code that hangs is beyond an exception's reach."""
+"""Extra time before a hung test aborts the whole run. An exception cannot interrupt C code that hangs."""
 YOUNG_COLLECTIONS = 150
-"""After so many, all garbage is collected before the next test."""
+"""After this many young collections, all garbage is collected before the next test."""
 TURNS_TO_SETTLE = 10
 """Turns of the loop that cancelled tasks and collected generators get to finish in."""
 
@@ -59,7 +59,7 @@ def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> M
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Keep a descriptor that capturing does not reach, for the last words of a run that hangs."""
+    """Duplicate stderr, so that the stack dump of a hung run bypasses output capturing."""
     config.stash[real_stderr] = os.dup(2)
     if (
         signal.getsignal(signal.SIGINT) is signal.SIG_IGN
@@ -118,7 +118,7 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
     callspec = getattr(item, "callspec", None)
     if callspec is None:
         return
-    if callspec.params.get("place") == "unix":
+    if callspec.params.get("harness") == "unix":
         yield "posix"
     for name in ("slow", "long"):
         if marker := item.get_closest_marker(f"{name}_cases"):
@@ -131,11 +131,11 @@ def implied_markers(item: pytest.Item) -> Iterator[str]:
         if callspec.indices["seed"] > 0:  # the index counts all cases of the test, not only its seeds
             yield "slow" if seed == first else "long"
     if item.path.is_relative_to(BOTH_LOOPS) and "uvloop" in callspec.id.split("-"):
-        yield from UVLOOP_MARKERS.get(callspec.params.get("place"), ())
+        yield from UVLOOP_MARKERS.get(callspec.params.get("harness"), ())
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Close it."""
+    """Close the duplicate of stderr."""
     os.close(config.stash[real_stderr])
 
 
@@ -233,7 +233,7 @@ def ignore_finalizers_at_the_recursion_limit() -> Iterator[None]:
 
 @pytest.fixture
 def small_heap() -> Iterator[None]:
-    """The collector passes over what other tests have left: to look through that takes it half a second each time."""
+    """Freeze the objects of earlier tests, which would add half a second to each garbage collection."""
     gc.freeze()
     yield
     gc.unfreeze()

@@ -1,7 +1,7 @@
 """Runs a command, and pauses its processes at random, as a busy host does: ``make test-stalled``.
 
-A test that fails only this way depends on the real clock, and will fail by chance one day. Linux only.
-A test that pauses a process itself may fail without a fault: a pause from here that ends then lets it go on.
+A test that fails only this way depends on the real clock and is flaky. Linux only. A test that pauses a process
+itself may fail spuriously, because this tool can resume that process.
 """
 
 from __future__ import annotations

@@ -32,10 +32,10 @@ class Stock:
 
 
 @pytest.fixture
-async def place() -> AsyncIterator[Harness]:
-    place = Harness("mem")
-    yield place
-    await place.close()
+async def harness() -> AsyncIterator[Harness]:
+    harness = Harness("mem")
+    yield harness
+    await harness.close()
 
 
 async def watching(health: Health, service: str) -> tuple[AsyncIterator[Status], list[Status]]:
@@ -44,9 +44,9 @@ async def watching(health: Health, service: str) -> tuple[AsyncIterator[Status],
     return items, [await anext(items)]
 
 
-async def test_every_server_reports_per_service_and_overall_health(place: Harness) -> None:
-    server = await place.serve(Orders(), Stock())
-    health = place.connect(server).stub(Health)
+async def test_every_server_reports_per_service_and_overall_health(harness: Harness) -> None:
+    server = await harness.serve(Orders(), Stock())
+    health = harness.connect(server).stub(Health)
     assert await health.check() is Status.SERVING
     server.health.set("shop.Stock", Status.NOT_SERVING)
     assert await health.check("shop.Stock") is Status.NOT_SERVING
@@ -56,19 +56,19 @@ async def test_every_server_reports_per_service_and_overall_health(place: Harnes
     assert await health.check() is Status.SERVING
 
 
-async def test_a_server_without_services_is_healthy(place: Harness) -> None:
-    server = await place.serve()
-    assert await place.connect(server).stub(Health).check() is Status.SERVING
+async def test_a_server_without_services_is_healthy(harness: Harness) -> None:
+    server = await harness.serve()
+    assert await harness.connect(server).stub(Health).check() is Status.SERVING
 
 
-async def test_an_unknown_service_error_lists_the_known_services(place: Harness) -> None:
-    server = await place.serve(Orders(), Stock())
+async def test_an_unknown_service_error_lists_the_known_services(harness: Harness) -> None:
+    server = await harness.serve(Orders(), Stock())
     with pytest.raises(
         rpcfw.RpcError, match=r"unknown service 'shop\.Tea'; available services: shop\.Orders, shop\.Stock"
     ):
-        await place.connect(server).stub(Health).check("shop.Tea")
+        await harness.connect(server).stub(Health).check("shop.Tea")
     with pytest.raises(rpcfw.RpcError) as caught:
-        await place.connect(server).stub(Health).check("rpcfw.Health")
+        await harness.connect(server).stub(Health).check("rpcfw.Health")
     assert caught.value.code is rpcfw.Code.NOT_FOUND
 
 
@@ -83,9 +83,9 @@ async def test_setting_health_requires_a_known_service_and_a_valid_status() -> N
     assert health.unhealthy() == []
 
 
-async def test_a_watch_reports_the_current_status_and_each_change_once(place: Harness) -> None:
-    server = await place.serve(Orders(), Stock())
-    watch, seen = await watching(place.connect(server).stub(Health), "shop.Orders")
+async def test_a_watch_reports_the_current_status_and_each_change_once(harness: Harness) -> None:
+    server = await harness.serve(Orders(), Stock())
+    watch, seen = await watching(harness.connect(server).stub(Health), "shop.Orders")
     server.health.set("shop.Stock", Status.NOT_SERVING)  # not about this one
     server.health.set("shop.Orders", Status.SERVING)  # no change
     for status in (Status.NOT_SERVING, Status.SERVING):
@@ -95,9 +95,9 @@ async def test_a_watch_reports_the_current_status_and_each_change_once(place: Ha
     await contextlib.aclosing(watch).__aexit__(None, None, None)  # type: ignore[type-var]  # a generator
 
 
-async def test_a_watch_reports_an_unknown_service_and_continues(place: Harness) -> None:
-    server = await place.serve(Orders())
-    watch, seen = await watching(place.connect(server).stub(Health), "shop.Tea")
+async def test_a_watch_reports_an_unknown_service_and_continues(harness: Harness) -> None:
+    server = await harness.serve(Orders())
+    watch, seen = await watching(harness.connect(server).stub(Health), "shop.Tea")
     assert seen == [Status.SERVICE_UNKNOWN]
     await server.drain(5.0)
     assert [status async for status in watch] == []
@@ -105,16 +105,16 @@ async def test_a_watch_reports_an_unknown_service_and_continues(place: Harness) 
 
 @virtual_time
 async def test_a_drain_ends_watches_and_does_not_wait_for_them() -> None:
-    place = Harness("mem")
-    server = await place.serve(Orders(), grace_s=30.0)
-    client = place.connect(server)
+    harness = Harness("mem")
+    server = await harness.serve(Orders(), grace_s=30.0)
+    client = harness.connect(server)
     watches = [await watching(client.stub(Health), service) for service in ("", "shop.Orders", "shop.Tea")]
     begun = now()
     await server.drain()
     assert now() - begun < 1.0
     rest = [[status async for status in watch] for watch, _ in watches]
     assert rest == [[Status.NOT_SERVING], [Status.NOT_SERVING], []]
-    await place.close()
+    await harness.close()
 
 
 async def test_more_watches_than_the_limit_are_rejected_and_ended_ones_make_room() -> None:
@@ -130,9 +130,9 @@ async def test_more_watches_than_the_limit_are_rejected_and_ended_ones_make_room
         assert [status async for status in watch] == [Status.NOT_SERVING]
 
 
-async def test_an_abandoned_watch_ends_on_the_server(place: Harness) -> None:
-    server = await place.serve(Orders())
-    client = place.connect(server)
+async def test_an_abandoned_watch_ends_on_the_server(harness: Harness) -> None:
+    server = await harness.serve(Orders())
+    client = harness.connect(server)
 
     async def watch_on() -> None:
         async for _ in client.stub(Health).watch():
@@ -147,9 +147,9 @@ async def test_an_abandoned_watch_ends_on_the_server(place: Harness) -> None:
     assert not server.health._changed
 
 
-async def test_heartbeats_name_the_unhealthy_services(place: Harness) -> None:
-    server = await place.serve(Orders(), Stock())
-    client = place.connect(server)
+async def test_heartbeats_name_the_unhealthy_services(harness: Harness) -> None:
+    server = await harness.serve(Orders(), Stock())
+    client = harness.connect(server)
     (channel,) = client.nodes
     assert isinstance(channel, Channel)
     session = (await channel.connected()).session
@@ -160,20 +160,20 @@ async def test_heartbeats_name_the_unhealthy_services(place: Harness) -> None:
     assert session.peer_load["unhealthy"] == ["shop.Stock"]
 
 
-async def test_the_service_list_omits_built_in_services(place: Harness) -> None:
-    server = await place.serve(Orders())
-    assert [service.name for service in await services_of(place.connect(server))] == ["shop.Orders"]
+async def test_the_service_list_omits_built_in_services(harness: Harness) -> None:
+    server = await harness.serve(Orders())
+    assert [service.name for service in await services_of(harness.connect(server))] == ["shop.Orders"]
 
 
 @pytest.mark.parametrize("is_grpc", [False, True])
-async def test_watches_use_no_call_capacity(place: Harness, is_grpc: bool) -> None:
+async def test_watches_use_no_call_capacity(harness: Harness, is_grpc: bool) -> None:
     middleware = [ConcurrencyLimit(1), Bulkhead(1)]
-    server = await place.serve(
+    server = await harness.serve(
         Orders(), middleware=middleware, limits=limits(max_running=1), protocols=[Grpc()]
     )
     if is_grpc:
-        peer = await Peer.open(server.endpoint, place.transports)
-    client, watches = place.connect(server), []
+        peer = await Peer.open(server.endpoint, harness.transports)
+    client, watches = harness.connect(server), []
     for count in (1, 2, 3):
         if is_grpc:
             peer.start("/grpc.health.v1.Health/Watch", bytes(5))

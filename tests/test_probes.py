@@ -27,10 +27,10 @@ class Orders:
 
 
 @pytest.fixture
-async def place() -> AsyncIterator[Harness]:
-    place = Harness("mem")
-    yield place
-    await place.close()
+async def harness() -> AsyncIterator[Harness]:
+    harness = Harness("mem")
+    yield harness
+    await harness.close()
 
 
 async def ask(probes: Probes, path: str, method: str = "GET", **headers: str) -> tuple[int, str]:
@@ -40,8 +40,8 @@ async def ask(probes: Probes, path: str, method: str = "GET", **headers: str) ->
 
 
 @pytest.mark.both_loops
-async def test_a_running_server_is_live_and_ready(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_a_running_server_is_live_and_ready(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert await ask(probes, "/livez") == (200, "ok\n")
         assert await ask(probes, "/readyz") == (200, "ok\n")
@@ -52,8 +52,8 @@ async def test_a_running_server_is_live_and_ready(place: Harness) -> None:
         )
 
 
-async def test_an_unhealthy_service_makes_it_unready_but_not_dead(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_an_unhealthy_service_makes_it_unready_but_not_dead(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         server.health.set("shop.Orders", Status.NOT_SERVING)
         status, text = await ask(probes, "/readyz")
@@ -88,8 +88,8 @@ async def test_a_starting_or_draining_server_is_live_but_not_ready() -> None:
         assert (await ask(probes, "/readyz"))[0] == 503
 
 
-async def test_a_server_that_is_closed_at_once_is_not_ready_either(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_a_server_that_is_closed_at_once_is_not_ready_either(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         await server.close()
         assert "[-]draining failed" in (await ask(probes, "/readyz"))[1]
@@ -110,8 +110,8 @@ async def test_a_server_is_not_ready_until_it_is_registered() -> None:
     await registry.close()
 
 
-async def test_a_lagging_loop_fails_liveness_with_the_reason(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_a_lagging_loop_fails_liveness_with_the_reason(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes, Probes(server, ANYWHERE, max_lag_s=None) as patient:
         for asked in (probes, patient):
             asked._lag.stop()
@@ -124,31 +124,31 @@ async def test_a_lagging_loop_fails_liveness_with_the_reason(place: Harness) -> 
         assert (await ask(probes, "/livez"))[0] == 200
 
 
-async def test_loop_lag_is_measured_only_while_the_probes_run(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_loop_lag_is_measured_only_while_the_probes_run(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert probes._lag.measuring
     assert not probes._lag.measuring
 
 
-async def test_other_requests_are_rejected_with_an_explanation(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_other_requests_are_rejected_with_an_explanation(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert await ask(probes, "/") == (404, "page not found; available pages: /livez, /healthz, /readyz\n")
         assert await ask(probes, "/livez", "POST") == (405, "only GET and HEAD are allowed\n")
         assert await ask(probes, "/livez", "HEAD") == (200, "")
 
 
-async def test_a_request_that_is_too_large_is_rejected(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_a_request_that_is_too_large_is_rejected(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         assert (await ask(probes, f"/livez?{'x' * 9000}"))[0] == 414
         assert (await ask(probes, "/livez", large="x" * 20_000))[0] == 431
 
 
 @pytest.mark.both_loops
-async def test_each_connection_answers_once_and_is_closed(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_each_connection_answers_once_and_is_closed(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         reader, writer = await connected(probes)
         writer.write(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n" * 2)
@@ -159,8 +159,8 @@ async def test_each_connection_answers_once_and_is_closed(place: Harness) -> Non
         await writer.wait_closed()
 
 
-async def test_connections_over_the_limit_are_rejected_until_one_closes(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_connections_over_the_limit_are_rejected_until_one_closes(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         silent = [await connected(probes) for _ in range(MAX_CONNECTIONS)]
         try:
@@ -188,8 +188,8 @@ async def test_a_silent_connection_is_closed_after_the_timeout(sent: bytes, expe
 
 
 @pytest.mark.both_loops
-async def test_shutdown_closes_silent_connections(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_shutdown_closes_silent_connections(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     async with Probes(server, ANYWHERE) as probes:
         reader, writer = await connected(probes)
         writer.write(b"GET /li")
@@ -198,8 +198,8 @@ async def test_shutdown_closes_silent_connections(place: Harness) -> None:
     writer.close()
 
 
-async def test_a_taken_port_is_reported_with_the_fix(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_a_taken_port_is_reported_with_the_fix(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     with socket.create_server(("127.0.0.1", 0)) as taken:
         probes = Probes(server, f"127.0.0.1:{taken.getsockname()[1]}")
         with pytest.raises(OSError, match=r"cannot listen on .* address already in use"):
@@ -209,16 +209,16 @@ async def test_a_taken_port_is_reported_with_the_fix(place: Harness) -> None:
 @pytest.mark.parametrize(
     "listen", ["8080", "http://127.0.0.1:8080", "127.0.0.1", "127.0.0.1:http", "", "x:1/y"]
 )
-async def test_an_invalid_address_is_rejected(place: Harness, listen: str) -> None:
-    server = await place.serve(Orders())
+async def test_an_invalid_address_is_rejected(harness: Harness, listen: str) -> None:
+    server = await harness.serve(Orders())
     with pytest.raises(
         ValueError, match=r"is not a host and a port; use an address such as 127\.0\.0\.1:8080"
     ):
         Probes(server, listen)
 
 
-async def test_a_limit_of_no_lag_at_all_is_rejected(place: Harness) -> None:
-    server = await place.serve(Orders())
+async def test_a_limit_of_no_lag_at_all_is_rejected(harness: Harness) -> None:
+    server = await harness.serve(Orders())
     with pytest.raises(ValueError, match="max_lag_s=0 must be more than 0 seconds"):
         Probes(server, ANYWHERE, max_lag_s=0)
 

@@ -1,4 +1,4 @@
-"""What is said of an interface from outside, by `rules=` or `only_for`, also holds in a service that extends it."""
+"""Rules applied to an interface with `rules=` or `only_for` also apply to a service that extends it."""
 
 from typing import Protocol
 

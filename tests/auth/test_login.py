@@ -1,4 +1,4 @@
-"""Who may call what, for all kinds of call, and what refusals say."""
+"""Authentication and access rules for every call kind, and the errors for rejected calls."""
 
 import asyncio
 import json

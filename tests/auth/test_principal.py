@@ -1,4 +1,4 @@
-"""Who is logged in, as handlers see it."""
+"""The authenticated principal, as handlers see it."""
 
 import math
 from typing import Any

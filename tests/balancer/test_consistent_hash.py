@@ -1,4 +1,4 @@
-"""Consistent hashing: what moves and what does not, bounded loads, and whose address IpHash takes."""
+"""Consistent hashing: key movement, bounded loads, and the address that IpHash uses."""
 
 from __future__ import annotations
 

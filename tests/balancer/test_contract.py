@@ -1,4 +1,4 @@
-"""What every balancer does, whatever its policy."""
+"""The contract that every balancer satisfies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a call is keyed by."""
+"""Deriving a balancing key from a call."""
 
 from __future__ import annotations
 

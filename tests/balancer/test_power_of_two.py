@@ -1,4 +1,4 @@
-"""Power of two choices: what slow, stalled, failing and new nodes get."""
+"""Power of two choices with slow, stalled, failing and new nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Healthy nodes get equal shares, whoever else refuses calls and whatever routers leave for some of them."""
+"""Healthy nodes get equal shares, even if other nodes reject calls or routers filter the list."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Results that nobody measured, for the tests of what is made of them."""
+"""Synthetic benchmark results for the tests of reports and comparisons."""
 
 from __future__ import annotations
 

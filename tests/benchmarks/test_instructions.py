@@ -1,4 +1,4 @@
-"""Instructions of a call: what valgrind says is divided by the number of calls, and compared with the targets."""
+"""Valgrind's instruction count is divided by the number of calls and compared with the targets."""
 
 from __future__ import annotations
 

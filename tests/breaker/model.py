@@ -1,4 +1,4 @@
-"""A breaker beside a simple model of what it should do: the model keeps all that ever happened, and counts it anew."""
+"""A reference model for breakers, which keeps the full history and recomputes its state from it."""
 
 from __future__ import annotations
 

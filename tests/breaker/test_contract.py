@@ -1,4 +1,4 @@
-"""What is true of every breaker."""
+"""The contract that every circuit breaker satisfies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What counts as a failure of a node."""
+"""Classifying call outcomes as node failures."""
 
 from __future__ import annotations
 

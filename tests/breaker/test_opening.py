@@ -1,4 +1,4 @@
-"""When each breaker opens, for how long, and what it refuses to be made with."""
+"""When each breaker opens, how long it stays open, and which options it rejects."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every command names a server in the same ways, and says it where that is wrong."""
+"""Every command accepts the same forms of server address and reports invalid ones."""
 
 from __future__ import annotations
 

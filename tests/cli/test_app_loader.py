@@ -1,4 +1,4 @@
-"""What `rpcfw run TARGET` can name."""
+"""The targets that `rpcfw run TARGET` accepts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rpcfw bench` against servers of other processes: what it reports is what they saw. Never how fast they were."""
+"""`rpcfw bench` reports the calls that real server processes received. Speed is not asserted."""
 
 from __future__ import annotations
 

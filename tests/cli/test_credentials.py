@@ -1,4 +1,4 @@
-"""Commands at a server that answers nobody without a token: it comes from a file or the environment."""
+"""Commands read credentials from a file or the environment."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rpcfw gen` and `rpcfw check` as commands: what they print and how they exit."""
+"""The output and exit codes of `rpcfw gen` and `rpcfw check`."""
 
 from __future__ import annotations
 

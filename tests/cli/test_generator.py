@@ -1,4 +1,4 @@
-"""A generator in virtual time: how long it goes on with calls that do not end."""
+"""The load generator's handling of calls that never end, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What servers, registries and files say reaches a terminal as text: no command moves the cursor or feigns a line."""
+"""Text from servers, registries and files is escaped, so it cannot move the cursor or forge a line."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The loops of `rpcfw bench` in virtual time: who begins when, what latencies count from, and how a load ends."""
+"""The load loops of `rpcfw bench` in virtual time: scheduling, latency measurement and stopping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rpcfw run --metrics`: the totals of one process and of several, and what a wrong address is told."""
+"""`rpcfw run --metrics`: totals for one or several processes, and invalid addresses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that speaks something else is told by name, and before the deadline."""
+"""A server that uses another protocol is identified before the deadline."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rpcfw run` with a registry and probes: when it is listed, what as, and when no longer; one server and workers."""
+"""`rpcfw run` with a registry and probes: registration and deregistration, with and without workers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`rpcfw run --reload`: when a file changes, and what a mistake in it does."""
+"""`rpcfw run --reload`: file changes, and errors in the changed file."""
 
 from __future__ import annotations
 

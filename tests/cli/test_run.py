@@ -1,4 +1,4 @@
-"""`rpcfw run` as real processes: what it says, how it ends."""
+"""The output and shutdown of real `rpcfw run` processes."""
 
 from __future__ import annotations
 

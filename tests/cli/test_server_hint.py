@@ -1,4 +1,4 @@
-"""The command line that `rpcfw run` prints works as it stands, but for the files that only its reader has."""
+"""The command that `rpcfw run` prints works unchanged, except for placeholders for the user's files."""
 
 from __future__ import annotations
 

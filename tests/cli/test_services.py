@@ -1,4 +1,4 @@
-"""`rpcfw services`: who provides what, and how they do."""
+"""`rpcfw services` lists servers and their health."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How processes that serve end: whoever signals whom, and whatever handlers do."""
+"""Shutdown of server processes, for each way to signal them and with misbehaving handlers."""
 
 from __future__ import annotations
 

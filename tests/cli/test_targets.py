@@ -1,4 +1,4 @@
-"""Commands that find their servers by a registry, and what `rpcfw call --why` tells."""
+"""Commands that find servers through a registry, and the output of `rpcfw call --why`."""
 
 from __future__ import annotations
 

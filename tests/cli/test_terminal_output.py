@@ -1,4 +1,4 @@
-"""Errors as a user reads them: the place is the user's own, and nothing that was added or left out is hidden."""
+"""Error output points to the user's code and shows both additions and truncation."""
 
 from __future__ import annotations
 

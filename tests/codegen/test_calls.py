@@ -1,4 +1,4 @@
-"""Generated classes at work: what a stub is given, a skeleton receives, over a real connection."""
+"""A generated skeleton receives the arguments of a generated stub over a real connection."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Comparing two versions: where they come from, that they do not mix, and how the verdicts are laid out."""
+"""Comparing two interface versions: loading, isolation and the report format."""
 
 from __future__ import annotations
 

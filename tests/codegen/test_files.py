@@ -1,4 +1,4 @@
-"""Generated files on disk: writing them, finding stale ones, and leaving alone what is not ours."""
+"""Writing generated files, detecting stale ones and preserving handwritten ones."""
 
 from __future__ import annotations
 

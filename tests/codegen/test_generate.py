@@ -1,4 +1,4 @@
-"""What is generated: which classes from which interfaces, and how each thing of an interface is written."""
+"""The classes and source code that are generated for each interface."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is true of every failure detector."""
+"""The contract that every failure detector satisfies."""
 
 from __future__ import annotations
 

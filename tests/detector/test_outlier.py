@@ -1,4 +1,4 @@
-"""Ejection of nodes whose calls go badly: what ejects, for how long, how many, and how they come back."""
+"""Outlier ejection: triggers, duration, limits and recovery."""
 
 from __future__ import annotations
 

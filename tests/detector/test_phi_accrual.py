@@ -1,4 +1,4 @@
-"""Phi: what it learns, what it does not, and its numbers."""
+"""The phi accrual detector: learned intervals and computed values."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The texts of a package's code, with `...` where a value is put in: what users see of it."""
+"""Extracts the messages in a package's source code, with `...` for interpolated values."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The documentation as the tests read it: pages, their fenced blocks, and the markers that say what a block is.
+"""Parses the documentation into pages, fenced blocks and their markers.
 
-A marker is a line ``<!-- KIND: TEXT -->`` right above a fence. Running the blocks is the business of `run_page`.
+A marker is a line ``<!-- KIND: TEXT -->`` directly above a fence. `run_page` runs the blocks.
 """
 
 from __future__ import annotations

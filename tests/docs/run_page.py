@@ -1,10 +1,9 @@
-"""One page of the documentation, run from its first block to its last: `python -m tests.docs.run_page
-docs/guide/calls.md`.
+"""Runs every block of a documentation page: `python -m tests.docs.run_page docs/guide/calls.md`.
 
-Blocks of Python share a module and a running loop; those that await something run on it, the others in a thread, as
-code of a reader who has no loop. Lines of a console block are run by bash, `rpcfw run` in the background, as are those
-that end in `&`: these are killed at the end of the page, which goes on when they have printed what it shows. Output is
-compared where the page shows it. The working folder is a new one; port 7000 is a free port in disguise.
+Python blocks share a module and a running loop. Blocks that await run on the loop, and the others in a thread.
+Bash runs the lines of console blocks. `rpcfw run` and lines that end in `&` run in the background until the page
+ends; the page continues once they have printed the documented output.
+Output is compared if the page shows it. The working folder is new, and port 7000 is replaced with a free port.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What programs may import: docs/reference/api.md, `__all__` of the packages, and the snippets of the manual agree."""
+"""docs/reference/api.md, each package's `__all__` and the manual's snippets agree on the public names."""
 
 from __future__ import annotations
 

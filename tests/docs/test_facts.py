@@ -1,4 +1,4 @@
-"""What the documentation says in tables is what the code has, and its links lead somewhere."""
+"""The documentation's tables match the code, and its links resolve."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Older names: each that docs/reference/deprecated-names.md lists is there, and is what the table says."""
+"""Every name in docs/reference/deprecated-names.md exists and refers to its documented replacement."""
 
 from __future__ import annotations
 

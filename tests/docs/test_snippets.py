@@ -1,4 +1,4 @@
-"""What the documentation shows is what happens: every snippet of every page is run, and its output compared."""
+"""Runs every snippet in the documentation and compares its output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The search demo: its processes, the registry it finds, what it shows, and the whole of it as it is run."""
+"""The search demo: its processes, registry selection, output and a complete run."""
 
 from __future__ import annotations
 

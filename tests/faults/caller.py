@@ -2,7 +2,7 @@
 
     python -m tests.faults.caller --registry URL --rate 500 [--computes 12]
 
-It calls until SIGTERM, and says what became of the calls in its last line.
+It makes calls until SIGTERM, then prints their outcomes on its last line.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
     python -m tests.faults.cluster [--rounds 20] [--kills 50] [--rate 2000] [--only "hung server"] [--json]
 
-A rolling restart must cost no call at all. Nothing else may cost a call that may be repeated, no order may run twice,
-and where a process only stands still, fewer than 20 calls may wait for over a second.
+A rolling restart must fail no call. Other faults must fail no retryable call, and no order may run twice. If a
+process is only paused, fewer than 20 calls may wait for over a second.
 """
 
 from __future__ import annotations

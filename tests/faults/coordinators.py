@@ -2,8 +2,8 @@
 
     python -m tests.faults.coordinators [--failovers 100] [--scheme xa]
 
-Customers buy meanwhile. In the end the databases have to fit together and to what the customers were told, and no
-participant may have obeyed a coordinator after a later one.
+Customers keep buying. At the end, the databases must agree with each other and with the responses to customers, and
+no participant may have obeyed a coordinator after its successor.
 """
 
 from __future__ import annotations

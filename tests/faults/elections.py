@@ -2,7 +2,7 @@
 
     python -m tests.faults.elections [--kills 50] [--json]
 
-Beside that, the calls that three servers make in a second in which nobody asks them for anything.
+It also counts the calls per second between three idle servers.
 """
 
 from __future__ import annotations

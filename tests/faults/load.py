@@ -1,4 +1,4 @@
-"""Calls at a steady rate, whatever becomes of them (open loop), and what became of them."""
+"""Makes calls at a steady rate (open loop) and records their outcomes."""
 
 from __future__ import annotations
 

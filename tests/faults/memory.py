@@ -1,4 +1,4 @@
-"""What a process has in memory, told by itself while it works, and whether that grows.
+"""Reports a running process's memory use and detects growth.
 
     python -m tests.faults.memory MODULE [ARGUMENT ...]
 

@@ -1,9 +1,8 @@
-"""The service of the fault runs, and one server process of it: it writes down what it ran, before it answers.
+"""The service and server process of the fault runs. It records each call before it replies.
 
     python -m tests.faults.office --registry URL --ledger FILE
 
-The ledger is appended to with one write for each call that changes something, so that it survives SIGKILL, and what ran
-twice stands there twice.
+Each mutating call appends to the ledger in one write, so the record survives SIGKILL and duplicates are visible.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Processes that stand still for a while under load, a server or the client itself: no call may be lost for that."""
+"""Pauses a server or the client under load. No call may be lost."""
 
 from __future__ import annotations
 

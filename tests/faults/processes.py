@@ -1,4 +1,4 @@
-"""Server processes of a fault run: started, told to go, killed; each ended by its own pid, whatever happens."""
+"""Starts, stops and kills the server processes of a fault run, always by pid."""
 
 from __future__ import annotations
 

@@ -2,9 +2,8 @@
 
     python -m tests.faults.registries [--rounds 3] [--rate 1000]
 
-Real servers of etcd, Redis and rpcfw's own registry, each with three office processes and a client that finds them
-there. While the registry is away an office is restarted, too, and is listed when the registry is back. No call may
-fail.
+It uses real etcd, Redis and rpcfw registries, each with three office processes and a client. An office also restarts
+during the outage and must be listed afterwards. No call may fail.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the fault runs found: one line for each fault, as a table or as JSON, and whether it is good enough."""
+"""Reports the result of each fault, as a table or as JSON, and whether it passes."""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
     python -m tests.faults.soak [--minutes 10]
 
-A registry, a client and three servers, one of which is restarted all the time. After half the time each of the others
-has what it needs; from then on it may grow by no more than `MOST`.
+It runs a registry, a client and three servers, one of which restarts continually. The first half of the run is a
+warm-up. After it, the other processes may grow by at most `MOST`.
 """
 
 from __future__ import annotations

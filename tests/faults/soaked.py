@@ -39,7 +39,7 @@ class Soaked(Service):
         await super()._play(step)
 
     async def tell(self, text: str) -> None:
-        self.diary.note("told")
+        self.event_log.note("told")
 
 
 class Caller:

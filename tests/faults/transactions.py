@@ -2,7 +2,7 @@
 
     python -m tests.faults.transactions [--rounds 3] [--scheme saga]
 
-Customers buy meanwhile. In the end the databases have to fit together, and to what the customers were told.
+Customers keep buying. At the end, the databases must agree with each other and with the responses to customers.
 """
 
 from __future__ import annotations

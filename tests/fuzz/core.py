@@ -1,7 +1,7 @@
 """Mutated frames through the compiled core, hundreds at a time: `python tests/fuzz/core.py --frames 1000000 --seed 7`.
 
-`frames.py` feeds the same connections frame by frame. This driver is for what shows only with many frames: wrong reads
-and writes, where the core was built with AddressSanitizer (`make fuzz-core`), and with ``--leaks`` what is never freed.
+`frames.py` feeds the same connections frame by frame. This driver finds bugs that need many frames: invalid memory
+accesses if the core was built with AddressSanitizer (`make fuzz-core`), and leaks with ``--leaks``.
 """
 
 from __future__ import annotations

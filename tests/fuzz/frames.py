@@ -1,7 +1,7 @@
 """Mutated frames through the whole of both ends: `python tests/fuzz/frames.py --frames 1000000 --seed 7`.
 
-Real connections with fake links: parsing, handshake, validation, handlers, streams, replies. What counts is what must
-never happen: an exception that escapes, a frame that hangs, a handler or a call left over, memory that grows.
+Real connections over fake links cover parsing, the handshake, validation, handlers, streams and replies. A run fails
+on an escaped exception, a hang, a leaked handler or call, or memory growth.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Valid conversations, and what may happen to them: flipped bits, lies about lengths, frames lost, doubled, swapped.
+"""Valid conversations and their mutations: flipped bits, wrong lengths, and lost, duplicated or swapped frames.
 
 All randomness comes from one `random.Random`, so a seed replays a run. Nothing here knows a connection.
 """

@@ -1,6 +1,6 @@
-"""What the fuzzer calls: services of all four kinds, with arguments of every sort, and the calls that a client makes.
+"""The fuzzer's services and calls, which cover all four call kinds and many argument types.
 
-A handler here raises nothing but what it declares and `RpcError`, so whatever else is logged is a fault of rpcfw.
+Handlers raise only declared errors and `RpcError`, so any other logged exception is a bug in rpcfw.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The driver for the compiled core reaches what it is for, and finds what is never freed."""
+"""The fuzzer for the compiled core reaches handlers and callers, and detects leaks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A short run of the fuzzer on every machine, and proof that it finds what it looks for."""
+"""A short fuzzer run, and checks that the fuzzer detects planted faults."""
 
 from __future__ import annotations
 

@@ -66,7 +66,7 @@ class Caller:
             if (
                 self.scenario.is_disrupted
                 or self.interruption != "none"
-                or len(self.scenario.place.servers) > 1
+                or len(self.scenario.harness.servers) > 1
             ):
                 codes.add("ABORTED")  # the first attempt was cancelled
             if self.plan.method.value == "reference":
@@ -117,12 +117,14 @@ class Caller:
                 del item
 
     async def _send_http(self, cells, metadata):
-        place, cells = self.scenario.place, [int(cell) for cell in cells]
+        harness, cells = self.scenario.harness, [int(cell) for cell in cells]
         body = {
             "number": self.number,
             "value": {"cells": cells} if self.plan.method.value in ("record", "table") else cells,
         }
-        with contextlib.closing(await Connection.open(self.scenario.urls[0], place.transports)) as connection:
+        with contextlib.closing(
+            await Connection.open(self.scenario.urls[0], harness.transports)
+        ) as connection:
             try:
                 response = await connection.ask(
                     "/Work/work", body, {"rpcfw-timeout": self.timeout_s, **metadata}

@@ -36,8 +36,8 @@ class Scenario:
             loop,
             Ledger(),
         )
-        self.place, self.network = Harness("tcp"), Network(is_slow=self.plan.stalls)
-        self.place.transports = {"tcp": self.network}  # gRPC requires this scheme; no socket is opened
+        self.harness, self.network = Harness("tcp"), Network(is_slow=self.plan.stalls)
+        self.harness.transports = {"tcp": self.network}  # gRPC requires this scheme; no socket is opened
         nodes = 2 if self.plan.policy in ("hedge", "forking") else 1
         self.urls = [f"tcp://127.0.0.{node + 1}:1" for node in range(nodes)]
         self.callers = [Caller(self, index + 1) for index in range(len(self.plan.endings))]
@@ -81,7 +81,7 @@ class Scenario:
     async def _start(self):
         plan, rng = self.plan, random.Random(self.rng.random())
         folder = self.stack.enter_context(tempfile.TemporaryDirectory())
-        self.stack.push_async_callback(self.place.close)
+        self.stack.push_async_callback(self.harness.close)
         self.stack.push_async_callback(self.failback.close)
         for node, url in enumerate(self.urls):
             await self._serve(url, f"{folder}/{node}")
@@ -90,12 +90,12 @@ class Scenario:
         policies = {"hedge": [Hedge(TICK_S / 2)], "forking": [Forking(2)], "failback": [self.failback]}
         client = rpcfw.connect(
             *(url.replace("tcp", "grpc") if plan.protocol == "grpc" else url for url in self.urls),
-            transports=self.place.transports,
+            transports=self.harness.transports,
             middleware=[IdempotencyKeys(rng=rng)] * (plan.cache == "keys") + policies.get(plan.policy, []),
             retry=Retry(first_wait_s=TICK_S, rng=rng) if plan.policy == "retry" else None,
             options=rpcfw.ConnectionOptions(pool_size=plan.connections, busy_poll_turns=0),
         )
-        self.place.clients.append(client)
+        self.harness.clients.append(client)
         self.stub = client.stub(service_of(plan.method))
         for _ in range(rng.choice([0, 3, 3])):
             await self.stub.ping()
@@ -115,7 +115,7 @@ class Scenario:
             yield
             resource.clean()
 
-        await self.place.serve(
+        await self.harness.serve(
             service,
             listen=url,
             lifespan=lifespan,
@@ -199,7 +199,7 @@ class Scenario:
 
     async def _interrupt(self, caller):
         self.ledger.note(f"{caller.interruption} of caller {caller.number}")
-        server = self.rng.choice(self.place.servers)
+        server = self.rng.choice(self.harness.servers)
         self.is_disrupted |= caller.interruption not in ("deadline", "cancellation")
         match caller.interruption:
             case "deadline":
@@ -236,8 +236,8 @@ class Scenario:
         return [*self.shutdowns, *(task for caller in self.callers for task in caller.tasks)]
 
     def _has_ended(self):
-        is_busy = any(server.running for server in self.place.servers) or any(
-            map(in_flight, self.place.clients)
+        is_busy = any(server.running for server in self.harness.servers) or any(
+            map(in_flight, self.harness.clients)
         )
         return not is_busy and not self.failback.queued and all(task.done() for task in self._tasks())
 
@@ -256,11 +256,11 @@ class Scenario:
         if self.plan.method.value == "reference":
             await self._finish(asyncio.sleep(6))  # the cleanup of an argument waits 5 s for a retry
         self.ledger.require_cleaned("after its call", ["dependency", "returned object", "callback"])
-        for server in self.place.servers:
+        for server in self.harness.servers:
             assert_idle(server)
             self.ledger.require(not server.references, "references left", server.references)
         if self.plan.protocol == "native":  # `Harness.close` checks a gRPC client
-            assert_unused(*self.place.clients)
+            assert_unused(*self.harness.clients)
 
 
 class _Log(logging.Handler):

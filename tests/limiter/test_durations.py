@@ -1,4 +1,4 @@
-"""What a call is likely to need: the median of late, once enough is known, and not for ever."""
+"""A call's estimated duration is the recent median. It needs enough samples, and it expires."""
 
 from __future__ import annotations
 

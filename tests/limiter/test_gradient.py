@@ -1,4 +1,4 @@
-"""The adaptive limit: it finds what a server can do, keeps its latency in bounds, and lets go when the load is gone."""
+"""The adaptive limit finds a server's capacity, bounds its latency and recovers after an overload."""
 
 from __future__ import annotations
 

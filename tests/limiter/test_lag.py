@@ -1,4 +1,4 @@
-"""The lag meter tells how late the loop is, and leaves nothing behind on it."""
+"""The lag meter measures event loop lag and leaves no timer behind."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Nodes without a network: what a client's middleware stands on, as far as it can tell, with every ending at will.
+"""Fake nodes with scripted outcomes, for testing client middleware without a network.
 
-It keeps what the cluster promises: who was tried, who alone may take a call, a call for all, and whose error it was.
+Like the real cluster, they track tried nodes, pinned calls, broadcasts and the source of each error.
 """
 
 from __future__ import annotations

@@ -122,9 +122,9 @@ async def test_a_client_of_one_endpoint_has_one_node() -> None:
         async def sizes(self) -> list[int]:
             return [1, 2]
 
-    place = Harness("mem")
-    server = await place.serve(Cache())
-    assert await place.connect(server, middleware=[Broadcast()]).stub(Cache).sizes() == [1, 2]
-    to_all: Any = place.connect(server, middleware=[Broadcast(result="all")]).stub(Cache)
+    harness = Harness("mem")
+    server = await harness.serve(Cache())
+    assert await harness.connect(server, middleware=[Broadcast()]).stub(Cache).sizes() == [1, 2]
+    to_all: Any = harness.connect(server, middleware=[Broadcast(result="all")]).stub(Cache)
     assert await to_all.sizes() == {"": [1, 2]}
-    await place.close()
+    await harness.close()

@@ -1,4 +1,4 @@
-"""Failback: what could not be delivered is delivered later, and nothing is forgotten without a word."""
+"""Failback delivers failed calls later and reports every call that it drops."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fallback and Failsafe: what answers in the place of a service that does badly."""
+"""Fallback and Failsafe answer in place of a failing service."""
 
 from __future__ import annotations
 

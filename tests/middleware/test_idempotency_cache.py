@@ -1,4 +1,4 @@
-"""IdempotencyCache on the server: one run for each key, whatever comes, and no run where that cannot be known."""
+"""IdempotencyCache runs each key once, and rejects a call if it cannot guarantee that."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""IdempotencyKeys, Retry and IdempotencyCache together, over links that break and servers that restart: no call ever
-runs twice.
+"""With IdempotencyKeys, Retry and IdempotencyCache, no call runs twice despite lost links and restarts.
 
-The network below keeps what the connections of rpcfw promise: an error of a lost connection names the memory that was
-at the other end of it, and a call that is to go to another memory is refused, by the client's end or by the server's.
-Messages may arrive long after their sender has given the link up, as they do when only one side has noticed.
+The fake network behaves like rpcfw's connections: the error for a lost connection identifies the server's store, and
+either end rejects a call addressed to another store. Messages may arrive long after their sender has abandoned the
+link, as happens if only one side notices a failure.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Chosen metadata goes with the calls that are made on behalf of another, whatever way those take."""
+"""Selected metadata propagates to downstream calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Retry among nodes: where the next attempt goes, what it may cost, and what it says about its decisions."""
+"""Retries across nodes: node selection, the retry budget and route notes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Places for the contract of registries: real ``rpcfw registry`` processes, and simulated hosts in virtual time."""
+"""Backends for the registry contract: real ``rpcfw registry`` processes and simulated hosts."""
 
 from __future__ import annotations
 

@@ -28,9 +28,9 @@ async def place(process: RegistryProcess) -> AsyncIterator[ServerPlace]:
         yield place
 
 
-TELLING = {"a_dead_servers_registration_goes", "registrations_are_made_again_after_an_outage"}
+FAST_CHECKS = {"a_dead_servers_registration_goes", "registrations_are_made_again_after_an_outage"}
 CHECKS = [
-    pytest.param(check, id=check.__name__, marks=[] if check.__name__ in TELLING else [pytest.mark.slow])
+    pytest.param(check, id=check.__name__, marks=[] if check.__name__ in FAST_CHECKS else [pytest.mark.slow])
     for check in registry_contract.ALL
 ]
 """All of them, of which those that take long at real processes are left to the slow tests."""

@@ -1,4 +1,4 @@
-"""Registries that are killed, parted and started anew while servers and clients go on, in simulation."""
+"""Simulated registry crashes, partitions and restarts while servers and clients keep running."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replicated registry whose members die, stop, and lose each other, in simulation; and what they have in common."""
+"""A simulated replicated registry under crashes, pauses and partitions, and its replicated state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a registry keeps, step by step, the time passed in."""
+"""The registry's table of leases, registrations and names, with an explicit clock."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from rpcfw.testing._registry.places import ORDERS, STOCK, registration
 from tests.seed import seeded_rng
 
 
-class Place:
-    """A table, its news, and short words for what is done with it."""
+class TableHarness:
+    """A table, its notifications, and shortcuts for its operations."""
 
     def __init__(self, **bounds: Any) -> None:
         self.news: list[str] = []
@@ -50,8 +50,8 @@ class Place:
 
 
 @pytest.fixture
-def place() -> Place:
-    return Place()
+def harness() -> TableHarness:
+    return TableHarness()
 
 
 def claim(name: str, port: int, *, number: int = 1, replace: bool = False) -> Claim:
@@ -61,224 +61,226 @@ def claim(name: str, port: int, *, number: int = 1, replace: bool = False) -> Cl
 ONE, OTHER, LIGHTER = registration(7001), registration(7002), registration(7001, weight=10)
 
 
-def test_a_registration_goes_when_its_lease_ends_and_not_before(place: Place) -> None:
-    place.register("a", ONE)
-    assert place.table.next_end() == 10.0
-    place.table.expire(9.999)
-    assert place.shown() == {ONE}
-    place.table.expire(10.0)
-    assert place.shown() == set()
-    assert place.table.services() == []
-    assert place.table.next_end() == math.inf
+def test_a_registration_goes_when_its_lease_ends_and_not_before(harness: TableHarness) -> None:
+    harness.register("a", ONE)
+    assert harness.table.next_end() == 10.0
+    harness.table.expire(9.999)
+    assert harness.shown() == {ONE}
+    harness.table.expire(10.0)
+    assert harness.shown() == set()
+    assert harness.table.services() == []
+    assert harness.table.next_end() == math.inf
 
 
-def test_a_renewal_restarts_the_lease_without_a_notification(place: Place) -> None:
-    place.register("a", ONE)
-    place.register("b", OTHER)
-    place.news.clear()
-    assert place.renew("a", 6.0) == []
-    assert place.news == []
-    place.table.expire(10.0)
-    assert place.shown() == {ONE}
-    place.table.expire(16.0)
-    assert place.shown() == set()
+def test_a_renewal_restarts_the_lease_without_a_notification(harness: TableHarness) -> None:
+    harness.register("a", ONE)
+    harness.register("b", OTHER)
+    harness.news.clear()
+    assert harness.renew("a", 6.0) == []
+    assert harness.news == []
+    harness.table.expire(10.0)
+    assert harness.shown() == {ONE}
+    harness.table.expire(16.0)
+    assert harness.shown() == set()
 
 
-def test_a_lease_that_is_not_known_is_not_renewed(place: Place) -> None:
-    assert place.renew("a", 1.0) is None
-    place.register("a", ONE, number=4)
-    assert place.table.renew(1.0, "a", 3) is None
-    place.table.expire(10.0)
-    assert place.table.renew(11.0, "a", 4) is None
+def test_a_lease_that_is_not_known_is_not_renewed(harness: TableHarness) -> None:
+    assert harness.renew("a", 1.0) is None
+    harness.register("a", ONE, number=4)
+    assert harness.table.renew(1.0, "a", 3) is None
+    harness.table.expire(10.0)
+    assert harness.table.renew(11.0, "a", 4) is None
 
 
-def test_entries_omitted_from_an_update_are_removed(place: Place) -> None:
+def test_entries_omitted_from_an_update_are_removed(harness: TableHarness) -> None:
     stock = registration(7001, service=STOCK)
-    place.register("a", ONE, stock)
-    assert place.table.services() == [ORDERS, STOCK]
-    place.register("a", stock)
-    assert place.table.services() == [STOCK]
+    harness.register("a", ONE, stock)
+    assert harness.table.services() == [ORDERS, STOCK]
+    harness.register("a", stock)
+    assert harness.table.services() == [STOCK]
 
 
-def test_a_request_that_comes_late_changes_nothing(place: Place) -> None:
-    place.register("a", ONE, number=1)
-    place.register("a", number=2)
+def test_a_request_that_comes_late_changes_nothing(harness: TableHarness) -> None:
+    harness.register("a", ONE, number=1)
+    harness.register("a", number=2)
     with pytest.raises(RpcError) as caught:
-        place.register("a", ONE, number=1)
+        harness.register("a", ONE, number=1)
     assert caught.value.code is Code.ABORTED
-    assert place.shown() == set()
-    assert place.register("a", OTHER, number=2) == []  # the same request once more, as a retry makes it
-    place.table.expire(10.0)
-    assert len(place.table._leases) == 0
+    assert harness.shown() == set()
+    assert harness.register("a", OTHER, number=2) == []  # the same request once more, as a retry makes it
+    harness.table.expire(10.0)
+    assert len(harness.table._leases) == 0
 
 
-def test_the_same_request_twice_is_one_change(place: Place) -> None:
-    place.register("a", ONE, number=1)
-    revision = place.table.revision(ORDERS)
-    place.register("a", ONE, number=1)
-    assert place.table.revision(ORDERS) == revision
-    assert place.news == [ORDERS]
+def test_the_same_request_twice_is_one_change(harness: TableHarness) -> None:
+    harness.register("a", ONE, number=1)
+    revision = harness.table.revision(ORDERS)
+    harness.register("a", ONE, number=1)
+    assert harness.table.revision(ORDERS) == revision
+    assert harness.news == [ORDERS]
 
 
-def test_the_latest_registration_of_an_endpoint_wins(place: Place) -> None:
-    place.register("a", ONE)
-    place.register("b", LIGHTER)
-    assert place.shown() == {LIGHTER}
-    place.register("a", ONE, OTHER)  # of which only the other is new
-    assert place.shown() == {LIGHTER, OTHER}
-    assert place.renew("a", 1.0) == []
-    assert place.shown() == {LIGHTER, OTHER}
-    place.register("a", OTHER)
-    assert place.shown() == {LIGHTER, OTHER}
+def test_the_latest_registration_of_an_endpoint_wins(harness: TableHarness) -> None:
+    harness.register("a", ONE)
+    harness.register("b", LIGHTER)
+    assert harness.shown() == {LIGHTER}
+    harness.register("a", ONE, OTHER)  # of which only the other is new
+    assert harness.shown() == {LIGHTER, OTHER}
+    assert harness.renew("a", 1.0) == []
+    assert harness.shown() == {LIGHTER, OTHER}
+    harness.register("a", OTHER)
+    assert harness.shown() == {LIGHTER, OTHER}
 
 
 def test_a_displaced_registration_returns_on_renewal_once_its_endpoint_is_free(
-    place: Place,
+    harness: TableHarness,
 ) -> None:
-    place.register("a", ONE)
-    place.register("b", LIGHTER)
-    place.register("b")
-    assert place.shown() == set()
-    place.renew("a", 1.0)
-    assert place.shown() == {ONE}
+    harness.register("a", ONE)
+    harness.register("b", LIGHTER)
+    harness.register("b")
+    assert harness.shown() == set()
+    harness.renew("a", 1.0)
+    assert harness.shown() == {ONE}
 
 
-def test_an_expired_registration_does_not_return_when_its_successor_leaves(place: Place) -> None:
-    place.register("dead", ONE)
-    place.register("next", LIGHTER)
-    place.register("next")
-    assert place.shown() == set()
+def test_an_expired_registration_does_not_return_when_its_successor_leaves(harness: TableHarness) -> None:
+    harness.register("dead", ONE)
+    harness.register("next", LIGHTER)
+    harness.register("next")
+    assert harness.shown() == set()
 
 
-def test_revisions_differ_between_states_even_when_a_service_was_gone_in_between(place: Place) -> None:
-    place.register("a", ONE)
-    first = place.table.revision(ORDERS)
-    place.register("a")
-    assert place.table.revision(ORDERS) == 0
-    place.register("a", ONE)
-    assert place.table.revision(ORDERS) > first
+def test_revisions_differ_between_states_even_when_a_service_was_gone_in_between(
+    harness: TableHarness,
+) -> None:
+    harness.register("a", ONE)
+    first = harness.table.revision(ORDERS)
+    harness.register("a")
+    assert harness.table.revision(ORDERS) == 0
+    harness.register("a", ONE)
+    assert harness.table.revision(ORDERS) > first
 
 
 # ------------------------------------------------------------------------------------------------ names
 
 
-def test_a_name_belongs_to_its_first_binder(place: Place) -> None:
-    assert place.register("a", names=[claim("orders", 7001)]) == []
-    (refusal,) = place.register("b", names=[claim("orders", 7002)])
+def test_a_name_belongs_to_its_first_binder(harness: TableHarness) -> None:
+    assert harness.register("a", names=[claim("orders", 7001)]) == []
+    (refusal,) = harness.register("b", names=[claim("orders", 7002)])
     assert (refusal.what, refusal.code) == ("orders", Code.ALREADY_EXISTS)
     assert "shop.Orders at tcp://127.0.0.1:7001" in refusal.message
-    assert place.name("orders") == "tcp://127.0.0.1:7001"
+    assert harness.name("orders") == "tcp://127.0.0.1:7001"
 
 
-def test_a_name_lives_as_long_as_the_lease_of_its_binder(place: Place) -> None:
-    place.register("a", names=[claim("orders", 7001)])
-    place.renew("a", 5.0)
-    place.table.expire(14.9)
-    assert place.name("orders")
-    place.table.expire(15.0)
-    assert place.name("orders") == ""
-    assert place.register("b", names=[claim("orders", 7002)], now=15.0) == []
+def test_a_name_lives_as_long_as_the_lease_of_its_binder(harness: TableHarness) -> None:
+    harness.register("a", names=[claim("orders", 7001)])
+    harness.renew("a", 5.0)
+    harness.table.expire(14.9)
+    assert harness.name("orders")
+    harness.table.expire(15.0)
+    assert harness.name("orders") == ""
+    assert harness.register("b", names=[claim("orders", 7002)], now=15.0) == []
 
 
-def test_a_previous_owner_is_notified_and_never_reclaims_the_name(place: Place) -> None:
-    place.register("a", names=[claim("orders", 7001, replace=True)])
-    assert place.register("b", names=[claim("orders", 7002, replace=True)]) == []
-    (lost,) = place.renew("a", 1.0) or []
+def test_a_previous_owner_is_notified_and_never_reclaims_the_name(harness: TableHarness) -> None:
+    harness.register("a", names=[claim("orders", 7001, replace=True)])
+    assert harness.register("b", names=[claim("orders", 7002, replace=True)]) == []
+    (lost,) = harness.renew("a", 1.0) or []
     assert (lost.what, lost.is_name, lost.code) == ("orders", True, Code.ABORTED)
     assert "rebound to shop.Orders at tcp://127.0.0.1:7002" in lost.message
-    (again,) = place.register("a", names=[claim("orders", 7001, replace=True)])  # it has not heard yet
+    (again,) = harness.register("a", names=[claim("orders", 7001, replace=True)])  # it has not heard yet
     assert again == lost
-    assert place.name("orders") == "tcp://127.0.0.1:7002"
-    place.register("a")
-    assert place.renew("a", 2.0) == []
-    assert place.register("a", names=[claim("orders", 7003, number=2, replace=True)]) == []
-    assert place.name("orders") == "tcp://127.0.0.1:7003"
+    assert harness.name("orders") == "tcp://127.0.0.1:7002"
+    harness.register("a")
+    assert harness.renew("a", 2.0) == []
+    assert harness.register("a", names=[claim("orders", 7003, number=2, replace=True)]) == []
+    assert harness.name("orders") == "tcp://127.0.0.1:7003"
 
 
-def test_an_unbound_name_is_free_and_its_binder_is_notified(place: Place) -> None:
-    place.register("a", names=[claim("orders", 7001)])
-    assert place.table.unbind("orders")
-    assert not place.table.unbind("orders")
-    (lost,) = place.renew("a", 1.0) or []
+def test_an_unbound_name_is_free_and_its_binder_is_notified(harness: TableHarness) -> None:
+    harness.register("a", names=[claim("orders", 7001)])
+    assert harness.table.unbind("orders")
+    assert not harness.table.unbind("orders")
+    (lost,) = harness.renew("a", 1.0) or []
     assert "'orders' was unbound" in lost.message
-    assert place.register("b", names=[claim("orders", 7002)]) == []
+    assert harness.register("b", names=[claim("orders", 7002)]) == []
 
 
-def test_leaving_releases_only_the_leases_own_names(place: Place) -> None:
-    place.register("a", names=[claim("orders", 7001), claim("stock", 7001)])
-    place.register("b", names=[claim("orders", 7002, replace=True)])
-    place.register("a")
-    assert place.name("orders") == "tcp://127.0.0.1:7002"
-    assert place.name("stock") == ""
+def test_leaving_releases_only_the_leases_own_names(harness: TableHarness) -> None:
+    harness.register("a", names=[claim("orders", 7001), claim("stock", 7001)])
+    harness.register("b", names=[claim("orders", 7002, replace=True)])
+    harness.register("a")
+    assert harness.name("orders") == "tcp://127.0.0.1:7002"
+    assert harness.name("stock") == ""
 
 
 # ------------------------------------------------------------------------------------------------ bounds
 
 
 def test_one_client_cannot_fill_a_registry() -> None:
-    place = Place(max_registrations=8, per_client=0.5)
+    harness = TableHarness(max_registrations=8, per_client=0.5)
     flood = [registration(port) for port in range(7000, 7020)]
-    refused = place.register("a", *flood, client="10.0.0.66")
+    refused = harness.register("a", *flood, client="10.0.0.66")
     assert len(refused) == 16
     assert refused[0].code == Code.RESOURCE_EXHAUSTED
     assert "10.0.0.66 has reached the per-client limit of 4 registrations" in refused[0].message
-    assert place.register("b", registration(7101), client="10.0.0.2") == []
-    assert len(place.table) == 5
+    assert harness.register("b", registration(7101), client="10.0.0.2") == []
+    assert len(harness.table) == 5
 
 
 def test_a_client_does_not_gain_by_many_leases() -> None:
-    place = Place(max_leases=8, max_registrations=8, per_client=0.5)
+    harness = TableHarness(max_leases=8, max_registrations=8, per_client=0.5)
     for number in range(4):
-        place.register(f"lease {number}", registration(7000 + number), client="10.0.0.66")
+        harness.register(f"lease {number}", registration(7000 + number), client="10.0.0.66")
     with pytest.raises(RpcError) as caught:
-        place.register("lease 5", client="10.0.0.66")
+        harness.register("lease 5", client="10.0.0.66")
     assert caught.value.code is Code.RESOURCE_EXHAUSTED
-    place.register("mine", ONE, client="10.0.0.2")
-    place.table.expire(10.0)
-    assert place.register("lease 5", registration(7009), client="10.0.0.66", now=10.0) == []
+    harness.register("mine", ONE, client="10.0.0.2")
+    harness.table.expire(10.0)
+    assert harness.register("lease 5", registration(7009), client="10.0.0.66", now=10.0) == []
 
 
 def test_a_rejected_request_does_not_affect_existing_entries() -> None:
-    place = Place(max_registrations=2, per_client=1.0)
-    place.register("a", ONE)
-    (refusal,) = place.register("a", ONE, OTHER, registration(7003))
+    harness = TableHarness(max_registrations=2, per_client=1.0)
+    harness.register("a", ONE)
+    (refusal,) = harness.register("a", ONE, OTHER, registration(7003))
     assert refusal.what == registration(7003).key
-    assert place.shown() == {ONE, OTHER}
-    (refusal,) = place.register("a", ONE, registration(7003), registration(7004))
+    assert harness.shown() == {ONE, OTHER}
+    (refusal,) = harness.register("a", ONE, registration(7003), registration(7004))
     assert refusal.what == registration(7004).key
-    assert place.shown() == {ONE, registration(7003)}
+    assert harness.shown() == {ONE, registration(7003)}
 
 
 def test_one_service_is_bounded_in_number_and_bytes() -> None:
     size = len(ONE.to_json())
-    by_number, by_bytes = Place(max_per_service=2), Place(max_service_bytes=2 * size + 20)
-    for place in (by_number, by_bytes):
-        (refusal,) = place.register("a", ONE, OTHER, registration(7003))
+    by_number, by_bytes = TableHarness(max_per_service=2), TableHarness(max_service_bytes=2 * size + 20)
+    for harness in (by_number, by_bytes):
+        (refusal,) = harness.register("a", ONE, OTHER, registration(7003))
         assert "the limit of" in refusal.message
-        assert place.register("a", LIGHTER, OTHER) == []  # one that is there may change, within the limit
-        assert place.register("b", registration(7003, service=STOCK)) == []
+        assert harness.register("a", LIGHTER, OTHER) == []  # one that is there may change, within the limit
+        assert harness.register("b", registration(7003, service=STOCK)) == []
 
 
 def test_names_are_bounded_for_one_client_and_for_all() -> None:
-    place = Place(max_names=4, per_client=0.5)
-    refused = place.register("a", names=[claim(str(number), 7001) for number in range(5)])
+    harness = TableHarness(max_names=4, per_client=0.5)
+    refused = harness.register("a", names=[claim(str(number), 7001) for number in range(5)])
     assert [refusal.what for refusal in refused] == ["2", "3", "4"]
-    place.register("b", names=[claim("x", 7001), claim("y", 7001)], client="10.0.0.2")
-    (refusal,) = place.register("c", names=[claim("z", 7001)], client="10.0.0.3")
+    harness.register("b", names=[claim("x", 7001), claim("y", 7001)], client="10.0.0.2")
+    (refusal,) = harness.register("c", names=[claim("z", 7001)], client="10.0.0.3")
     assert "the registry has reached its limit of 4 names" in refusal.message
 
 
 def test_joining_and_leaving_in_any_order_leaves_no_state() -> None:
-    rng, place, now = seeded_rng(), Place(max_registrations=40, max_names=6, per_client=0.4), 0.0
+    rng, harness, now = seeded_rng(), TableHarness(max_registrations=40, max_names=6, per_client=0.4), 0.0
     ports = range(7000, 7012)
     for number in range(1, 2000):
         now += rng.expovariate(1.0)
-        place.table.expire(now)
+        harness.table.expire(now)
         lease = f"lease {rng.randrange(8)}"
         if rng.random() < 0.3:
-            place.renew(lease, now)
+            harness.renew(lease, now)
         elif rng.random() < 0.1:
-            place.table.unbind(rng.choice("abcdefgh"))
+            harness.table.unbind(rng.choice("abcdefgh"))
         else:
             wanted = [
                 registration(port, weight=rng.randrange(3)) for port in rng.sample(ports, rng.randrange(6))
@@ -287,8 +289,8 @@ def test_joining_and_leaving_in_any_order_leaves_no_state() -> None:
                 claim(name, rng.choice(ports), number=number, replace=rng.random() < 0.5)
                 for name in rng.sample("abcdefgh", rng.randrange(4))
             ]
-            place.register(lease, *wanted, names=names, now=now, client=f"10.0.0.{lease[-1]}")
-        table = place.table
+            harness.register(lease, *wanted, names=names, now=now, client=f"10.0.0.{lease[-1]}")
+        table = harness.table
         assert table._declared == sum(len(held.declared) for held in table._leases.values())
         claimed = {name for held in table._leases.values() for name in held.claims}
         assert set(table.names) == claimed
@@ -299,8 +301,8 @@ def test_joining_and_leaving_in_any_order_leaves_no_state() -> None:
             assert all(key in held.declared for key, (_, held) in of_service.entries.items())
         ends = [held.ends_at for held in table._leases.values()]
         assert ends == sorted(ends)
-    place.table.expire(now + 10.0)
-    assert len(place.table) == len(place.table.names) == len(place.table._leases) == 0
-    assert not place.table._declared_of
-    assert not place.table._leases_of
-    assert not place.table._names_of
+    harness.table.expire(now + 10.0)
+    assert len(harness.table) == len(harness.table.names) == len(harness.table._leases) == 0
+    assert not harness.table._declared_of
+    assert not harness.table._leases_of
+    assert not harness.table._names_of

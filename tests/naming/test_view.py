@@ -1,4 +1,4 @@
-"""One list out of what several registries say."""
+"""Merging the lists of several registries into one view."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A toy protocol: a line of JSON for each request, over TCP, and one for each thing that comes of it."""
+"""A toy protocol over TCP, with one line of JSON for each request and each response."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server with a protocol of somebody else's: the same services, limits, middleware, deadlines and observers."""
+"""A custom protocol shares the server's services, limits, middleware, deadlines and observers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class OutOfStock(rpcfw.ServiceError):
 @rpcfw.service("shop.Orders")
 class Orders:
     def __init__(self) -> None:
-        self.diary: asyncio.Queue[str] = asyncio.Queue()
+        self.event_log: asyncio.Queue[str] = asyncio.Queue()
         self.go_on = asyncio.Event()
 
     async def get(self, number: int, prefix: str = "order") -> str:
@@ -37,14 +37,14 @@ class Orders:
                 yield number
             await self.go_on.wait()
         finally:
-            self.diary.put_nowait("watch ended")
+            self.event_log.put_nowait("watch ended")
 
     async def wait(self) -> str:
-        self.diary.put_nowait("begun")
+        self.event_log.put_nowait("begun")
         try:
             await self.go_on.wait()
         except asyncio.CancelledError:
-            self.diary.put_nowait("cancelled")
+            self.event_log.put_nowait("cancelled")
             raise
         return "done"
 
@@ -78,7 +78,7 @@ class Peer:
         return message
 
 
-class Diary(Observer):
+class OutcomeLog(Observer):
     """Notes how calls ended."""
 
     def __init__(self) -> None:
@@ -110,7 +110,7 @@ def serve(orders: Orders, **options: Any) -> tuple[rpcfw.Server, JsonLines]:
 
 @pytest.mark.both_loops
 async def test_another_protocol_serves_the_same_methods_through_the_dispatcher() -> None:
-    orders, seen = Orders(), Diary()
+    orders, seen = Orders(), OutcomeLog()
     server, protocol = serve(orders, observers=[seen], middleware=[only_members])
     async with server, Peer(protocol) as peer, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(Orders).get(1) == "order 1 for nobody"
@@ -135,7 +135,7 @@ async def test_another_protocol_serves_the_same_methods_through_the_dispatcher()
 
 
 async def test_invalid_and_over_limit_requests_are_rejected() -> None:
-    orders, seen = Orders(), Diary()
+    orders, seen = Orders(), OutcomeLog()
     connection = rpcfw.ConnectionLimits(max_metadata_bytes=100)
     server, protocol = serve(
         orders, observers=[seen], limits=Limits(max_running=1, connection=connection, block_threshold_s=None)
@@ -160,7 +160,7 @@ async def test_invalid_and_over_limit_requests_are_rejected() -> None:
         for path, options, error in requests:
             peer.tell(path, **options)
             if not error:
-                assert await orders.diary.get() == "begun"
+                assert await orders.event_log.get() == "begun"
                 continue
             answer = await peer.hear()
             assert error in answer["error"]
@@ -182,10 +182,14 @@ async def test_a_call_ends_with_its_deadline_and_with_its_client() -> None:
                 "DEADLINE_EXCEEDED: shop.Orders/wait: the handler was cancelled because the deadline was exceeded"
                 in answer["error"]
             )
-            assert [await orders.diary.get() for _ in range(2)] == ["begun", "cancelled"]
+            assert [await orders.event_log.get() for _ in range(2)] == ["begun", "cancelled"]
             peer.tell("shop.Orders/wait")
             assert await peer.ask("shop.Orders/watch", **{"with": {"count": 1}}) == {"item": 0}
-        assert sorted([await orders.diary.get() for _ in range(3)]) == ["begun", "cancelled", "watch ended"]
+        assert sorted([await orders.event_log.get() for _ in range(3)]) == [
+            "begun",
+            "cancelled",
+            "watch ended",
+        ]
 
 
 async def test_a_drain_waits_for_the_calls_of_all_protocols_and_no_longer_than_its_grace() -> None:
@@ -194,7 +198,7 @@ async def test_a_drain_waits_for_the_calls_of_all_protocols_and_no_longer_than_i
     await server.start()
     async with Peer(protocol) as peer:
         peer.tell("shop.Orders/wait")
-        assert await orders.diary.get() == "begun"
+        assert await orders.event_log.get() == "begun"
         draining = asyncio.create_task(server.drain())
         while protocol._server.is_serving():  # on Windows, asyncio leaks a connection that races with `close`
             await asyncio.sleep(0)
@@ -211,9 +215,9 @@ async def test_a_drain_waits_for_the_calls_of_all_protocols_and_no_longer_than_i
     await server.start()
     async with Peer(protocol) as peer:
         peer.tell("shop.Orders/wait")
-        assert await orders.diary.get() == "begun"
+        assert await orders.event_log.get() == "begun"
         await server.close()
-        assert orders.diary.get_nowait() == "cancelled"
+        assert orders.event_log.get_nowait() == "cancelled"
         assert (await peer.hear())["error"] == "UNAVAILABLE: shop.Orders/wait: the server has shut down"
     assert server.running == 0
 

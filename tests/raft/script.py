@@ -1,4 +1,4 @@
-"""The text scenarios, and a program that writes their output anew; look at the difference.
+"""Runs the text scenarios and can regenerate their output. Review the diff afterwards.
 
 python -m tests.raft.script --rewrite [FILE ...]
 """

@@ -1,4 +1,4 @@
-"""A new cluster from what another one had."""
+"""Restoring a new cluster from a backup."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The journal of a Raft node: what is left of it after a crash at any byte, and between any two operations."""
+"""Recovery of a Raft journal after a crash at any byte or between any two operations."""
 
 import asyncio
 import contextlib

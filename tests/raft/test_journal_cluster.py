@@ -1,4 +1,4 @@
-"""Raft nodes with journals on simulated disks: what was acknowledged survives a crash before any sync."""
+"""Acknowledged writes survive a crash before any sync, with Raft journals on simulated disks."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Members that come and go, and leaders that hand over, on simulated hosts."""
+"""Membership changes and leadership transfer on simulated hosts."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What text scenarios cannot say of Raft's core: messages on a wire, logs on a disk, arguments that make no sense."""
+"""Parts of the Raft core that text scenarios cannot cover: serialization, stored logs and invalid arguments."""
 
 import random
 

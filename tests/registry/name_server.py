@@ -1,6 +1,6 @@
 """Name servers for tests, on loopback: one in this process that can fail at will, and dnsmasq where it is installed.
 
-Both are told their records as texts and know nothing of registries.
+Both take their records as text and are independent of registries.
 """
 
 from __future__ import annotations

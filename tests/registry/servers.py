@@ -1,7 +1,7 @@
 """Private servers of etcd, Redis and ZooKeeper, on free ports of loopback with a folder of their own, and a relay.
 
-A server can be killed without warning and started again at the same address, with its data or without. The relay
-stands between one registry and its server: cutting it is how that registry's process dies.
+A server can be killed and restarted at the same address, with or without its data. The relay sits between one
+registry and its server. Cutting it simulates the death of that registry's process.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The registry in etcd, at a real one: the contract, and what etcd does that others do not."""
+"""The registry contract and etcd-specific behavior, against a real etcd."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from rpcfw.registry import Registration, Registry, open_registry
 from rpcfw.registry.etcd.gateway import EtcdLogin, Gateway, TxnResponse
 from rpcfw.testing._registry.places import ORDERS, registration
 from tests.registry.servers import Etcd, EtcdOfFile, owned
-from tests.transport.curt import hanging_up
+from tests.transport.closing_server import hanging_up
 
 PATIENCE_S = 20.0
 ALL_OF_RPCFW = {"key": "cnBjZncv", "range_end": "cnBjZncw"}  # rpcfw/ to rpcfw0, in base64

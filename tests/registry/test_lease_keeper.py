@@ -1,4 +1,4 @@
-"""What a process does for its registrations in a store, in virtual time."""
+"""Renewing and restoring a process's registrations in a store, in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The registry in memory: the contract in virtual time, and what only it has."""
+"""The in-memory registry: the contract in virtual time, and its specific behavior."""
 
 from __future__ import annotations
 

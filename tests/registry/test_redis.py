@@ -1,4 +1,4 @@
-"""The registry in Redis, at a real one: the contract, and what Redis does that others do not."""
+"""The registry contract and Redis-specific behavior, against a real Redis."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The way of a registry to its Redis: TLS, another primary after a failover, what a user is allowed."""
+"""The registry's connection to Redis: TLS, failover and permissions."""
 
 from __future__ import annotations
 

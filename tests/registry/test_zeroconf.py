@@ -1,4 +1,4 @@
-"""The registry by multicast DNS, on loopback: the contract, and what a network does that a server does not."""
+"""The registry contract and multicast DNS behavior, on loopback."""
 
 from __future__ import annotations
 
@@ -68,13 +68,15 @@ def place(group: str) -> NetworkPlace:
     return NetworkPlace(group)
 
 
-TELLING = {"a_dead_servers_registration_goes", "a_slow_watcher_sees_the_last_state"}
+FAST_CHECKS = {"a_dead_servers_registration_goes", "a_slow_watcher_sees_the_last_state"}
 
 
 @pytest.mark.parametrize(
     "check",
     [
-        pytest.param(check, id=check.__name__, marks=[] if check.__name__ in TELLING else [pytest.mark.slow])
+        pytest.param(
+            check, id=check.__name__, marks=[] if check.__name__ in FAST_CHECKS else [pytest.mark.slow]
+        )
         for check in CHECKS
     ],
 )

@@ -1,4 +1,4 @@
-"""What is made of what the network says: bounds, times and refusals, without a network and with the time passed in."""
+"""The cache of multicast DNS records: limits, expiry and validation, with an explicit clock and no network."""
 
 from __future__ import annotations
 

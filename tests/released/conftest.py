@@ -1,3 +1,3 @@
-"""What lies in the folder of a release are its users' programs, also those that are tests."""
+"""The folder of a release contains user programs, so its tests are not collected."""
 
 collect_ignore_glob = ["r20*"]

@@ -1,8 +1,8 @@
-"""Conversations on the wire: recorded between a client and a server, and played by one side to another's other side.
+"""Records conversations between a client and a server, and replays one side against another version.
 
-Frames are read here as the release's description of the wire has them, not with the code of today: a release reads what
-it knows, and passes over names that are new. `python -m tests.released.conversation FOLDER` records the scenes of a
-release into its folder, with the rpcfw that is imported.
+Frames are parsed according to the release's wire specification, not with the current code: a release reads the names
+that it knows and ignores new ones. `python -m tests.released.conversation FOLDER` records a release's scenes with
+the imported rpcfw.
 """
 
 from __future__ import annotations

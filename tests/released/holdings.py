@@ -1,4 +1,4 @@
-"""What registries hold of a server, read and put there without rpcfw: Redis, etcd, ZooKeeper and the network itself.
+"""Reads and writes raw registrations without rpcfw, in Redis, etcd, ZooKeeper and multicast DNS.
 
 `python -m tests.released.holdings FOLDER` records it: it registers a server with the rpcfw that is imported, at
 private servers and on loopback, and writes a file for each into the folder.

@@ -1,4 +1,4 @@
-"""Nothing that programs of a release can name is missing, in another place, or newly required."""
+"""No public name or parameter of a release is missing, moved or newly required."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Servers and clients of a release share registries with those of today: each finds what the other has registered."""
+"""A release and the current version find each other's registrations."""
 
 from __future__ import annotations
 

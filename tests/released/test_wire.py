@@ -1,4 +1,4 @@
-"""The bytes of a release's clients and servers, played against servers and clients of today."""
+"""Replays the bytes of a release's clients and servers against the current version."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What every router does, whatever its rule."""
+"""The contract that every router satisfies."""
 
 from __future__ import annotations
 

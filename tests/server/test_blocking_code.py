@@ -1,4 +1,4 @@
-"""Blocking code as a method that is awaited: where it runs, and what type checkers make of it."""
+"""Blocking code as an awaitable method: where it runs and how it is typed."""
 
 from __future__ import annotations
 

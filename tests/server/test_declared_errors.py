@@ -1,4 +1,4 @@
-"""Which errors arrive as themselves, as what the others arrive, and what the log says of them."""
+"""How declared and undeclared errors reach the caller and the log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever a handler raises ends its own call, with an error for the caller, and nothing else."""
+"""Any exception in a handler fails only its own call."""
 
 from __future__ import annotations
 
@@ -82,9 +82,9 @@ async def first_error(stub: Any, where: str, what: str) -> RpcError:
 async def test_any_exception_in_a_handler_ends_only_its_call(
     where: str, remembering: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    place = Harness("tcp")
-    server = await place.serve(Leaving(), middleware=[IdempotencyCache()] if remembering else [])
-    client = place.connect(server, middleware=[IdempotencyKeys()] if remembering else [], timeout_s=None)
+    harness = Harness("tcp")
+    server = await harness.serve(Leaving(), middleware=[IdempotencyCache()] if remembering else [])
+    client = harness.connect(server, middleware=[IdempotencyKeys()] if remembering else [], timeout_s=None)
     stub: Any = client.stub(Leaving)
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: None)  # of tasks that end so
     for what in RAISED:
@@ -95,7 +95,7 @@ async def test_any_exception_in_a_handler_ends_only_its_call(
         assert f"tests.Leaving/{where} failed: {name}" in caplog.text
         await until(lambda: server.running == 0)
         assert await stub.number() == 7
-    await place.close()
+    await harness.close()
 
 
 async def test_sys_exit_in_a_call_by_datagram_ends_nothing_but_that(caplog: pytest.LogCaptureFixture) -> None:

@@ -1,4 +1,4 @@
-"""What is served must be written: an interface's own empty method is no implementation."""
+"""A served class must implement its methods. An interface's empty method does not count."""
 
 from __future__ import annotations
 

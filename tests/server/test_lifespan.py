@@ -1,4 +1,4 @@
-"""What is open while a server serves: when it is entered and left, and what its failures do."""
+"""Server lifespans: entry, exit and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Methods in other processes: whatever they raise, and however they die, the next call works."""
+"""After a method in another process raises or its process dies, the next call succeeds."""
 
 from __future__ import annotations
 

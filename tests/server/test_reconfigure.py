@@ -1,4 +1,4 @@
-"""What `rpcfw run` overrides of a server that a module has made."""
+"""The options that `rpcfw run` overrides on a module's server."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from rpcfw._cli.serve.log import LineFormatter
 THRESHOLD_S = 0.05
 
 
-class Told(logging.Handler):
+class WatchdogHandler(logging.Handler):
     """Wakes a blocked handler as soon as the watchdog has spoken."""
 
     def __init__(self) -> None:
@@ -33,41 +33,43 @@ class Told(logging.Handler):
 
 
 @pytest.fixture
-def told() -> Iterator[Told]:
-    told = Told()
+def reported() -> Iterator[WatchdogHandler]:
+    reported = WatchdogHandler()
     logger = logging.getLogger("rpcfw")
-    logger.addHandler(told)
-    yield told
-    logger.removeHandler(told)
+    logger.addHandler(reported)
+    yield reported
+    logger.removeHandler(reported)
 
 
 @rpcfw.service("tests.Sleeper")
 class Sleeper:
-    def __init__(self, told: Told) -> None:
-        self.told = told
+    def __init__(self, reported: WatchdogHandler) -> None:
+        self.reported = reported
 
     async def block(self) -> bool:
-        return self.told.event.wait(20)
+        return self.reported.event.wait(20)
 
     def block_in_a_thread(self) -> bool:
-        return self.told.event.wait(THRESHOLD_S * 6)
+        return self.reported.event.wait(THRESHOLD_S * 6)
 
 
-def serve(told: Told) -> rpcfw.Server:
-    return rpcfw.serve(Sleeper(told), limits=rpcfw.Limits(block_threshold_s=THRESHOLD_S))
+def serve(reported: WatchdogHandler) -> rpcfw.Server:
+    return rpcfw.serve(Sleeper(reported), limits=rpcfw.Limits(block_threshold_s=THRESHOLD_S))
 
 
-async def test_a_handler_that_blocks_the_loop_is_named_while_it_blocks(told: Told) -> None:
-    async with serve(told) as server, rpcfw.connect(server.endpoint) as client:
+async def test_a_handler_that_blocks_the_loop_is_named_while_it_blocks(reported: WatchdogHandler) -> None:
+    async with serve(reported) as server, rpcfw.connect(server.endpoint) as client:
         assert await client.stub(Sleeper).block()  # only the report can have ended it
-    assert len(told.messages) == 1
-    assert told.messages[0].startswith("tests.Sleeper/block has blocked the event loop for more than 0.05 s")
-    assert "return self.told.event.wait(20)" in map(str.strip, told.messages[0].splitlines())
-    assert "offload='thread'" in told.messages[0]
+    assert len(reported.messages) == 1
+    assert reported.messages[0].startswith(
+        "tests.Sleeper/block has blocked the event loop for more than 0.05 s"
+    )
+    assert "return self.reported.event.wait(20)" in map(str.strip, reported.messages[0].splitlines())
+    assert "offload='thread'" in reported.messages[0]
 
 
-async def test_a_handler_that_blocks_a_thread_of_its_own_is_not_reported(told: Told) -> None:
-    async with serve(told) as server, rpcfw.connect(server.endpoint) as client:
+async def test_a_handler_that_blocks_a_thread_of_its_own_is_not_reported(reported: WatchdogHandler) -> None:
+    async with serve(reported) as server, rpcfw.connect(server.endpoint) as client:
         blocked: bool = await client.stub(Sleeper).block_in_a_thread()  # type: ignore[misc]  # a plain def; the stub is async
     assert not blocked
-    assert not told.messages
+    assert not reported.messages

@@ -1,8 +1,8 @@
-"""A cluster under faults, in simulation: `make sim-cluster` plays it with many seeds.
+"""A simulated cluster under faults. `make sim-cluster` runs it with many seeds.
 
-First single faults, each with its bounds: a node that cannot be reached is known to be gone within interval x misses
-and a round trip, and is used again within two seconds of the end of the fault. Then a total outage: what is tried again
-stays under a fifth of what was offered. Last, faults on top of each other, after which nothing may be left.
+Single faults come first: an unreachable node must be detected within interval x misses plus a round trip, and used
+again within two seconds of its recovery. Next, retries must add less than 20 % load in a total outage. Finally,
+overlapping faults must leak nothing.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ RAN: Counter[str] = Counter()
 """How often each call of `once` ran, on all hosts of the run; they share this process."""
 
 
-class Witness:
-    """A balancer that passes what it is asked on, and looks whether the nodes are all worth trying."""
+class CheckingBalancer:
+    """Wraps a balancer and checks that all candidate nodes are usable."""
 
     def __init__(self, balancer: Balancer) -> None:
         self._balancer = balancer
@@ -79,7 +79,7 @@ class Witness:
         return self._balancer.pick(nodes, call)
 
 
-class Tries:
+class AttemptCounter:
     """Middleware below the retry: counts what is tried."""
 
     def __init__(self) -> None:
@@ -102,7 +102,7 @@ class Caller:
         self.simulation = simulation
         self.name = name
         self.events: list[tuple[float, Event]] = []
-        self.tries = Tries()
+        self.tries = AttemptCounter()
         self.ends: Counter[str] = Counter()
         self.client: Client | None = None
         self._source = source
@@ -122,7 +122,7 @@ class Caller:
         servers: list[Any] = source if isinstance(source, list) else [source]
         self.client = rpcfw.connect(
             *servers,
-            balancer=Witness(self._balancer),
+            balancer=CheckingBalancer(self._balancer),
             middleware=[Retry(), self.tries],
             timeout_s=TIMEOUT_S,
             cluster=options,

@@ -1,8 +1,8 @@
 """The contract of calls on the simulated network: `make sim` runs it over many seeds.
 
-A seed plays three parts. First the contract suite, every test of it as it is, between two hosts with the delay and loss
-of that seed. Then its share of the other suites of calls, dealt out so that each test has its turn as often as any
-other. Then clients and servers under faults: every call must end once, in time, in one of the ways it may.
+Each seed has three parts. First, the unchanged contract suite runs between two hosts with that seed's delay and
+loss. Next comes a share of the other call suites, chosen so that all tests run equally often. Finally, clients and
+servers run under faults: every call must end once, in time and with an allowed outcome.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ SETTLE_S = 60.0
 IN_TIME_S = 0.5
 """How long after its deadline a call may end: a paused host hears of it when it goes on."""
 OTHERS = (test_streams, test_unread_streams, test_large_messages, test_slow_links, test_hops, test_versions)
-NOT_HERE = {
+EXCLUDED = {
     # a function that waits for the loop cannot run within it, and that is where executors run here
     "test_blocking_code_runs_in_a_thread_with_the_call_in_its_context",
     "test_a_call_whose_thread_has_not_ended_counts_as_running",
@@ -74,7 +74,7 @@ IN_ORDER = {
 Case = Callable[[Simulation], Awaitable[None]]
 
 
-class SimPlace(Harness):
+class SimulatedHarness(Harness):
     """Servers on one host, clients on the scenario's."""
 
     def __init__(self, simulation: Simulation) -> None:
@@ -120,15 +120,15 @@ def _conditions(rng: random.Random, sizes: Sequence[int]) -> Conditions:
 
 
 def _cases(*suites: ModuleType) -> list[tuple[str, Case]]:
-    """Every test of the suites that needs nothing but a place, with each of its parameters."""
+    """Every test of the suites that needs nothing but a harness, with each of its parameters."""
     cases: list[tuple[str, Case]] = []
     for suite in suites:
         for name, test in vars(suite).items():
-            if not name.startswith("test_") or name in NOT_HERE or not inspect.iscoroutinefunction(test):
+            if not name.startswith("test_") or name in EXCLUDED or not inspect.iscoroutinefunction(test):
                 continue
             for number, given in enumerate(_parameters(test)):
                 left = set(inspect.signature(test).parameters) - set(given)
-                if left <= {"place", "served", "here"}:
+                if left <= {"harness", "served", "tcp_harness"}:
                     cases.append((f"{name}[{number}]", _case(test, given, left)))
     return cases
 
@@ -143,16 +143,16 @@ def _share(seed: int) -> list[tuple[str, Case]]:
 
 def _case(test: Any, given: dict[str, Any], fixtures: set[str]) -> Case:
     async def case(simulation: Simulation) -> None:
-        place = SimPlace(simulation)
-        fitted: dict[str, Any] = {name: place for name in ("place", "here") if name in fixtures}
+        harness = SimulatedHarness(simulation)
+        fitted: dict[str, Any] = {name: harness for name in ("harness", "tcp_harness") if name in fixtures}
         if "served" in fixtures:
             service = Service()
-            server = await place.serve(service)
-            client = place.connect(server)
+            server = await harness.serve(service)
+            client = harness.connect(server)
             fitted["served"] = Served(client.stub(Contract), server, client, service)
         with simulation.loop.in_order() if test.__name__ in IN_ORDER else contextlib.nullcontext():
             await test(**fitted, **given)
-        await place.close()
+        await harness.close()
 
     return case
 
@@ -190,7 +190,7 @@ async def _play(simulation: Simulation, case: Case) -> None:
 # ------------------------------------------------------------------------------------------------ under faults
 
 
-class Ends(Counter[str]):
+class Outcomes(Counter[str]):
     """How calls ended. Each has to end in exactly one way that is allowed."""
 
     async def watch(
@@ -222,7 +222,7 @@ async def _serve(host: Host, servers: dict[str, Server]) -> None:
         await asyncio.Event().wait()
 
 
-async def _calls(name: str, rng: random.Random, ends: Ends, clients: list[Client]) -> None:
+async def _calls(name: str, rng: random.Random, outcomes: Outcomes, clients: list[Client]) -> None:
     client = rpcfw.connect(*(f"tcp://{server}:7000" for server in SERVERS))
     clients.append(client)
     contract = client.stub(Contract)
@@ -232,7 +232,7 @@ async def _calls(name: str, rng: random.Random, ends: Ends, clients: list[Client
         token, deadline_s = f"{name}-{number}", rng.uniform(0.2, 5.0)
         stub = rpcfw.with_options(contract, timeout_s=deadline_s)
         made, right = _some_call(stub, token, rng)
-        calls.append(asyncio.ensure_future(ends.watch(token, deadline_s, made, right)))
+        calls.append(asyncio.ensure_future(outcomes.watch(token, deadline_s, made, right)))
     await asyncio.gather(*calls)
 
 
@@ -256,7 +256,7 @@ async def _chaos(simulation: Simulation) -> None:
     before = set(loop.tasks())
     servers: dict[str, Server] = {}
     clients: list[Client] = []
-    ends = Ends()
+    outcomes = Outcomes()
     for name in SERVERS:
         simulation.host(name, lambda host: _serve(host, servers))
     for name in CLIENTS:
@@ -271,13 +271,13 @@ async def _chaos(simulation: Simulation) -> None:
     seeds = [rng.getrandbits(64) for _ in CLIENTS]
     calling = [
         simulation.host(name).call(
-            lambda name=name, seed=seed: _calls(name, random.Random(seed), ends, clients)  # type: ignore[misc]
+            lambda name=name, seed=seed: _calls(name, random.Random(seed), outcomes, clients)  # type: ignore[misc]
         )
         for name, seed in zip(CLIENTS, seeds, strict=True)
     ]
     await asyncio.gather(*calling)
     await nemesis
-    assert sum(ends.values()) == len(CLIENTS) * CALLS_PER_CLIENT, ends
+    assert sum(outcomes.values()) == len(CLIENTS) * CALLS_PER_CLIENT, outcomes
     await asyncio.sleep(SETTLE_S)
     for client in clients:
         assert_unused(client)
@@ -290,4 +290,6 @@ async def _chaos(simulation: Simulation) -> None:
     await asyncio.sleep(SETTLE_S)
     left = [task for task in loop.tasks() if task not in before]
     assert not left, f"tasks left behind: {left}"
-    simulation.record("ends", SCENARIO, ", ".join(f"{how} {count}" for how, count in sorted(ends.items())))
+    simulation.record(
+        "ends", SCENARIO, ", ".join(f"{how} {count}" for how, count in sorted(outcomes.items()))
+    )

@@ -1,7 +1,7 @@
 """A day of a small cluster: a client that calls now and then, three servers, heartbeats, and faults all day long.
 
-It asks what is left of it: when all faults are healed, there is as much of everything at the end of the day as there
-was after its first hour. `make sim-day` plays a whole day and says what it took.
+Once all faults have healed, resource use must be the same as after the first hour. `make sim-day` simulates a whole
+day and reports its cost.
 """
 
 from __future__ import annotations

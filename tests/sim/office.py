@@ -1,6 +1,6 @@
-"""What the scenarios of planted bugs have in common: a small service, who serves it, who calls it, and what goes wrong.
+"""The service, servers, clients and faults that the planted-bug scenarios share.
 
-A violation is told to the trace before it is raised, so that the timeline of a run ends in it.
+A violation is recorded in the trace before it is raised, so the timeline ends with it.
 """
 
 from __future__ import annotations

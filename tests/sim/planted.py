@@ -1,7 +1,7 @@
-"""Four planted bugs, to see whether simulation finds them, and for each a scenario that fails by it alone.
+"""Four planted bugs that simulation must find, each with a scenario that fails only because of it.
 
-A scenario says what must hold; with ``_planted`` behind its name it is played with the bug. `python -m
-tests.sim.planted` says after how many seeds each bug is found.
+A scenario whose name ends in ``_planted`` runs with the bug. `python -m tests.sim.planted` reports how many seeds it
+takes to find each one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the speed of simulations is measured by: five members of Raft on rpcfw, and 1,000 operations of five clients.
+"""The benchmark for simulation speed: five Raft members and 1,000 operations from five clients.
 
 `python -m tests.sim.replicated` plays one seed several times, and prints the least processor time that it took.
 """

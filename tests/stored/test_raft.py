@@ -1,6 +1,6 @@
-"""A Raft member starts from what an earlier version wrote: `raft1` has its journal, and a state with sessions.
+"""A Raft member starts from an earlier version's data: `raft1` has a journal and a state with sessions.
 
-Never write these files anew. A format that changes gets a folder of its own beside them.
+Never regenerate these files. Add a folder for each new format.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Servers of the replicated store read what an earlier version wrote: its commands in the log, and its snapshots.
+"""The replicated store reads the commands and snapshots of earlier versions.
 
-Never write these bytes anew. A format that changes gets its own beside them.
+Never regenerate these bytes. Add samples for each new format.
 """
 
 from __future__ import annotations

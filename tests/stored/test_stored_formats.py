@@ -1,7 +1,7 @@
-"""What an earlier rpcfw wrote opens for ever: `format0` was written by the last version that numbered nothing.
-The other folders have the first format of what came later, by its number.
+"""Data written by earlier versions stays readable.
 
-Never write these files anew. A format that changes gets a folder of its own beside them.
+`format0` comes from the last version without format numbers. The other folders hold later formats, by number.
+Never regenerate these files. Add a folder for each new format.
 """
 
 from __future__ import annotations

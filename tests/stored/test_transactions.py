@@ -1,6 +1,6 @@
-"""Coordinators of transactions read what an earlier version wrote: commands in their replicated log, and its snapshots.
+"""Transaction coordinators read the replicated log and snapshots of earlier versions.
 
-Never write these bytes anew. A format that changes gets its own beside them.
+Never regenerate these bytes. Add samples for each new format.
 """
 
 from __future__ import annotations

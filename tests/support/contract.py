@@ -1,6 +1,6 @@
-"""The interface that the suite of calls is about, and an implementation that tells what it does.
+"""The interface that the call tests share, and an implementation that records its events.
 
-Four methods, one of each kind of call, all play the same `Step`; the others are for one matter each.
+Four methods, one for each call kind, perform the same `Step`. Each other method covers one feature.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ KINDS = list(CallKind)
 
 
 class Step(enum.Enum):
-    """What a handler does, after two items where there is a stream."""
+    """The action that a handler performs. A streaming handler performs it after two items."""
 
     SUCCEED = "succeed"
     DECLARED = "declared"
@@ -32,7 +32,7 @@ class Step(enum.Enum):
 
 
 class OutOfStock(ServiceError):
-    """Declared, with fields."""
+    """A declared error with fields."""
 
     sku: str
     left: int
@@ -41,7 +41,7 @@ class OutOfStock(ServiceError):
 
 
 class Closed(Exception):
-    """Declared, of the plain sort."""
+    """A declared error that is an ordinary exception."""
 
 
 OUT_OF_STOCK = OutOfStock("pen", 2, Decimal("1.50"), datetime(2026, 5, 1, tzinfo=UTC))
@@ -49,7 +49,7 @@ OUT_OF_STOCK = OutOfStock("pen", 2, Decimal("1.50"), datetime(2026, 5, 1, tzinfo
 
 @rpcfw.service("tests.Contract", version="1.2")
 class Contract(Protocol):
-    """Everything a call can be."""
+    """Methods of every call kind."""
 
     @rpcfw.method(raises=[OutOfStock, Closed])
     async def one(self, step: Step) -> int: ...
@@ -92,7 +92,7 @@ class Contract(Protocol):
 
     def mirror(self, blobs: AsyncIterator[bytes]) -> AsyncIterator[bytes]: ...
 
-    async def mend_slowly(self) -> None: ...
+    async def clean_up_slowly(self) -> None: ...
 
     @rpcfw.method(oneway=True)
     async def tell(self, text: str) -> None: ...
@@ -108,23 +108,23 @@ class Contract(Protocol):
 
 
 class Service(Contract):
-    """Plays the steps, and keeps a diary of them.
+    """Performs the steps and records them in `event_log`.
 
     Attributes:
-        gate: what a waiting handler waits for.
-        mending: what a handler waits for that has been cancelled and tidies up.
-        thread_gate: what a handler in a thread waits for.
+        gate: releases handlers that are waiting.
+        cleanup_gate: releases a cancelled handler that is cleaning up.
+        thread_gate: releases a handler that runs in a thread.
     """
 
     def __init__(self) -> None:
-        self.diary = EventLog()
+        self.event_log = EventLog()
         self.gate = asyncio.Event()
-        self.mending = asyncio.Event()
+        self.cleanup_gate = asyncio.Event()
         self.thread_gate = threading.Event()
         self.told: list[str] = []
 
     async def _play(self, step: Step) -> None:
-        self.diary.note("started")
+        self.event_log.note("started")
         if step is Step.DECLARED:
             raise OUT_OF_STOCK
         if step is Step.UNDECLARED:
@@ -135,14 +135,14 @@ class Service(Contract):
             await self._wait()
 
     async def _wait(self) -> None:
-        self.diary.note("waiting")
+        self.event_log.note("waiting")
         try:
             await self.gate.wait()
         except asyncio.CancelledError:
-            self.diary.note("cancelled")
+            self.event_log.note("cancelled")
             raise
         finally:
-            self.diary.note("ended")
+            self.event_log.note("ended")
 
     async def one(self, step: Step) -> int:
         await self._play(step)
@@ -155,7 +155,7 @@ class Service(Contract):
             await self._play(step)
             yield 3
         finally:
-            self.diary.note("closed")
+            self.event_log.note("closed")
 
     async def into(self, step: Step, numbers: AsyncIterator[int]) -> int:
         total = seen = 0
@@ -174,13 +174,13 @@ class Service(Contract):
                 if seen == 2:
                     await self._play(step)
         finally:
-            self.diary.note("closed")
+            self.event_log.note("closed")
 
     async def add(self, a: int, b: int = 10, *, scale: int = 1, label: str | None = None) -> str:
         return f"{label}: {(a + b) * scale}"
 
     async def nothing(self) -> None:
-        self.diary.note("nothing")
+        self.event_log.note("nothing")
 
     async def closed(self, why: str) -> None:
         raise Closed(why, 7)
@@ -215,11 +215,11 @@ class Service(Contract):
     async def flood(self, size: int) -> AsyncIterator[bytes]:
         try:
             while True:
-                self.diary.note("produced")
+                self.event_log.note("produced")
                 yield bytes(size)
                 await asyncio.sleep(0)
         finally:
-            self.diary.note("closed")
+            self.event_log.note("closed")
 
     async def blobs(self, sizes: list[int]) -> AsyncIterator[bytes]:
         for number, size in enumerate(sizes):
@@ -251,33 +251,33 @@ class Service(Contract):
         async for blob in blobs:
             yield blob
 
-    async def mend_slowly(self) -> None:
+    async def clean_up_slowly(self) -> None:
         try:
             await self._wait()
         finally:
-            self.diary.note("mending")
+            self.event_log.note("cleaning up")
             try:
-                await self.mending.wait()
-                self.diary.note("mended")
+                await self.cleanup_gate.wait()
+                self.event_log.note("cleaned up")
             except asyncio.CancelledError:
-                self.diary.note("disturbed")
+                self.event_log.note("disturbed")
                 raise
 
     async def tell(self, text: str) -> None:
         self.told.append(text)
-        self.diary.note("told")
+        self.event_log.note("told")
 
     async def send(self, data: bytes) -> None:
         self.told.append(f"{len(data)} bytes")
-        self.diary.note("told")
+        self.event_log.note("told")
 
     async def tell_slowly(self, text: str) -> None:
-        self.diary.note("telling")
+        self.event_log.note("telling")
         await self._wait()
         await self.tell(text)
 
     def in_thread(self, word: str) -> str:
-        self.diary.note("in thread")
+        self.event_log.note("in thread")
         assert self.thread_gate.wait(10)
         who = rpcfw.current_call().metadata.get("who", "nobody")
         return f"{word} {who!s} {threading.current_thread().name}"
@@ -285,21 +285,21 @@ class Service(Contract):
 
 @rpcfw.service("tests.Computing")
 class Computing:
-    """Computes in a process of its own, which makes another of these."""
+    """A service whose method runs in a pool process, on a separate instance."""
 
     def __init__(self) -> None:
         self.here = os.getpid()
 
     @rpcfw.method(offload="process", raises=[OutOfStock])
     def divide(self, a: int, b: int, *, scale: int = 1) -> tuple[int, int]:
-        """The quotient, and the process that computed it."""
+        """Return the quotient and the ID of the process that computed it."""
         if a < 0:
             raise OUT_OF_STOCK
         return a // b * scale, os.getpid()
 
 
 async def numbers(*values: int) -> AsyncIterator[int]:
-    """A stream of the caller's own."""
+    """Yield `values` as a request stream."""
     for value in values:
         yield value
 
@@ -312,7 +312,7 @@ async def call(
     source: AsyncIterator[int] | None = None,
     got: list[int] | None = None,
 ) -> list[int]:
-    """Make the call of that kind; all items of the reply, which `got` has also when the call fails."""
+    """Make a call of `kind` and return the reply's items. `got` collects them even if the call fails."""
     got = [] if got is None else got
     source = source or numbers(*(values or (1, 2, 3)))
     if kind is CallKind.UNARY:
@@ -331,11 +331,11 @@ SUCCESS = {
     CallKind.CLIENT_STREAM: [6],
     CallKind.BIDIRECTIONAL: [2, 4, 6],
 }
-"""What a call that succeeds gives."""
+"""The items that a successful call returns."""
 BEFORE_THE_STEP = {
     CallKind.UNARY: [],
     CallKind.SERVER_STREAM: [1, 2],
     CallKind.CLIENT_STREAM: [],
     CallKind.BIDIRECTIONAL: [2, 4],
 }
-"""What has come before the handler plays its step."""
+"""The items that arrive before the handler performs its step."""

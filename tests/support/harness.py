@@ -1,6 +1,6 @@
-"""Where the servers and clients of a test meet: one transport, addresses on it, and the end of all of them.
+"""Creates a test's servers and clients on one transport, and closes them.
 
-At the end it counts: a test that leaves a handler, a call or memory behind fails, whatever else it was about.
+Closing the harness fails the test if a handler, a call or budgeted memory has leaked.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Harness:
         self._numbers = itertools.count()
 
     def address(self) -> str:
-        """One nobody listens at yet."""
+        """Return an unused address."""
         if self.scheme == "unix":
             return f"unix://{self._folder}/{next(self._numbers)}"
         return f"mem://{next(self._numbers)}" if self.scheme == "mem" else f"{self.scheme}://127.0.0.1:0"
@@ -51,7 +51,7 @@ class Harness:
     async def serve(
         self, *implementations: Any, listen: str | Endpoint | None = None, **options: Any
     ) -> Server:
-        """A server that listens; `options` as for `rpcfw.serve`."""
+        """Start and return a server. `options` are passed to `rpcfw.serve`."""
         options.setdefault("limits", QUIET)
         server = rpcfw.serve(
             *implementations, listen=listen or self.address(), transports=self.transports, **options
@@ -61,13 +61,13 @@ class Harness:
         return server
 
     def connect(self, *servers: Server, **options: Any) -> Client:
-        """A client of servers; `options` as for `rpcfw.connect`."""
+        """Return a client of `servers`. `options` are passed to `rpcfw.connect`."""
         endpoints = [server.endpoint for server in servers]
         self.clients.append(rpcfw.connect(*endpoints, transports=self.transports, **options))
         return self.clients[-1]
 
     async def close(self) -> None:
-        """End all, and check that nothing is left of any call."""
+        """Close all clients and servers, and assert that no call has leaked."""
         for client in self.clients:
             await client.close()
         for server in self.servers:
@@ -84,24 +84,24 @@ class Harness:
 
 
 async def until(holds: Callable[[], object]) -> None:
-    """Turn the loop until it holds: for what tells nobody that it has happened."""
+    """Poll until `holds()` is true. Use this for conditions that have no event to wait for."""
     async with asyncio.timeout(SETTLE_S):
         while not holds():
             await asyncio.sleep(0)  # there is no event for it
 
 
 def limits(**changes: Any) -> Limits:
-    """The limits of `QUIET` with some changed."""
+    """Return the `QUIET` limits with `changes` applied."""
     return dataclasses.replace(QUIET, **changes)
 
 
 def in_flight(client: Client) -> int:
-    """Calls in progress of a client."""
+    """Return the number of calls that a client has in flight."""
     return sum(channel.in_flight for channel in client.channels)
 
 
 def connection_of(client: Client) -> ClientConnection:
-    """The one connection of a client of one server."""
+    """Return the only connection of a single-server client."""
     (channel,) = client.channels
     assert isinstance(channel, Channel)
     (connection,) = channel.connections
@@ -109,7 +109,7 @@ def connection_of(client: Client) -> ClientConnection:
 
 
 def assert_idle(server: Server) -> None:
-    """No handler, stream or buffer of any call is left on a server."""
+    """Assert that no handler, stream or buffer of any call is left on a server."""
     assert server.running == 0
     assert server._resources.budget.used == 0
     for connection in server._connections:
@@ -118,7 +118,7 @@ def assert_idle(server: Server) -> None:
 
 
 def assert_unused(client: Client) -> None:
-    """No call, stream or buffer is left on a client."""
+    """Assert that no call, stream or buffer is left on a client."""
     assert client._shared.resources.budget.used == 0
     for node in client.nodes:
         assert node.in_flight == 0
@@ -132,19 +132,19 @@ def assert_unused(client: Client) -> None:
 
 
 class EventLog:
-    """What handlers did, and a way to wait until they have done it."""
+    """Counts named events, and lets a test wait for them."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
 
-    def note(self, what: str) -> None:
-        """It happened once more."""
-        self.counts[what] += 1
-        self._news.set()
+    def note(self, event: str) -> None:
+        """Record one occurrence of an event."""
+        self.counts[event] += 1
+        self._changed.set()
 
-    async def until(self, what: str, count: int = 1) -> None:
-        """Wait until it has happened so often."""
-        while self.counts[what] < count:
-            self._news.clear()
-            await self._news.wait()
+    async def until(self, event: str, count: int = 1) -> None:
+        """Wait until an event has occurred `count` times."""
+        while self.counts[event] < count:
+            self._changed.clear()
+            await self._changed.wait()

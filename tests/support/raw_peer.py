@@ -1,4 +1,4 @@
-"""A client that writes whatever frames it likes, well formed or not, and reads what the server says to them."""
+"""A client that writes arbitrary frames, valid or not, and reads the server's responses."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ PATIENCE_S = 120.0
 
 
 class RawPeer:
-    """A connection that has shaken hands.
+    """A connection that has completed the handshake.
 
     Attributes:
-        frames: what the server has sent since, and nobody has taken.
+        frames: received frames that the test has not consumed yet.
         last_stream: the stream of the latest request.
         ended: the server has closed the connection.
     """
@@ -58,7 +58,7 @@ class RawPeer:
 
     @classmethod
     async def connect(cls, server: Server, settings: ConnectionLimits | None = None) -> RawPeer:
-        """Connect and shake hands."""
+        """Connect, complete the handshake and return the peer."""
         peer = cls(*await asyncio.open_connection(server.endpoint.host, server.endpoint.port))
         peer.write(Hello(settings or ConnectionLimits()).pack())
         hello = await peer.until(lambda f: f[0] == 0)
@@ -71,7 +71,7 @@ class RawPeer:
         self._writer.write(data)
 
     async def write_all(self, data: bytes) -> None:
-        """Write and wait while the server does not read; until it closes the connection."""
+        """Write `data`, and wait until the buffer drains or the server closes the connection."""
         self._writer.write(data)
         try:
             await self._writer.drain()
@@ -79,13 +79,13 @@ class RawPeer:
             self.ended = True
 
     def method(self, name: str) -> int:
-        """The number of a method of the contract."""
+        """Return the ID of a `Contract` method."""
         return self._methods[name]
 
     def request(
         self, name: str, arguments: dict[str, Any] | bytes, *, flags: int = END, metadata: bytes = b""
     ) -> bytes:
-        """A request of that method, on the next stream, which is then `last_stream`."""
+        """Return a request frame for the next stream, and update `last_stream`."""
         body = arguments if isinstance(arguments, bytes) else bytes(msgpack.packb(arguments))
         if metadata:
             flags, body = flags | METADATA, with_metadata(metadata, body)
@@ -93,7 +93,7 @@ class RawPeer:
         return frame(REQUEST, flags, self.method(name), self.last_stream, 0, body)
 
     def chunks(self, name: str, body: bytes, chunk_bytes: int = 200_000) -> bytes:
-        """A request in chunks, whole, on the next stream."""
+        """Return all frames of a chunked request for the next stream."""
         self.last_stream += 1
         stream = self.last_stream
         parts = [body[i : i + chunk_bytes] for i in range(0, len(body), chunk_bytes)]
@@ -101,7 +101,7 @@ class RawPeer:
         return b"".join([*sent, frame(REQUEST, END, self.method(name), stream, 0, parts[-1])])
 
     async def until(self, wanted: Callable[[Frame], bool]) -> Frame:
-        """Take the first frame of that sort. Raises EOFError when the connection ends before one comes."""
+        """Remove and return the first matching frame. Raises EOFError if the connection ends first."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 for number, found in enumerate(self.frames):
@@ -112,7 +112,7 @@ class RawPeer:
                     raise EOFError("the connection ended")
 
     async def reply(self, stream: int) -> Any:
-        """The result of a call. Raises its RpcError."""
+        """Return the result of a call, or raise its RpcError."""
         _, flags, _, _, _, body = await self.until(lambda f: f[0] == REPLY and f[3] == stream)
         if flags & METADATA:
             _, body = split_metadata(body, 1 << 20)
@@ -121,15 +121,15 @@ class RawPeer:
         return msgpack.unpackb(body)
 
     async def refusal(self, stream: int) -> RpcError:
-        """The error of a call."""
+        """Return the error of a call that must fail."""
         try:
             result = await self.reply(stream)
         except RpcError as error:
             return error
         raise AssertionError(f"stream {stream} has the result {result!r}")
 
-    async def farewell(self) -> tuple[Code, str]:
-        """Why the server sends this peer away; the connection is at its end then."""
+    async def goaway(self) -> tuple[Code, str]:
+        """Wait until the connection closes, and return the code and reason of the server's GOAWAY."""
         _, _, _, _, code, body = await self.until(lambda f: f[0] == GOAWAY)
         async with asyncio.timeout(PATIENCE_S):
             while await self._read():
@@ -153,5 +153,5 @@ class RawPeer:
 def header(
     length: int, kind: int, *, flags: int = 0, method: int = 0, stream: int = 0, extra: int = 0
 ) -> bytes:
-    """A header that may lie about its body."""
+    """Return a frame header, whose length need not match any body."""
     return HEADER.pack(length, kind, flags, method, stream, extra)

@@ -1,7 +1,7 @@
-"""An event loop on which waiting takes no time: when nothing is ready, its clock jumps to the next timer.
+"""An event loop whose clock jumps to the next timer when nothing is ready.
 
-For tests of deadlines, keepalive, idle and age limits and backoff, over ``mem://``; sockets have no place here, for
-the clock does not wait for them. After trio's MockClock with autojump, and the simulation loop of FoundationDB.
+Use it with ``mem://`` to test deadlines, keepalive, idle and age limits, and backoff. Do not use sockets, because
+the clock does not wait for them. It is modeled on trio's MockClock with autojump and FoundationDB's simulation loop.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from typing import Any, ParamSpec
 P = ParamSpec("P")
 
 START_S = 1_000.0
-"""Where the clock begins. Not zero: zero hides who forgets to ask for the time."""
+"""The initial time. Zero would hide code that forgets to read the clock."""
 LIMIT_S = 86_400.0
-"""A test whose clock runs longer waits for something that never happens, with a periodic timer beside it."""
+"""A test that exceeds this virtual time is hung, with a periodic timer advancing the clock."""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """asyncio's own loop with another clock. `turns` counts how often it has turned."""
+    """An asyncio loop with a virtual clock. `turns` counts its iterations."""
 
     def __init__(self) -> None:
         self._now = START_S
@@ -30,11 +30,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self._clock_resolution = 1e-9  # as on Linux; Windows would run timers 16 ms early
 
     def time(self) -> float:
-        """Seconds of virtual time."""
+        """Return the virtual time in seconds."""
         return self._now
 
     def jump(self, seconds: float) -> None:
-        """Let time pass at once. Raises RuntimeError when it has passed for too long."""
+        """Advance the clock. Raises RuntimeError beyond `LIMIT_S`."""
         self._now += seconds
         if self._now > START_S + LIMIT_S:
             raise RuntimeError(
@@ -43,7 +43,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 class _Jumping(selectors.DefaultSelector):
-    """Looks for what is ready, and instead of waiting lets the loop's clock jump."""
+    """A selector that advances the loop's clock instead of blocking."""
 
     def __init__(self, loop: VirtualLoop) -> None:
         super().__init__()
@@ -80,7 +80,7 @@ async def _and_nothing_left(test: Coroutine[Any, Any, None]) -> None:
 
 
 def turns() -> int:
-    """How often the running loop has turned. Raises TypeError on a loop of real time."""
+    """Return the running loop's iteration count. Raises TypeError on a loop of real time."""
     loop = asyncio.get_running_loop()
     if not isinstance(loop, VirtualLoop):
         raise TypeError(f"{loop!r} does not count its turns; mark the test with @virtual_time")
@@ -88,5 +88,5 @@ def turns() -> int:
 
 
 def now() -> float:
-    """Seconds of virtual time since the test began."""
+    """Return the seconds of virtual time since the test began."""
     return asyncio.get_running_loop().time() - START_S

@@ -17,10 +17,10 @@ from tests.support.harness import Harness
 
 
 @pytest_asyncio.fixture
-async def place() -> AsyncIterator[Harness]:
-    place = Harness("mem")
-    yield place
-    await place.close()
+async def harness() -> AsyncIterator[Harness]:
+    harness = Harness("mem")
+    yield harness
+    await harness.close()
 
 
 class Metrics(PrometheusMetrics):

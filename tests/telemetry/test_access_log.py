@@ -1,4 +1,4 @@
-"""A record for each call, with its facts as fields and nothing that its caller did not mean to tell."""
+"""The access log has a structured record for each call and omits the call's values."""
 
 from __future__ import annotations
 
@@ -53,17 +53,17 @@ def told(lines: pytest.LogCaptureFixture, logger: str = "rpcfw.access") -> list[
 
 
 async def test_a_record_has_the_facts_of_its_call_and_no_values(
-    place: Harness, spans: Spans, lines: pytest.LogCaptureFixture
+    harness: Harness, spans: Spans, lines: pytest.LogCaptureFixture
 ) -> None:
     log = AccessLog(metadata=["request-id"])
-    client = place.connect(await place.serve(Payments(), observers=[log, Tracing(spans.provider)]))
+    client = harness.connect(await harness.serve(Payments(), observers=[log, Tracing(spans.provider)]))
     payments = rpcfw.with_options(
         client.stub(Payments), timeout_s=5.0, metadata={"request-id": "r1", "token": SECRET}
     )
     await payments.pay(SECRET)
     with pytest.raises(RpcError):
         await payments.refuse(SECRET)
-    await place.settle()
+    await harness.settle()
     paid, refused = told(lines)
     assert SECRET not in lines.text
     (served, _) = spans.ended()
@@ -79,14 +79,14 @@ async def test_a_record_has_the_facts_of_its_call_and_no_values(
 
 
 async def test_errors_and_slow_calls_are_logged_whatever_the_sampling(
-    place: Harness, lines: pytest.LogCaptureFixture
+    harness: Harness, lines: pytest.LogCaptureFixture
 ) -> None:
     log = AccessLog(sample_ratio=0.0, slow_s=1.0)
-    payments = place.connect(await place.serve(Payments(), observers=[log])).stub(Payments)
+    payments = harness.connect(await harness.serve(Payments(), observers=[log])).stub(Payments)
     await payments.pay("")
     with pytest.raises(RpcError):
         await payments.broken()
-    await place.settle()
+    await harness.settle()
     slow = ObservedCall(rpcfw.Call(rpcfw.spec_of(Payments).methods["pay"], ("",)), Side.SERVER, 1.0, 2.5)
     log.end(slow, "")
     assert [(line["rpc_status_code"], line["level"]) for line in told(lines)] == [
@@ -97,19 +97,19 @@ async def test_errors_and_slow_calls_are_logged_whatever_the_sampling(
 
 @pytest.mark.parametrize("beside", [[], [PrometheusMetrics]], ids=["alone", "beside metrics"])
 async def test_a_failed_call_has_the_same_record_whatever_the_sampling(
-    place: Harness, lines: pytest.LogCaptureFixture, beside: list[Callable[[], rpcfw.Observer]]
+    harness: Harness, lines: pytest.LogCaptureFixture, beside: list[Callable[[], rpcfw.Observer]]
 ) -> None:
     found = []
     for ratio in (1.0, 0.0):
         lines.clear()
         observers = [AccessLog(sample_ratio=ratio), *(make() for make in beside)]
-        payments = place.connect(await place.serve(Payments(), observers=observers)).stub(Payments)
+        payments = harness.connect(await harness.serve(Payments(), observers=observers)).stub(Payments)
         for _ in range(2):
             await payments.pay("")
             for fail in (payments.refuse, payments.wait):
                 with pytest.raises(RpcError):
                     await fail(SECRET)
-        await place.settle()
+        await harness.settle()
         records = [record for record in told(lines) if record["rpc_status_code"] != "OK"]
         waiting = [record["call_id"] for record in told(lines, "shop") if record["message"] == "waiting"]
         assert waiting == [record["call_id"] for record in records if "wait" in str(record["rpc_method"])]
@@ -124,13 +124,13 @@ async def test_a_failed_call_has_the_same_record_whatever_the_sampling(
 
 
 async def test_the_share_of_calls_that_succeed_is_logged(
-    place: Harness, lines: pytest.LogCaptureFixture
+    harness: Harness, lines: pytest.LogCaptureFixture
 ) -> None:
     log = AccessLog(sample_ratio=0.25)
-    payments = place.connect(await place.serve(Payments(), observers=[log])).stub(Payments)
+    payments = harness.connect(await harness.serve(Payments(), observers=[log])).stub(Payments)
     for _ in range(400):
         await payments.pay("")
-    await place.settle()
+    await harness.settle()
     assert 50 <= len(told(lines)) <= 150
 
 
@@ -149,12 +149,12 @@ def test_untrusted_text_stays_on_one_line(caplog: pytest.LogCaptureFixture) -> N
 
 
 async def test_the_callers_trace_is_logged_without_tracing(
-    place: Harness, lines: pytest.LogCaptureFixture
+    harness: Harness, lines: pytest.LogCaptureFixture
 ) -> None:
-    client = place.connect(await place.serve(Payments(), observers=[AccessLog()]))
+    client = harness.connect(await harness.serve(Payments(), observers=[AccessLog()]))
     traceparent = f"00-{7:032x}-{8:016x}-01"
     await rpcfw.with_options(client.stub(Payments), metadata={"traceparent": traceparent}).pay("")
-    await place.settle()
+    await harness.settle()
     (line,) = told(lines)
     assert (line["trace_id"], line["span_id"]) == (f"{7:032x}", f"{8:016x}")
 
@@ -170,7 +170,7 @@ class OwnLogger(logging.Logger):
     """The access log calls `log` on a subclass, so its records are the reference."""
 
 
-class Kept(logging.Handler):
+class RecordingHandler(logging.Handler):
     def __init__(self, logger: logging.Logger) -> None:
         super().__init__()
         self.records: list[dict[str, object]] = []
@@ -191,7 +191,7 @@ def test_records_equal_those_of_logger_log(added: str | None) -> None:
 
     rng, method = seeded_rng(), rpcfw.spec_of(Payments).methods["pay"]
     loggers = [logging.Logger("access", logging.INFO), OwnLogger("access", logging.INFO)]  # noqa: LOG001
-    quick, general = map(Kept, loggers)
+    quick, general = map(RecordingHandler, loggers)
     logs, original = [AccessLog(logger) for logger in loggers], logging.getLogRecordFactory()
     logging.setLogRecordFactory(factory if added else logging.LogRecord)
     try:
@@ -213,14 +213,14 @@ def test_records_equal_those_of_logger_log(added: str | None) -> None:
 
 @pytest.mark.parametrize("name", ["pay", "wait"])
 async def test_the_compiled_core_reports_calls_like_the_dispatcher(
-    place: Harness, lines: pytest.LogCaptureFixture, name: str
+    harness: Harness, lines: pytest.LogCaptureFixture, name: str
 ) -> None:
     for others in ([], [rpcfw.Observer()]):  # with two observers, the dispatcher runs each call
-        server = await place.serve(Payments(), observers=[AccessLog(), *others])
-        call = getattr(place.connect(server).stub(Payments), name)
+        server = await harness.serve(Payments(), observers=[AccessLog(), *others])
+        call = getattr(harness.connect(server).stub(Payments), name)
         for size in range(3):
             await asyncio.gather(call("x" * size), return_exceptions=True)
-        await place.settle()
+        await harness.settle()
     varying = dict.fromkeys(["time", "message", "peer", "call_id", "duration_ms", "deadline_ms"])
     records = [record | varying for record in told(lines)]
     assert records[:3] == records[3:]

@@ -97,9 +97,9 @@ async def _numbers() -> AsyncIterator[int]:
 
 
 @pytest.mark.integration
-async def test_every_query_of_the_dashboard_finds_something(place: Harness, metrics: Metrics) -> None:
-    servers = [await place.serve(Orders(), observers=[metrics]) for _ in range(2)]
-    client = place.connect(*servers, observers=[metrics])
+async def test_every_query_of_the_dashboard_finds_something(harness: Harness, metrics: Metrics) -> None:
+    servers = [await harness.serve(Orders(), observers=[metrics]) for _ in range(2)]
+    client = harness.connect(*servers, observers=[metrics])
     orders = client.stub(Orders)
 
     async def shop() -> None:

@@ -61,18 +61,18 @@ def test_existing_process_metrics_are_not_duplicated(auto_describe: bool, existi
 
 @pytest.mark.parametrize("rejected_first", [False, True])
 async def test_declared_errors_are_counted_by_class_and_apart_from_crashes(
-    place: Harness, metrics: Metrics, caplog: pytest.LogCaptureFixture, rejected_first: bool
+    harness: Harness, metrics: Metrics, caplog: pytest.LogCaptureFixture, rejected_first: bool
 ) -> None:
     caplog.set_level(logging.INFO, "rpcfw.access")
     if rejected_first:
         rejected = RefusedRequest("shop.Orders/fail", "", rpcfw.Code.INVALID_ARGUMENT, "", known=True)
         metrics.attach(rpcfw.serve(Orders())).refuse(rejected)
-    server = await place.serve(Orders(), observers=[metrics, AccessLog()])
-    orders = place.connect(server, observers=[metrics]).stub(Orders)
+    server = await harness.serve(Orders(), observers=[metrics, AccessLog()])
+    orders = harness.connect(server, observers=[metrics]).stub(Orders)
     for index in (0, 0, 1, 2):
         with pytest.raises((rpcfw.RpcError, SoldOut, Closed)):
             await orders.fail(index)
-    await place.settle()
+    await harness.settle()
     assert not duplicates(metrics.registry)
     calls = "rpc_server_call_duration_seconds_count"
     assert metrics.value(calls, rpc_status_code="UNKNOWN", error_type="") == 3
@@ -89,24 +89,24 @@ async def test_declared_errors_are_counted_by_class_and_apart_from_crashes(
 async def test_durations_are_counted_in_the_configured_buckets(
     virtual_clock: VirtualClock, metrics: Metrics
 ) -> None:
-    place, exported = Harness("mem"), OpenTelemetryMetrics(buckets_s=[0.001, 0.003, 1])
-    server = await place.serve(Orders(), observers=[metrics])
+    harness, exported = Harness("mem"), OpenTelemetryMetrics(buckets_s=[0.001, 0.003, 1])
+    server = await harness.serve(Orders(), observers=[metrics])
     PrometheusMetrics(metrics.registry, buckets_s=[0.001, 0.003, 1, math.inf])
-    orders = place.connect(server, observers=[exported]).stub(Orders)
+    orders = harness.connect(server, observers=[exported]).stub(Orders)
     for seconds in (0, 0.002, 0.004, 2):
         await orders.take(seconds)
-    await place.settle()
+    await harness.settle()
     name = "rpc_server_call_duration_seconds_bucket"
     counts = {labels["le"]: metrics.value(name, **labels) for labels in metrics.labels(name)}
     assert counts == {"0.001": 1, "0.003": 2, "1.0": 3, "+Inf": 4}
     (scope,) = exported.produce()
     (point,) = scope.metrics[0].data.data_points
     assert (point.explicit_bounds, point.bucket_counts) == ((0.001, 0.003, 1), [1, 1, 1, 1])
-    await place.close()
+    await harness.close()
 
 
-async def test_buckets_that_are_in_use_cannot_be_changed(place: Harness, metrics: Metrics) -> None:
-    await place.connect(await place.serve(Orders(), observers=[metrics])).stub(Orders).take(0)
+async def test_buckets_that_are_in_use_cannot_be_changed(harness: Harness, metrics: Metrics) -> None:
+    await harness.connect(await harness.serve(Orders(), observers=[metrics])).stub(Orders).take(0)
     configured = PrometheusMetrics(CollectorRegistry(), buckets_s=[2])
     PrometheusMetrics(configured.registry, buckets_s=[2.0])
     for registry in (metrics.registry, configured.registry):

@@ -1,4 +1,4 @@
-"""What Prometheus is told of calls, servers, clients and the process."""
+"""Prometheus metrics for calls, servers, clients and the process."""
 
 from __future__ import annotations
 
@@ -54,12 +54,12 @@ class Orders:
 
 
 async def test_a_call_has_the_names_units_and_labels_of_the_conventions(
-    place: Harness, metrics: Metrics
+    harness: Harness, metrics: Metrics
 ) -> None:
-    server = await place.serve(Orders(), observers=[metrics])
-    client = place.connect(server, observers=[metrics])
+    server = await harness.serve(Orders(), observers=[metrics])
+    client = harness.connect(server, observers=[metrics])
     assert await client.stub(Orders).get(3) == "xxx"
-    await place.settle()
+    await harness.settle()
     about = {
         "rpc_system_name": "rpcfw",
         "rpc_method": "shop.Orders/get",
@@ -94,14 +94,14 @@ async def test_a_call_has_the_names_units_and_labels_of_the_conventions(
 
 
 async def test_a_declared_error_is_the_callers_and_no_fault_of_the_server(
-    place: Harness, metrics: Metrics
+    harness: Harness, metrics: Metrics
 ) -> None:
-    client = place.connect(await place.serve(Orders(), observers=[metrics]), observers=[metrics])
+    client = harness.connect(await harness.serve(Orders(), observers=[metrics]), observers=[metrics])
     with pytest.raises(SoldOut):
         await client.stub(Orders).buy("tea")
     with pytest.raises(RpcError):
         await client.stub(Orders).buy("")
-    await place.settle()
+    await harness.settle()
     server = metrics.labels("rpc_server_call_duration_seconds_count")
     assert [labels["error_type"] for labels in server] == ["", "UNKNOWN"]
     caller = metrics.labels("rpc_client_call_duration_seconds_count")
@@ -109,11 +109,11 @@ async def test_a_declared_error_is_the_callers_and_no_fault_of_the_server(
 
 
 async def test_early_rejections_are_counted_and_unknown_names_create_no_labels(
-    place: Harness, metrics: Metrics
+    harness: Harness, metrics: Metrics
 ) -> None:
     orders = Orders()
-    server = await place.serve(orders, observers=[metrics], limits=limits(max_running=1))
-    client = place.connect(server, middleware=[])
+    server = await harness.serve(orders, observers=[metrics], limits=limits(max_running=1))
+    client = harness.connect(server, middleware=[])
     waiting = asyncio.ensure_future(client.stub(Orders).wait())
     await orders.begun.wait()
     with pytest.raises(RpcError, match="RESOURCE_EXHAUSTED"):
@@ -132,7 +132,7 @@ async def test_early_rejections_are_counted_and_unknown_names_create_no_labels(
 
 
 async def test_an_authentication_failure_counts_as_a_rejection_but_a_handler_error_does_not(
-    place: Harness, metrics: Metrics
+    harness: Harness, metrics: Metrics
 ) -> None:
     def login(handler: rpcfw.Handler) -> rpcfw.Handler:
         async def check(call: rpcfw.Call) -> object:
@@ -142,19 +142,19 @@ async def test_an_authentication_failure_counts_as_a_rejection_but_a_handler_err
 
         return check
 
-    server = await place.serve(Orders(), observers=[metrics], middleware=[login])
-    orders = place.connect(server).stub(Orders)
+    server = await harness.serve(Orders(), observers=[metrics], middleware=[login])
+    orders = harness.connect(server).stub(Orders)
     for refused in (orders.get(1), orders.buy("")):
         with pytest.raises(RpcError):
             await refused
-    await place.settle()
+    await harness.settle()
     (labels,) = metrics.labels("rpcfw_server_refused_calls_total")
     assert (labels["rpc_method"], labels["rpc_status_code"]) == ("shop.Orders/get", "UNAUTHENTICATED")
 
 
-async def test_calls_and_streams_in_progress_count_already(place: Harness, metrics: Metrics) -> None:
+async def test_calls_and_streams_in_progress_count_already(harness: Harness, metrics: Metrics) -> None:
     orders = Orders()
-    client = place.connect(await place.serve(orders, observers=[metrics]), observers=[metrics])
+    client = harness.connect(await harness.serve(orders, observers=[metrics]), observers=[metrics])
     reading = client.stub(Orders).ticks(5)
     assert [await anext(reading) for _ in range(5)] == [0, 1, 2, 3, 4]
     for side, name in (("server", "sent"), ("client", "received")):
@@ -162,26 +162,26 @@ async def test_calls_and_streams_in_progress_count_already(place: Harness, metri
         assert metrics.value(f"rpcfw_{side}_items_{name}_total", rpc_method="shop.Orders/ticks") == 5
     orders.may_end.set()
     assert [number async for number in reading] == []
-    await place.settle()
+    await harness.settle()
     for side, name in (("server", "sent"), ("client", "received")):
         assert metrics.value(f"rpcfw_{side}_calls_in_progress", rpc_method="shop.Orders/ticks") == 0
         assert metrics.value(f"rpcfw_{side}_items_{name}_total", rpc_method="shop.Orders/ticks") == 5
 
 
-async def test_metrics_of_one_registry_count_each_call_once(place: Harness, metrics: Metrics) -> None:
+async def test_metrics_of_one_registry_count_each_call_once(harness: Harness, metrics: Metrics) -> None:
     further = PrometheusMetrics(metrics.registry)
-    client = place.connect(await place.serve(Orders(), observers=[metrics, further]))
+    client = harness.connect(await harness.serve(Orders(), observers=[metrics, further]))
     await client.stub(Orders).get(1)
-    await place.settle()
+    await harness.settle()
     assert metrics.value("rpc_server_call_duration_seconds_count") == 1
 
 
 @pytest.mark.usefixtures("small_heap")
 async def test_a_cluster_client_reports_its_nodes_and_its_counters_never_decrease(
-    place: Harness, metrics: Metrics
+    harness: Harness, metrics: Metrics
 ) -> None:
-    servers = [await place.serve(Orders(), observers=[metrics]) for _ in range(2)]
-    client = place.connect(*servers, observers=[metrics], cluster=ClusterOptions())
+    servers = [await harness.serve(Orders(), observers=[metrics]) for _ in range(2)]
+    client = harness.connect(*servers, observers=[metrics], cluster=ClusterOptions())
     await client.ready(Orders, 2)
     await client.stub(Orders).get(1)
     (labels,) = metrics.labels("rpc_client_call_duration_seconds_count")
@@ -190,16 +190,16 @@ async def test_a_cluster_client_reports_its_nodes_and_its_counters_never_decreas
     assert metrics.value("rpcfw_client_open_breakers") == 0
     assert metrics.value("rpcfw_client_cluster_events_total", event="up") == 2
     await client.close()
-    place.clients.clear()
+    harness.clients.clear()
     del client
     gc.collect()
     assert metrics.value("rpcfw_client_cluster_events_total", event="up") == 2
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_the_process_and_the_servers_limits_are_reported(place: Harness, metrics: Metrics) -> None:
-    server = await place.serve(Orders(), observers=[metrics], limits=limits(max_running=7))
-    await place.connect(server).stub(Orders).get(1)
+async def test_the_process_and_the_servers_limits_are_reported(harness: Harness, metrics: Metrics) -> None:
+    server = await harness.serve(Orders(), observers=[metrics], limits=limits(max_running=7))
+    await harness.connect(server).stub(Orders).get(1)
     gc.collect()
     assert metrics.value("rpcfw_server_max_running") == 7
     assert metrics.value("rpcfw_server_connections") == 1
@@ -209,12 +209,12 @@ async def test_the_process_and_the_servers_limits_are_reported(place: Harness, m
     await until(lambda: metrics.value("rpcfw_event_loop_lag_seconds_count"))
 
 
-async def test_opentelemetry_reads_the_same_by_its_own_names(place: Harness) -> None:
+async def test_opentelemetry_reads_the_same_by_its_own_names(harness: Harness) -> None:
     metrics = OpenTelemetryMetrics()
     reader = InMemoryMetricReader(metric_producers=[metrics])
     provider = MeterProvider([reader])
-    await place.connect(await place.serve(Orders(), observers=[metrics])).stub(Orders).get(3)
-    await place.settle()
+    await harness.connect(await harness.serve(Orders(), observers=[metrics])).stub(Orders).get(3)
+    await harness.settle()
     data = reader.get_metrics_data()
     assert data is not None
     found = {
@@ -235,12 +235,12 @@ async def test_opentelemetry_reads_the_same_by_its_own_names(place: Harness) -> 
 
 
 @pytest.mark.both_loops
-async def test_fast_path_counts_match_observer_events(place: Harness, metrics: Metrics) -> None:
+async def test_fast_path_counts_match_observer_events(harness: Harness, metrics: Metrics) -> None:
     told = Metrics()
     full = [told, rpcfw.Observer()]  # beside one that wants to be told of each call, nothing is quick
     for observers in ([metrics], full):
         service = Orders()
-        orders = place.connect(await place.serve(service, observers=observers)).stub(Orders)
+        orders = harness.connect(await harness.serve(service, observers=observers)).stub(Orders)
         await orders.get(3)
         await orders.get(100_000)
         for sku in ("tea", ""):
@@ -249,7 +249,7 @@ async def test_fast_path_counts_match_observer_events(place: Harness, metrics: M
         given_up = asyncio.ensure_future(orders.wait())
         await service.begun.wait()
         given_up.cancel()
-        await place.settle()
+        await harness.settle()
 
     def seen(by: Metrics) -> dict[tuple[str, ...], float]:
         return {
@@ -268,11 +268,11 @@ async def test_fast_path_counts_match_observer_events(place: Harness, metrics: M
 @pytest.mark.both_loops
 @pytest.mark.parametrize("traced", [None, 0, 0.5, 1])
 async def test_a_client_counts_each_call_once_for_every_outcome(
-    place: Harness, metrics: Metrics, spans: Spans, traced: float | None
+    harness: Harness, metrics: Metrics, spans: Spans, traced: float | None
 ) -> None:
     tracing = [] if traced is None else [Tracing(spans.provider, sample_ratio=traced)]
     service = Orders()
-    client = place.connect(await place.serve(service), observers=[metrics, *tracing])
+    client = harness.connect(await harness.serve(service), observers=[metrics, *tracing])
     orders = client.stub(Orders)
     for _ in range(3):  # the first call of a method, and quicker ones
         assert [await orders.get(size) for size in (3, 100_000)] == ["xxx", "x" * 100_000]
@@ -292,7 +292,7 @@ async def test_a_client_counts_each_call_once_for_every_outcome(
         assert [number async for number in orders.ticks(2)] == [0, 1]
         service.may_end.clear()
     orders.get(1).close()  # type: ignore[attr-defined]  # a call that is never made
-    await place.settle()
+    await harness.settle()
     duration = "rpc_client_call_duration_seconds_count"
     counted = {
         (labels["rpc_method"].partition("/")[2], labels["error_type"]): metrics.value(duration, **labels)

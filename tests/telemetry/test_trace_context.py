@@ -75,46 +75,46 @@ class SpreadIds(RandomIdGenerator):
 @pytest.mark.parametrize("side", ["client", "server"])
 @pytest.mark.parametrize("ratio", [None, 0.0])
 async def test_each_unsampled_call_has_its_own_trace_id(
-    place: Harness, side: str, ratio: float | None
+    harness: Harness, side: str, ratio: float | None
 ) -> None:
     ids = SpreadIds()
     spans = Spans(sampler=ParentBased(TraceIdRatioBased(0.01)), id_generator=ids)
     tracing = [Tracing(spans.provider, sample_ratio=ratio)]
-    server = await place.serve(Probe(), observers=tracing)
-    probe = place.connect(server, observers=tracing if side == "client" else []).stub(Probe)
+    server = await harness.serve(Probe(), observers=tracing)
+    probe = harness.connect(server, observers=tracing if side == "client" else []).stub(Probe)
     logged = [int(await probe.logged_trace(), 16) for _ in range(20)]
     assert len(set(logged)) == 20
     assert logged == ids.generated
 
 
-async def test_services_with_the_same_ratio_keep_the_same_traces(place: Harness) -> None:
+async def test_services_with_the_same_ratio_keep_the_same_traces(harness: Harness) -> None:
     ids = SpreadIds()
     caller = Spans(sampler=ParentBased(TraceIdRatioBased(0.25)), id_generator=ids)
     callee = Spans(sampler=TraceIdRatioBased(0.25))
-    server = await place.serve(Probe(), observers=[Tracing(callee.provider)])
-    probe = place.connect(server, observers=[Tracing(caller.provider)]).stub(Probe)
+    server = await harness.serve(Probe(), observers=[Tracing(callee.provider)])
+    probe = harness.connect(server, observers=[Tracing(caller.provider)]).stub(Probe)
     for _ in range(40):
         await probe.logged_trace()
-    await place.settle()
+    await harness.settle()
     expected = {trace_id for trace_id in ids.generated if trace_id < 2**62}
     assert len(expected) == 11
     for spans in (caller, callee):
         assert {span.context.trace_id for span in spans.ended()} == expected
 
 
-async def test_an_invalid_traceparent_starts_a_new_trace(place: Harness, spans: Spans) -> None:
-    probe = place.connect(await place.serve(Probe(), observers=[Tracing(spans.provider)])).stub(Probe)
+async def test_an_invalid_traceparent_starts_a_new_trace(harness: Harness, spans: Spans) -> None:
+    probe = harness.connect(await harness.serve(Probe(), observers=[Tracing(spans.provider)])).stub(Probe)
     logged = [
         await rpcfw.with_options(probe, metadata={"traceparent": value}).logged_trace() for value in INVALID
     ]
-    await place.settle()
+    await harness.settle()
     assert logged == [f"{span.context.trace_id:032x}" for span in spans.ended()]
     assert TRACE not in logged
     assert all(span.parent is None for span in spans.ended())
 
 
-async def test_without_tracing_only_a_valid_traceparent_is_logged(place: Harness) -> None:
-    probe = place.connect(await place.serve(Probe())).stub(Probe)
+async def test_without_tracing_only_a_valid_traceparent_is_logged(harness: Harness) -> None:
+    probe = harness.connect(await harness.serve(Probe())).stub(Probe)
     for value in INVALID:
         assert await rpcfw.with_options(probe, metadata={"traceparent": value}).logged_trace() == ""
     for value in (f" 00-{TRACE}-{SPAN}-01\t", f"cc-{TRACE}-{SPAN}-01-future"):
@@ -122,35 +122,35 @@ async def test_without_tracing_only_a_valid_traceparent_is_logged(place: Harness
 
 
 async def test_the_tracestate_of_an_invalid_traceparent_is_not_forwarded(
-    place: Harness, spans: Spans
+    harness: Harness, spans: Spans
 ) -> None:
     tracing = [Tracing(spans.provider)]
     forward = Propagate("traceparent", "tracestate")
-    last = place.connect(await place.serve(Probe()), observers=tracing, middleware=[forward])
-    probe = place.connect(await place.serve(Probe(last), observers=tracing)).stub(Probe)
+    last = harness.connect(await harness.serve(Probe()), observers=tracing, middleware=[forward])
+    probe = harness.connect(await harness.serve(Probe(last), observers=tracing)).stub(Probe)
     sent = {"traceparent": f"ff-{TRACE}-{SPAN}-01", "tracestate": "shop=1"}
     assert list(await rpcfw.with_options(probe, metadata=sent).metadata()) == ["traceparent"]
 
 
-async def test_the_random_flag_of_an_unsampled_trace_is_forwarded(place: Harness, spans: Spans) -> None:
+async def test_the_random_flag_of_an_unsampled_trace_is_forwarded(harness: Harness, spans: Spans) -> None:
     tracing = [Tracing(spans.provider)]
-    probe = place.connect(await place.serve(Probe()), observers=tracing).stub(Probe)
+    probe = harness.connect(await harness.serve(Probe()), observers=tracing).stub(Probe)
     with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 8, True, trace.TraceFlags(2)))):
         assert (await probe.metadata())["traceparent"].endswith("-02")
 
 
-async def test_the_sampler_decides_about_an_unsampled_parent(place: Harness) -> None:
+async def test_the_sampler_decides_about_an_unsampled_parent(harness: Harness) -> None:
     spans = Spans(sampler=ParentBased(ALWAYS_OFF, remote_parent_not_sampled=ALWAYS_ON))
-    probe = place.connect(await place.serve(Probe(), observers=[Tracing(spans.provider)])).stub(Probe)
+    probe = harness.connect(await harness.serve(Probe(), observers=[Tracing(spans.provider)])).stub(Probe)
     await rpcfw.with_options(probe, metadata={"traceparent": f"00-{TRACE}-{SPAN}-00"}).logged_trace()
-    await place.settle()
+    await harness.settle()
     assert len(spans.ended()) == 1
 
 
 async def test_a_global_propagator_that_is_set_after_the_first_call_is_used(
-    place: Harness, spans: Spans
+    harness: Harness, spans: Spans
 ) -> None:
-    probe = place.connect(await place.serve(Probe()), observers=[Tracing(spans.provider)]).stub(Probe)
+    probe = harness.connect(await harness.serve(Probe()), observers=[Tracing(spans.provider)]).stub(Probe)
     assert "traceparent" in await probe.metadata()
     original = propagate.get_global_textmap()
     propagate.set_global_textmap(W3CBaggagePropagator())
@@ -161,24 +161,24 @@ async def test_a_global_propagator_that_is_set_after_the_first_call_is_used(
 
 
 async def test_a_stream_sees_baggage_and_may_be_closed_by_another_task(
-    place: Harness, spans: Spans, caplog: pytest.LogCaptureFixture
+    harness: Harness, spans: Spans, caplog: pytest.LogCaptureFixture
 ) -> None:
     tracing = [Tracing(spans.provider)]
-    probe = place.connect(await place.serve(Probe(), observers=tracing), observers=tracing).stub(Probe)
+    probe = harness.connect(await harness.serve(Probe(), observers=tracing), observers=tracing).stub(Probe)
     stream = rpcfw.with_options(probe, metadata={"baggage": "tenant=ada"}).tenants()
     assert await anext(stream) == "ada"
     assert trace.get_current_span() is trace.INVALID_SPAN
     await asyncio.create_task(stream.aclose())
-    await place.settle()
+    await harness.settle()
     assert len(spans.ended()) == 2
     assert not caplog.records
     assert [tenant async for tenant in probe.tenants()] == ["None", "None"]
 
 
-async def test_spans_name_a_declared_error(place: Harness, spans: Spans) -> None:
+async def test_spans_name_a_declared_error(harness: Harness, spans: Spans) -> None:
     tracing = [Tracing(spans.provider)]
-    probe = place.connect(await place.serve(Probe(), observers=tracing), observers=tracing).stub(Probe)
+    probe = harness.connect(await harness.serve(Probe(), observers=tracing), observers=tracing).stub(Probe)
     with pytest.raises(SoldOut):
         await probe.buy()
-    await place.settle()
+    await harness.settle()
     assert [span.attributes["rpcfw.declared_error"] for span in spans.ended()] == ["SoldOut", "SoldOut"]

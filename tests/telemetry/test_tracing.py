@@ -69,28 +69,28 @@ PROVIDERS: list[trace.TracerProvider] = []
 class Traced:
     """Servers and clients that are traced."""
 
-    def __init__(self, place: Harness, spans: Spans, **options: Any) -> None:
-        self.place = place
+    def __init__(self, harness: Harness, spans: Spans, **options: Any) -> None:
+        self.harness = harness
         self.observers: list[rpcfw.Observer] = [Tracing(spans.provider, **options)]
 
     async def serve(self, service: Hop) -> rpcfw.Server:
-        return await self.place.serve(service, observers=self.observers)
+        return await self.harness.serve(service, observers=self.observers)
 
     def connect(self, *servers: rpcfw.Server, middleware: Sequence[rpcfw.Middleware] = ()) -> rpcfw.Client:
-        return self.place.connect(*servers, observers=self.observers, middleware=middleware)
+        return self.harness.connect(*servers, observers=self.observers, middleware=middleware)
 
 
 async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
     virtual_clock: VirtualClock,
 ) -> None:
-    place, spans = Harness("mem"), Spans(resource=Resource({}))  # the default resource starts threads
-    traced = Traced(place, spans)
+    harness, spans = Harness("mem"), Spans(resource=Resource({}))  # the default resource starts threads
+    traced = Traced(harness, spans)
     fourth = [await traced.serve(Hop()), await traced.serve(Hop())]
     third = await traced.serve(Hop(traced.connect(*fourth, middleware=[Hedge(after_s=0.0)]), failures=1))
     second = await traced.serve(Hop(traced.connect(third, middleware=[Retry(first_wait_s=0.0)])))
     first = await traced.serve(Hop(traced.connect(second)))
     assert await traced.connect(first).stub(Hop).go() == 4
-    await place.settle()
+    await harness.settle()
     ended = spans.ended()
     assert len({span.context.trace_id for span in ended}) == 1
     known = {span.context.span_id: span for span in ended}
@@ -113,15 +113,15 @@ async def test_a_trace_over_four_hops_with_a_retry_and_a_hedge_is_one_tree(
         dict(event.attributes) for span in ended for event in span.events if event.name == "attempt failed"
     ]
     assert {"rpcfw.attempt": 1, "rpc.status_code": "UNAVAILABLE"}.items() <= failed[0].items()
-    await place.close()
+    await harness.close()
 
 
-async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Harness, spans: Spans) -> None:
-    traced = Traced(place, spans)
+async def test_a_span_has_the_names_and_attributes_of_the_conventions(harness: Harness, spans: Spans) -> None:
+    traced = Traced(harness, spans)
     client = traced.connect(await traced.serve(Hop()))
     with pytest.raises(RpcError):
         await client.stub(Hop).broken()
-    await place.settle()
+    await harness.settle()
     server, call = spans.ended()
     about = {"rpc.system.name": "rpcfw", "rpc.method": "shop.Hop/broken", "rpc.status_code": "UNKNOWN"}
     for span in (server, call):
@@ -138,13 +138,13 @@ async def test_a_span_has_the_names_and_attributes_of_the_conventions(place: Har
 async def test_call_spans_are_unchanged_beside_an_observer_of_attempts(
     virtual_clock: VirtualClock,
 ) -> None:
-    place = Harness("mem")
+    harness = Harness("mem")
 
     async def outcomes(*others: rpcfw.Observer) -> list[dict[str, Any]]:
         spans, hop = Spans(resource=Resource({})), Hop()  # the default resource starts threads
-        traced = Traced(place, spans)
+        traced = Traced(harness, spans)
         traced.observers += others
-        stub = place.connect(await traced.serve(hop), observers=traced.observers).stub(Hop)
+        stub = harness.connect(await traced.serve(hop), observers=traced.observers).stub(Hop)
         for failures in (0, 0, 1, 3):
             hop.failures = failures
             await asyncio.gather(stub.go(), return_exceptions=True)
@@ -154,7 +154,7 @@ async def test_call_spans_are_unchanged_beside_an_observer_of_attempts(
                 await getattr(stub, name)()
         with pytest.raises(RpcError, match="deadline"):
             await rpcfw.with_options(stub, timeout_s=0.01).hang()
-        await place.settle()
+        await harness.settle()
         known = {span.context.span_id: span.name for span in spans.ended()}
         return [
             {
@@ -172,15 +172,15 @@ async def test_call_spans_are_unchanged_beside_an_observer_of_attempts(
     alone = await outcomes()
     assert alone == await outcomes(rpcfw.Observer())
     assert len(alone) == 20
-    await place.close()
+    await harness.close()
 
 
-async def test_a_caller_error_marks_only_client_spans_as_failed(place: Harness, spans: Spans) -> None:
-    traced = Traced(place, spans)
+async def test_a_caller_error_marks_only_client_spans_as_failed(harness: Harness, spans: Spans) -> None:
+    traced = Traced(harness, spans)
     client = traced.connect(await traced.serve(Hop()))
     with pytest.raises(RpcError):
         await client.stub(Hop).missing()
-    await place.settle()
+    await harness.settle()
     server, call = spans.ended()
     assert server.status.status_code is StatusCode.UNSET
     assert "error.type" not in (server.attributes or {})
@@ -189,13 +189,13 @@ async def test_a_caller_error_marks_only_client_spans_as_failed(place: Harness, 
 
 
 async def test_spans_of_a_handler_are_below_that_of_its_call_also_in_a_thread(
-    place: Harness, spans: Spans
+    harness: Harness, spans: Spans
 ) -> None:
-    traced = Traced(place, spans)
+    traced = Traced(harness, spans)
     PROVIDERS.append(spans.provider)
     with trace.get_tracer("shop", tracer_provider=spans.provider).start_as_current_span("a request"):
         await traced.connect(await traced.serve(Hop())).stub(Hop).in_thread()
-    await place.settle()
+    await harness.settle()
     assert spans.tree() == [
         "INTERNAL a request",
         "  CLIENT shop.Hop/in_thread",
@@ -204,24 +204,24 @@ async def test_spans_of_a_handler_are_below_that_of_its_call_also_in_a_thread(
     ]
 
 
-async def test_the_span_of_a_stream_lasts_until_its_end(place: Harness, spans: Spans) -> None:
-    traced = Traced(place, spans)
+async def test_the_span_of_a_stream_lasts_until_its_end(harness: Harness, spans: Spans) -> None:
+    traced = Traced(harness, spans)
     reading = traced.connect(await traced.serve(Hop())).stub(Hop).items(3)
     assert await anext(reading) == 0
     assert not [span for span in spans.ended() if span.kind is trace.SpanKind.CLIENT]
     assert [number async for number in reading] == [1, 2]
-    await place.settle()
+    await harness.settle()
     assert [(span.attributes or {}).get("rpcfw.items_received") for span in spans.ended()] == [0, 3]
 
 
 @pytest.mark.parametrize("others", [[], [rpcfw.Observer()]], ids=["alone", "beside others"])
 @pytest.mark.parametrize("ratio", [None, 0.0])
 async def test_a_trace_that_is_not_sampled_stays_so_over_all_hops(
-    place: Harness, ratio: float | None, others: list[rpcfw.Observer]
+    harness: Harness, ratio: float | None, others: list[rpcfw.Observer]
 ) -> None:
     nothing = Spans(sampler=ParentBased(ALWAYS_OFF if ratio is None else ALWAYS_ON))
     everything = Spans()  # a server that samples all traces that begin there
-    quiet, eager = Traced(place, nothing, sample_ratio=ratio), Traced(place, everything)
+    quiet, eager = Traced(harness, nothing, sample_ratio=ratio), Traced(harness, everything)
     quiet.observers += others
     eager.observers += others
     last = Hop()
@@ -229,7 +229,7 @@ async def test_a_trace_that_is_not_sampled_stays_so_over_all_hops(
     client = quiet.connect(await eager.serve(middle))
     for _ in range(2):
         await client.stub(Hop).go()
-    await place.settle()
+    await harness.settle()
     assert nothing.ended() == everything.ended() == ()
     received, forwarded = (
         [known["traceparent"].split("-") for known in hop.metadata] for hop in (middle, last)
@@ -241,9 +241,9 @@ async def test_a_trace_that_is_not_sampled_stays_so_over_all_hops(
 
 
 @pytest.mark.parametrize("sampler", [ParentBased(ALWAYS_ON), ParentBased(ALWAYS_OFF)], ids=["sampled", "not"])
-async def test_baggage_and_tracestate_travel_with_every_trace(place: Harness, sampler: Sampler) -> None:
+async def test_baggage_and_tracestate_travel_with_every_trace(harness: Harness, sampler: Sampler) -> None:
     spans = Spans(sampler=sampler)
-    traced = Traced(place, spans)
+    traced = Traced(harness, spans)
     last = Hop()
     middle = Hop(traced.connect(await traced.serve(last)))
     parent = trace.SpanContext(7, 8, True, trace.TraceFlags(1), trace.TraceState([("shop", "4711")]))
@@ -258,33 +258,33 @@ async def test_baggage_and_tracestate_travel_with_every_trace(place: Harness, sa
     assert last.metadata[0]["traceparent"].startswith(f"00-{7:032x}-")
 
 
-async def test_a_sampler_that_does_not_follow_its_parent_is_asked(place: Harness) -> None:
+async def test_a_sampler_that_does_not_follow_its_parent_is_asked(harness: Harness) -> None:
     spans = Spans(sampler=ALWAYS_ON)
-    quiet = Traced(place, Spans(), sample_ratio=0.0)
-    await quiet.connect(await Traced(place, spans).serve(Hop())).stub(Hop).go()
-    await place.settle()
+    quiet = Traced(harness, Spans(), sample_ratio=0.0)
+    await quiet.connect(await Traced(harness, spans).serve(Hop())).stub(Hop).go()
+    await harness.settle()
     assert [span.kind for span in spans.ended()] == [trace.SpanKind.SERVER]
 
 
 async def test_the_share_of_the_usual_sampler_holds_and_a_sampled_call_is_so_on_all_hops(
-    place: Harness,
+    harness: Harness,
 ) -> None:
     spans = Spans(sampler=ParentBased(TraceIdRatioBased(0.25)))
-    traced = Traced(place, spans)
+    traced = Traced(harness, spans)
     middle = Hop(traced.connect(await traced.serve(Hop())))
     client = traced.connect(await traced.serve(middle))
     for _ in range(400):
         await client.stub(Hop).go()
-    await place.settle()
+    await harness.settle()
     traces = Counter(span.context.trace_id for span in spans.ended())
     assert 50 <= len(traces) <= 150
     assert set(traces.values()) == {4}
 
 
 async def test_a_server_traces_the_sampled_ones_among_calls_that_return_wait_and_fail(
-    place: Harness, spans: Spans
+    harness: Harness, spans: Spans
 ) -> None:
-    stub = place.connect(await Traced(place, spans).serve(Hop())).stub(Hop)
+    stub = harness.connect(await Traced(harness, spans).serve(Hop())).stub(Hop)
     known = [f"00-{7:032x}-{number:016x}-{number % 2:02x}" for number in range(1, 5)]
     for name in ("go", "wait", "missing", "go"):
         for told in known:
@@ -292,7 +292,7 @@ async def test_a_server_traces_the_sampled_ones_among_calls_that_return_wait_and
                 getattr(rpcfw.with_options(stub, metadata={"traceparent": told}), name)(),
                 return_exceptions=True,
             )
-    await place.settle()
+    await harness.settle()
     found = Counter(
         (span.name, span.parent.span_id, span.attributes["rpc.status_code"]) for span in spans.ended()
     )
@@ -303,11 +303,11 @@ async def test_a_server_traces_the_sampled_ones_among_calls_that_return_wait_and
     }
 
 
-async def test_sample_ratio_applies_to_new_traces_only(place: Harness) -> None:
+async def test_sample_ratio_applies_to_new_traces_only(harness: Harness) -> None:
     spans = Spans()
     tracing = Tracing(spans.provider, sample_ratio=0.2)
-    server = await place.serve(Hop())
-    stub = place.connect(server, observers=[tracing]).stub(Hop)
+    server = await harness.serve(Hop())
+    stub = harness.connect(server, observers=[tracing]).stub(Hop)
     for _ in range(1000):
         await stub.go()
     assert 120 <= len(spans.ended()) <= 280  # six standard deviations
@@ -317,13 +317,13 @@ async def test_sample_ratio_applies_to_new_traces_only(place: Harness) -> None:
     assert sum(span.context.trace_id == 7 for span in spans.ended()) == 10
 
 
-async def test_without_an_sdk_the_callers_trace_is_passed_on(place: Harness) -> None:
+async def test_without_an_sdk_the_callers_trace_is_passed_on(harness: Harness) -> None:
     tracing = Tracing(trace.NoOpTracerProvider())
     last = Hop()
-    middle = Hop(place.connect(await place.serve(last, observers=[tracing]), observers=[tracing]))
-    server = await place.serve(middle, observers=[tracing])
+    middle = Hop(harness.connect(await harness.serve(last, observers=[tracing]), observers=[tracing]))
+    server = await harness.serve(middle, observers=[tracing])
     told = f"00-{7:032x}-{8:016x}-01"
-    stub = rpcfw.with_options(place.connect(server).stub(Hop), metadata={"traceparent": told})
+    stub = rpcfw.with_options(harness.connect(server).stub(Hop), metadata={"traceparent": told})
     assert await stub.go() == 2
     assert last.metadata == [{"traceparent": told}]
 

@@ -39,19 +39,21 @@ class Mixed:
         yield 1
 
 
-async def counted(place: Harness, order: str, seed: float, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+async def counted(
+    harness: Harness, order: str, seed: float, monkeypatch: pytest.MonkeyPatch
+) -> dict[str, Any]:
     """Make generated calls, and return the counts of the observers whose initials are in `order`."""
     monkeypatch.setattr(statistics, "_outgoing", statistics._Outcomes(rpcfw.Side.CLIENT))
     rng, metrics = random.Random(seed), Metrics()
     observers = [{"p": metrics, "s": Statistics(TOKEN)}[initial] for initial in order]
-    server = await place.serve(mixed := Mixed(metrics), observers=observers)
-    stub = place.connect(server, observers=observers).stub(Mixed)
+    server = await harness.serve(mixed := Mixed(metrics), observers=observers)
+    stub = harness.connect(server, observers=observers).stub(Mixed)
     for _ in range(60):
         call = stub.go(rng.choice([1, 9, 300_000]), rng.random() < 0.3, rng.choice([0, 0, 0, 5, 13]))
         await asyncio.gather(call, return_exceptions=True)
         if rng.random() < 0.1:
             assert [item async for item in stub.items()] == [1]
-        await place.settle()
+        await harness.settle()
     counters = [each for each in server._observers if isinstance(each, statistics._Outcomes)]
     return {
         "s": [
@@ -73,11 +75,11 @@ async def counted(place: Harness, order: str, seed: float, monkeypatch: pytest.M
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("order", ["ps", "sp"])
 async def test_each_counter_sees_every_call(
-    place: Harness, order: str, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, order: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seed = seeded_rng().random()
-    together = await counted(place, order, seed, monkeypatch)
+    together = await counted(harness, order, seed, monkeypatch)
     for initial in order:
-        assert together[initial] == (await counted(place, initial, seed, monkeypatch))[initial]
+        assert together[initial] == (await counted(harness, initial, seed, monkeypatch))[initial]
     assert together["p"][0] == {(1, 1)}
     assert [totals["shop.Mixed/go"][0] for totals in together["s"]] == [60, 60]

@@ -84,8 +84,8 @@ class SeededIds(RandomIdGenerator):
         return self._rng.getrandbits(self._rng.choice([40, 64]))
 
 
-@rpcfw.service("shop.Witness")
-class Witness:
+@rpcfw.service("shop.AttemptRecorder")
+class AttemptRecorder:
     """Records the metadata and the trace context of each attempt."""
 
     def __init__(self, spans: Spans) -> None:
@@ -133,27 +133,27 @@ def ambient(rng: random.Random) -> context.Context:
 
 
 async def run(
-    place: Harness, make: Callable[[Spans], Tracing], sampler: Sampler, side: str, seed: float
+    harness: Harness, make: Callable[[Spans], Tracing], sampler: Sampler, side: str, seed: float
 ) -> Any:
     """Make generated calls, and return everything that tracing has an effect on."""
     rng, spans = random.Random(seed), Spans(sampler=sampler, id_generator=SeededIds(), resource=Resource({}))
-    witness, observers = Witness(spans), [make(spans), Metrics()]
-    server = await place.serve(witness, observers=observers if side == "server" else [])
+    recorder, observers = AttemptRecorder(spans), [make(spans), Metrics()]
+    server = await harness.serve(recorder, observers=observers if side == "server" else [])
     retry = Retry(first_wait_s=0.0, budget=RetryBudget(1.0))
-    stub = place.connect(
+    stub = harness.connect(
         server, observers=observers if side == "client" else [], middleware=[BearerToken("t"), retry]
-    ).stub(Witness)
+    ).stub(AttemptRecorder)
     for _ in range(120):
-        witness.failures = rng.choice([0, 0, 0, 1])
+        recorder.failures = rng.choice([0, 0, 0, 1])
         metadata = headers(rng) if side == "server" or rng.random() < 0.3 else {}
         call = rpcfw.with_options(stub, metadata=metadata).go()
         token = context.attach(known := ambient(rng))  # the context of the `await` counts
         await call
         assert context.get_current() is known
         context.detach(token)
-    await place.settle()
+    await harness.settle()
     ended = [(span.name, span.context, span.parent, len(span.events)) for span in spans.ended()]
-    return witness.seen, ended
+    return recorder.seen, ended
 
 
 @pytest.mark.slow_cases
@@ -162,13 +162,13 @@ async def run(
     ("sampler", "ratio"), [*itertools.product(SAMPLERS, [0.3]), ("default", None), ("ratio", None)]
 )
 async def test_shortcuts_agree_with_opentelemetry(
-    place: Harness, monkeypatch: pytest.MonkeyPatch, sampler: str, ratio: float | None, side: str
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, sampler: str, ratio: float | None, side: str
 ) -> None:
     monkeypatch.setattr("rpcfw.telemetry.tracing.new_rng", lambda: random.Random(2))
     seed = seeded_rng().random()
     quick, general = [
         await run(
-            place,
+            harness,
             lambda spans, cls=cls: cls(spans.provider, sample_ratio=ratio),
             SAMPLERS[sampler],
             side,
@@ -181,38 +181,43 @@ async def test_shortcuts_agree_with_opentelemetry(
 
 @pytest.mark.parametrize("given", [None, TraceContextTextMapPropagator()])
 async def test_unsampled_calls_do_not_run_the_default_propagator(
-    place: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, given: Any
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, given: Any
 ) -> None:
     spans = Spans(sampler=DEFAULT_ON)
     monkeypatch.delattr(TraceContextTextMapPropagator, "inject")
     monkeypatch.setattr(TraceContextTextMapPropagator, "extract", None)
-    witness, observers = Witness(spans), [Tracing(spans.provider, propagator=given, sample_ratio=0.0)]
-    stub = place.connect(await place.serve(witness, observers=observers), observers=observers).stub(Witness)
+    recorder, observers = (
+        AttemptRecorder(spans),
+        [Tracing(spans.provider, propagator=given, sample_ratio=0.0)],
+    )
+    stub = harness.connect(await harness.serve(recorder, observers=observers), observers=observers).stub(
+        AttemptRecorder
+    )
     for _ in range(3):
         await stub.go()
-    assert len({metadata["traceparent"] for metadata in witness.seen[::4]}) == 3
+    assert len({metadata["traceparent"] for metadata in recorder.seen[::4]}) == 3
     assert not caplog.records
 
 
-async def test_the_hedges_of_an_unsampled_call_share_its_trace(place: Harness, spans: Spans) -> None:
-    witness = Witness(spans)
-    servers = [await place.serve(witness) for _ in range(2)]
+async def test_the_hedges_of_an_unsampled_call_share_its_trace(harness: Harness, spans: Spans) -> None:
+    recorder = AttemptRecorder(spans)
+    servers = [await harness.serve(recorder) for _ in range(2)]
     observers = [Tracing(spans.provider, sample_ratio=0.0)]
-    client = place.connect(*servers, observers=observers, middleware=[Hedge(after_s=0.0)])
-    await client.ready(Witness, nodes=2)
-    await client.stub(Witness).go()
-    await place.settle()
+    client = harness.connect(*servers, observers=observers, middleware=[Hedge(after_s=0.0)])
+    await client.ready(AttemptRecorder, nodes=2)
+    await client.stub(AttemptRecorder).go()
+    await harness.settle()
     first, second = (
-        seen["traceparent"].split("-") for seen in witness.seen if isinstance(seen, dict) and seen
+        seen["traceparent"].split("-") for seen in recorder.seen if isinstance(seen, dict) and seen
     )
     assert first[1] == second[1]
     assert first[2] != second[2]
 
 
-async def test_each_new_client_draws_its_own_samples(place: Harness, spans: Spans) -> None:
-    tracing, server = Tracing(spans.provider, sample_ratio=0.5), await place.serve(Witness(Spans()))
+async def test_each_new_client_draws_its_own_samples(harness: Harness, spans: Spans) -> None:
+    tracing, server = Tracing(spans.provider, sample_ratio=0.5), await harness.serve(AttemptRecorder(Spans()))
     for _ in range(40):
-        await place.connect(server, observers=[tracing]).stub(Witness).go()
+        await harness.connect(server, observers=[tracing]).stub(AttemptRecorder).go()
     assert 0 < len(spans.ended()) < 40
 
 

@@ -1,4 +1,4 @@
-"""After a crash not one line of what ran on the host runs any more, whatever it has left behind."""
+"""None of a host's code runs after it crashes, even if its objects survive."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from rpcfw.testing import Disk, Host, Simulation, simulate
 FOREVER_S = 1e6
 
 
-class Ghost:
+class ActivityLog:
     """Notes, and writes to the disk, what runs in a host's first life once it has begun to wait."""
 
     def __init__(self, host: Host, lines: list[str]) -> None:
@@ -32,137 +32,137 @@ class Ghost:
             self.host.disk.open(what)
 
 
-class Mortal:
+class Finalizable:
     """Has something to say at its end."""
 
-    def __init__(self, ghost: Ghost) -> None:
-        self.ghost = ghost
+    def __init__(self, activity: ActivityLog) -> None:
+        self.activity = activity
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, *error: object) -> None:
-        self.ghost.says("__exit__")
+        self.activity.says("__exit__")
 
     def __del__(self) -> None:
-        self.ghost.says("__del__")
+        self.activity.says("__del__")
 
 
-async def in_finally(ghost: Ghost) -> None:
+async def in_finally(activity: ActivityLog) -> None:
     try:
         await asyncio.sleep(FOREVER_S)
     finally:
-        ghost.says("finally")
+        activity.says("finally")
         await asyncio.sleep(0)
-        ghost.says("after a wait in finally")
+        activity.says("after a wait in finally")
 
 
-async def in_an_exit_stack(ghost: Ghost) -> None:
+async def in_an_exit_stack(activity: ActivityLog) -> None:
     async def leave() -> None:
         try:
             await asyncio.sleep(0)
         finally:
-            ghost.says("an exit callback")
+            activity.says("an exit callback")
 
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(3):
             stack.push_async_callback(leave)
         async with asyncio.TaskGroup() as group:
-            group.create_task(in_finally(ghost))
+            group.create_task(in_finally(activity))
             await asyncio.sleep(FOREVER_S)
 
 
-async def in_a_with_block(ghost: Ghost) -> None:
-    with Mortal(ghost):
+async def in_a_with_block(activity: ActivityLog) -> None:
+    with Finalizable(activity):
         await asyncio.sleep(FOREVER_S)
 
 
-async def with_an_object(ghost: Ghost) -> None:
-    mortal = Mortal(ghost)
+async def with_an_object(activity: ActivityLog) -> None:
+    mortal = Finalizable(activity)
     await asyncio.sleep(FOREVER_S)
     del mortal
 
 
-async def with_a_cycle(ghost: Ghost) -> None:
-    mortal: Any = Mortal(ghost)
+async def with_a_cycle(activity: ActivityLog) -> None:
+    mortal: Any = Finalizable(activity)
     mortal.itself = mortal
     await asyncio.sleep(FOREVER_S)
 
 
-KEPT: ContextVar[Mortal] = ContextVar("kept")
+KEPT: ContextVar[Finalizable] = ContextVar("kept")
 
 
-async def with_a_context_variable(ghost: Ghost) -> None:
-    KEPT.set(Mortal(ghost))
+async def with_a_context_variable(activity: ActivityLog) -> None:
+    KEPT.set(Finalizable(activity))
     await asyncio.sleep(FOREVER_S)
 
 
-async def with_a_generator(ghost: Ghost) -> None:
+async def with_a_generator(activity: ActivityLog) -> None:
     def count() -> Iterator[int]:
         try:
             yield 1
         finally:
-            ghost.says("a generator")
+            activity.says("a generator")
 
     counting = count()
     next(counting)
     await asyncio.sleep(FOREVER_S)
 
 
-async def with_an_async_generator(ghost: Ghost) -> None:
+async def with_an_async_generator(activity: ActivityLog) -> None:
     async def count() -> AsyncIterator[int]:
         try:
             yield 1
         finally:
-            ghost.says("an async generator")
+            activity.says("an async generator")
 
     async for _ in count():
         await asyncio.sleep(FOREVER_S)
 
 
-async def with_timers(ghost: Ghost) -> None:
+async def with_timers(activity: ActivityLog) -> None:
     loop = asyncio.get_running_loop()
-    loop.call_later(2.0, ghost.says, "call_later")
-    loop.call_later(3.0, print, Mortal(ghost))
+    loop.call_later(2.0, activity.says, "call_later")
+    loop.call_later(3.0, print, Finalizable(activity))
     await asyncio.sleep(FOREVER_S)
 
 
-async def about_to_go_on(ghost: Ghost) -> None:
-    ghost.bell.add_done_callback(lambda _: ghost.says("a callback"))
-    await ghost.bell
-    ghost.says("the next line")
+async def about_to_go_on(activity: ActivityLog) -> None:
+    activity.bell.add_done_callback(lambda _: activity.says("a callback"))
+    await activity.bell
+    activity.says("the next line")
 
 
-async def about_to_call_a_thread(ghost: Ghost) -> None:
-    mortal = Mortal(ghost)
+async def about_to_call_a_thread(activity: ActivityLog) -> None:
+    mortal = Finalizable(activity)
 
     def call(_: object) -> None:
-        asyncio.get_running_loop().run_in_executor(None, mortal.ghost.says, "a thread")
+        asyncio.get_running_loop().run_in_executor(None, mortal.activity.says, "a thread")
 
-    ghost.bell.add_done_callback(call)
+    activity.bell.add_done_callback(call)
     await asyncio.sleep(FOREVER_S)
 
 
-class Talker(asyncio.Protocol):
-    def __init__(self, ghost: Ghost) -> None:
-        self.ghost = ghost
+class RecordingProtocol(asyncio.Protocol):
+    def __init__(self, activity: ActivityLog) -> None:
+        self.activity = activity
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.ghost.says("connection_lost")
+        self.activity.says("connection_lost")
 
     def __del__(self) -> None:
-        self.ghost.says("a protocol")
+        self.activity.says("a protocol")
 
 
-async def with_links(ghost: Ghost) -> None:
+async def with_links(activity: ActivityLog) -> None:
     loop = asyncio.get_running_loop()
-    await loop.create_server(lambda: Talker(ghost), "0.0.0.0", 7000)
-    await loop.create_connection(lambda: Talker(ghost), "127.0.0.1", 7000)
-    await loop.create_datagram_endpoint(lambda: Talker(ghost), ("0.0.0.0", 7000))  # type: ignore[arg-type, return-value]
+    await loop.create_server(lambda: RecordingProtocol(activity), "0.0.0.0", 7000)
+    await loop.create_connection(lambda: RecordingProtocol(activity), "127.0.0.1", 7000)
+    await loop.create_datagram_endpoint(lambda: RecordingProtocol(activity), ("0.0.0.0", 7000))  # type: ignore[arg-type, return-value]
     await asyncio.sleep(FOREVER_S)
 
 
-LEFT: list[Callable[[Ghost], Awaitable[None]]] = [
+LEFT: list[Callable[[ActivityLog], Awaitable[None]]] = [
     in_finally,
     in_an_exit_stack,
     in_a_with_block,
@@ -193,9 +193,9 @@ def test_no_line_of_a_crashed_host_runs_in_its_next_life_or_after_the_run(left: 
     async def main(host: Host) -> None:
         if host.crashes:
             await asyncio.sleep(FOREVER_S)
-        ghost = Ghost(host, lines)  # which nobody else keeps
-        bells.append(ghost.bell)
-        await left(ghost)
+        activity = ActivityLog(host, lines)  # which nobody else keeps
+        bells.append(activity.bell)
+        await left(activity)
 
     async def scenario(simulation: Simulation) -> list[str]:
         host = simulation.host("store", main)

@@ -1,4 +1,4 @@
-"""A host loses its power at a place in its own code that a test, a schedule or a seed names."""
+"""A host loses power at a crash point chosen by a test, a schedule or a seed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulated disk: what programs see, what a crash may take, and a model that says which outcomes are allowed."""
+"""The simulated disk: file operations, data loss in a crash, and a model of the allowed outcomes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What blocks, or would reach the real world, is refused by name on a simulated loop, and nowhere else."""
+"""Blocking calls and real I/O are rejected by name, but only on a simulated loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A history is a faithful record: what happened first is seen to have, and a file gives back what was saved."""
+"""A history preserves the order of events and survives saving and loading."""
 
 from __future__ import annotations
 

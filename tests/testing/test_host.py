@@ -1,4 +1,4 @@
-"""Simulated hosts: what a crash, a restart, a pause and a drift mean to the code that runs on them."""
+"""Crashes, restarts, pauses and clock drift on simulated hosts."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from rpcfw.testing import Crashed, Fault, Host, Schedule, Simulation, current_ho
 Main = Callable[[Host], Coroutine[Any, Any, None]]
 
 
-class Diary:
-    """What code on hosts has done, with the host and the time."""
+class HostLog:
+    """Records events with their host and time."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
@@ -35,14 +35,14 @@ class Box:
         self.me = self
 
 
-async def numbers(diary: Diary, name: str) -> AsyncGenerator[int, None]:
+async def numbers(event_log: HostLog, name: str) -> AsyncGenerator[int, None]:
     try:
         for number in range(100):
             yield number
     finally:
-        diary.note(f"{name} ends")
+        event_log.note(f"{name} ends")
         await asyncio.sleep(0.01)
-        diary.note(f"{name} has ended")
+        event_log.note(f"{name} has ended")
 
 
 # ------------------------------------------------------------------------------------------------ a crash
@@ -85,10 +85,10 @@ def test_a_caller_waiting_on_a_crashed_host_gets_an_error() -> None:
 
 @pytest.mark.parametrize("kept_by", ["a frame", "a cycle", "others"])
 def test_a_generator_of_a_crashed_host_never_resumes_when_dropped(kept_by: str) -> None:
-    diary, others = Diary(), list[AsyncGenerator[int, None]]()
+    event_log, others = HostLog(), list[AsyncGenerator[int, None]]()
 
     async def main(host: Host) -> None:
-        generator = numbers(diary, "it")
+        generator = numbers(event_log, "it")
         await anext(generator)
         if kept_by == "a cycle":
             generator = Box(generator).generator
@@ -107,14 +107,14 @@ def test_a_generator_of_a_crashed_host_never_resumes_when_dropped(kept_by: str) 
         await asyncio.sleep(1.0)
 
     simulate(scenario)
-    assert diary.lines == []
+    assert event_log.lines == []
 
 
 def test_a_generator_of_a_crashed_host_is_not_run_at_the_end_of_the_run() -> None:
-    diary, others = Diary(), list[AsyncGenerator[int, None]]()
+    event_log, others = HostLog(), list[AsyncGenerator[int, None]]()
 
     async def main(host: Host) -> None:
-        others.append(numbers(diary, "it"))
+        others.append(numbers(event_log, "it"))
         await anext(others[0])
 
     async def scenario(simulation: Simulation) -> None:
@@ -123,16 +123,16 @@ def test_a_generator_of_a_crashed_host_is_not_run_at_the_end_of_the_run() -> Non
         host.crash()
 
     simulate(scenario)
-    assert diary.lines == []
+    assert event_log.lines == []
 
 
 def test_a_generator_that_is_dropped_ends_on_the_host_that_began_it() -> None:
-    diary, given = Diary(), list[Any]()
+    event_log, given = HostLog(), list[Any]()
 
     async def main(host: Host) -> None:
-        given.append(numbers(diary, "in a list"))
+        given.append(numbers(event_log, "in a list"))
         await anext(given[0])
-        given.append(Box(numbers(diary, "in a cycle")))
+        given.append(Box(numbers(event_log, "in a cycle")))
         await anext(given[1].generator)
         await asyncio.Event().wait()
 
@@ -145,7 +145,7 @@ def test_a_generator_that_is_dropped_ends_on_the_host_that_began_it() -> None:
             await asyncio.sleep(1.0)
 
     simulate(scenario)
-    assert diary.lines == [
+    assert event_log.lines == [
         f"in a {where} {what} on store" for where in ("cycle", "list") for what in ("ends", "has ended")
     ]
 
@@ -220,14 +220,14 @@ def test_a_host_cannot_end_itself(what: str) -> None:
 
 
 def test_an_orderly_stop_lets_code_clean_up() -> None:
-    diary = Diary()
+    event_log = HostLog()
 
     async def main(host: Host) -> None:
         try:
             await asyncio.Event().wait()
         finally:
             await asyncio.sleep(1.0)
-            diary.note("tidied up")
+            event_log.note("tidied up")
 
     async def scenario(simulation: Simulation) -> float:
         host = simulation.host("store", main)
@@ -238,7 +238,7 @@ def test_an_orderly_stop_lets_code_clean_up() -> None:
         return simulation.elapsed_s
 
     assert simulate(scenario) == 2.0
-    assert diary.lines == ["tidied up on store"]
+    assert event_log.lines == ["tidied up on store"]
 
 
 def test_an_error_of_a_main_ends_the_run_and_one_of_a_call_is_its_callers() -> None:

@@ -1,4 +1,4 @@
-"""The linearizability checker says what trying every order says, finds what is planted, and shows it to a person."""
+"""The linearizability checker agrees with a brute-force search, and finds and explains planted violations."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker of list-append histories says what trying every serial order says, and names what is wrong."""
+"""The list-append checker agrees with a brute-force search and names each anomaly."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The simulated loop: what asyncio offers works in virtual time, and hangs are told."""
+"""The simulated loop supports asyncio's features in virtual time and reports hangs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hosts on the simulated loop: whose clock it is, who is held back, who owns a task or a timer."""
+"""Hosts on the simulated loop: clocks, pauses, and ownership of tasks and timers."""
 
 from __future__ import annotations
 

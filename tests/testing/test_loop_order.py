@@ -1,4 +1,4 @@
-"""One seed, one run: in every process and whatever ran before; another seed runs what is ready in another order."""
+"""A seed determines the scheduling order in every process, regardless of earlier runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the simulated loop passes on to the network under it; asyncio's streams run on any object with its methods."""
+"""The simulated loop delegates socket operations to its network, so asyncio's streams work on it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Faults in a cluster that only notes what is done to it: when, in what order, and that all of it is undone."""
+"""The timing, order and reversal of injected faults, on a cluster that only records them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ EVERY_KIND = Schedule.parse(
 )
 
 
-class NotedCluster:
+class RecordingCluster:
     """A cluster that notes what is done to it, holds the state this leads to, and refuses what no nemesis may do."""
 
     def __init__(self, *, takes_s: float = 0.0) -> None:
@@ -105,7 +105,7 @@ class NotedCluster:
 
 async def done_by(text: str) -> list[str]:
     """What a schedule does to a cluster, which must be whole afterwards."""
-    cluster = NotedCluster()
+    cluster = RecordingCluster()
     await Nemesis().run(cluster, Schedule.parse(text))
     assert cluster.is_whole()
     return [what for what in cluster.done if "crashed" not in what]
@@ -116,7 +116,7 @@ async def done_by(text: str) -> list[str]:
 
 @virtual_time
 async def test_each_fault_comes_at_its_time_and_is_undone_at_its_end() -> None:
-    cluster = NotedCluster()
+    cluster = RecordingCluster()
     await Nemesis().run(cluster, EVERY_KIND)
     assert cluster.done == [
         "1 crash a",
@@ -142,7 +142,7 @@ async def test_each_fault_comes_at_its_time_and_is_undone_at_its_end() -> None:
 
 @virtual_time
 async def test_the_trace_has_each_fault_and_its_end_on_the_host_or_on_the_network() -> None:
-    cluster = NotedCluster()
+    cluster = RecordingCluster()
     await Nemesis().run(cluster, EVERY_KIND)
     assert [event for event in cluster.recorded if event[1] != HEAL] == [
         (1.0, "crash", "a"),
@@ -162,7 +162,7 @@ async def test_the_trace_has_each_fault_and_its_end_on_the_host_or_on_the_networ
 @virtual_time
 async def test_times_count_from_the_start_and_a_slow_crash_delays_only_dependent_faults() -> None:
     await asyncio.sleep(5)
-    cluster = NotedCluster(takes_s=2.0)
+    cluster = RecordingCluster(takes_s=2.0)
     schedule = Schedule.parse("1 s crash a for 1 s\n2.5 s slow b for 5 s factor 2")
     await Nemesis().run(cluster, schedule)
     assert cluster.done == ["6 crash a", "8 crashed a", "8 restart a", "10 slow b 2", "12.5 slow b 1"]
@@ -249,7 +249,7 @@ async def test_the_last_value_holds_and_the_one_before_comes_back() -> None:
 
 @virtual_time
 async def test_links_in_overlapping_partitions_stay_cut_until_both_end() -> None:
-    cluster = NotedCluster()
+    cluster = RecordingCluster()
     running = asyncio.ensure_future(
         Nemesis().run(cluster, Schedule.parse("1 s partition a | b,c for 2 s\n2 s one_way c -> a,b for 3 s"))
     )
@@ -267,7 +267,7 @@ async def test_random_schedules_leave_the_cluster_as_it_was_and_obey_its_contrac
     for seed in range(200):
         print("seed", seed)
         schedule = random_schedule(random.Random(seed), HOSTS, 60.0, mean_gap_s=1.0)
-        cluster = NotedCluster()
+        cluster = RecordingCluster()
         start_s = now()
         await Nemesis().run(cluster, schedule)
         assert cluster.is_whole()
@@ -281,7 +281,7 @@ async def test_random_schedules_leave_the_cluster_as_it_was_and_obey_its_contrac
 def test_cancellation_undoes_active_faults_and_skips_the_rest(after_s: float) -> None:
     @virtual_time
     async def cancelled() -> None:
-        cluster = NotedCluster()
+        cluster = RecordingCluster()
         running = asyncio.ensure_future(Nemesis().run(cluster, EVERY_KIND))
         await asyncio.sleep(after_s)
         before = len(cluster.done)
@@ -297,7 +297,7 @@ def test_cancellation_undoes_active_faults_and_skips_the_rest(after_s: float) ->
 
 @virtual_time
 async def test_active_faults_are_undone_in_reverse_order() -> None:
-    cluster = NotedCluster()
+    cluster = RecordingCluster()
     schedule = Schedule.parse("1 s slow a for 9 s factor 2\n2 s pause b for 9 s\n3 s crash a for 9 s")
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(4):
@@ -307,7 +307,7 @@ async def test_active_faults_are_undone_in_reverse_order() -> None:
 
 @virtual_time
 async def test_a_crash_that_is_under_way_is_completed_before_cancellation_undoes_it() -> None:
-    cluster = NotedCluster(takes_s=1.0)
+    cluster = RecordingCluster(takes_s=1.0)
     running = asyncio.ensure_future(Nemesis().run(cluster, Schedule.parse("1 s crash a,b for 9 s")))
     await asyncio.sleep(1.5)
     running.cancel()
@@ -328,7 +328,7 @@ async def test_a_crash_that_is_under_way_is_completed_before_cancellation_undoes
 
 @virtual_time
 async def test_an_error_of_the_cluster_is_raised_after_the_rest_has_been_undone() -> None:
-    cluster = NotedCluster()
+    cluster = RecordingCluster()
     cluster.refuses = "a"
     schedule = Schedule.parse(
         "1 s slow c for 9 s factor 2\n1 s crash a,b for 2 s\n2 s lossy * for 9 s probability 0.5"

@@ -22,7 +22,7 @@ from tests.support.contract import KINDS, SUCCESS, Contract, Service, Step, call
 from tests.support.harness import assert_idle, assert_unused
 from tests.testing.world import World, simulate
 from tests.transport import test_contract as transports
-from tests.transport.recorder import Meeting
+from tests.transport.recorder import LinkHarness
 
 ROUGH = Conditions(Latency(0.01, 0.5), loss=0.05, segment_bytes=1_000)
 """Every connection loses and delays something."""
@@ -42,11 +42,13 @@ def test_simulated_tcp_satisfies_the_transport_contract(
     async def scenario(world: World) -> None:
         world.network.set("outside", "outside", conditions)
         for vectored in (False, True) if "vectored" in inspect.signature(promise).parameters else (None,):
-            meeting = Meeting(TcpTransport(connect_timeout_s=30), Endpoint.parse("tcp://127.0.0.1:0"))
-            given = {"meeting": meeting, "rng": random.Random(SEED), "vectored": vectored}
+            link_harness = LinkHarness(
+                TcpTransport(connect_timeout_s=30), Endpoint.parse("tcp://127.0.0.1:0")
+            )
+            given = {"link_harness": link_harness, "rng": random.Random(SEED), "vectored": vectored}
             wanted = {name: given[name] for name in inspect.signature(promise).parameters}
             await promise(**wanted)
-            await meeting.close()
+            await link_harness.close()
         await asyncio.sleep(300)
         assert world.network.open_ends() == 0
 
@@ -163,7 +165,7 @@ def test_a_server_without_power_fails_pending_calls_by_keepalive() -> None:
         world = cluster.world
         await cluster.call(CallKind.UNARY)
         calls = [asyncio.ensure_future(cluster.call(kind, Step.WAIT)) for kind in KINDS]
-        await cluster.service.diary.until("waiting", len(calls))
+        await cluster.service.event_log.until("waiting", len(calls))
         started = world.now()
         world.network.cut("orders")
         for ended in await asyncio.gather(*calls, return_exceptions=True):
@@ -184,7 +186,7 @@ def test_a_server_that_has_restarted_is_known_by_the_reset_of_the_old_link() -> 
     async def scenario(cluster: Cluster) -> None:
         world = cluster.world
         waiting = asyncio.ensure_future(cluster.call(CallKind.UNARY, Step.WAIT))
-        await cluster.service.diary.until("waiting")
+        await cluster.service.event_log.until("waiting")
         world.network.cut("orders")
         await world.on("orders", cluster.server.close())
         world.network.restore("orders")

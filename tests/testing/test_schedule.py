@@ -1,4 +1,4 @@
-"""Schedules of faults: their text reads back, and what a seed draws is the same everywhere and within bounds."""
+"""Fault schedules survive a round trip through text. Random schedules are reproducible and bounded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shrinking: what is left of a failing schedule still fails, is short and round, and is found within the attempts."""
+"""Shrinking finds a short schedule with round times that still fails, within the attempt limit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `make sim` plays: the contract suite with every seed, and each test of the other suites as often as any."""
+"""`make sim` runs the contract suite with every seed, and all tests of the other suites equally often."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.sim import contract
 def test_every_seed_runs_the_contract_suite_except_the_listed_exclusions() -> None:
     played = {name.partition("[")[0] for name, _ in contract._cases(test_contract)}
     suite = {name for name in vars(test_contract) if name.startswith("test_")}
-    assert suite - played == contract.NOT_HERE
+    assert suite - played == contract.EXCLUDED
     assert suite >= contract.IN_ORDER
 
 

@@ -1,4 +1,4 @@
-"""SQLite on a simulated disk: what a loss of power leaves, locks, and what programs for `sqlite3` see."""
+"""SQLite on a simulated disk: power loss, locking and compatibility with `sqlite3`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One contract for every storage, on a real directory and on a simulated disk; and what only the latter can show."""
+"""The storage contract on a real directory and a simulated disk, and simulated disk faults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The timeline: what the text and the page show of a trace, and that the page stands alone."""
+"""Rendering a trace as a text timeline and as a self-contained page."""
 
 from __future__ import annotations
 

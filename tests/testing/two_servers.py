@@ -1,4 +1,4 @@
-"""A small scenario for tests of what plays scenarios: calls to two servers while everything goes wrong at random."""
+"""A small scenario for testing scenario runners: calls to two servers under random faults."""
 
 from __future__ import annotations
 

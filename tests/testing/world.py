@@ -1,4 +1,4 @@
-"""A simulated loop and network with three hosts, and a way to play a scenario on them and see what is left."""
+"""A simulated loop and network with three hosts, and a runner that checks scenarios for leaks."""
 
 from __future__ import annotations
 

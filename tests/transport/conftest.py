@@ -1,4 +1,4 @@
-"""Certificates, and a meeting place for each transport."""
+"""Fixtures: certificates, and a link harness for each transport."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw.transport import MemoryTransport, TcpTransport, TlsConfig, TlsTransport, Transport, UnixTransport
 from tests.seed import seeded_rng
 from tests.transport.issue import write_certificate
-from tests.transport.recorder import Meet, Meeting
+from tests.transport.recorder import LinkHarness, Meet
 
 
 @pytest.fixture
@@ -36,24 +36,24 @@ def both_sides(authority: trustme.CA, tmp_path_factory: pytest.TempPathFactory) 
 @pytest_asyncio.fixture
 async def meet() -> AsyncIterator[Meet]:
     """Makes meetings that end with the test."""
-    meetings: list[Meeting] = []
+    meetings: list[LinkHarness] = []
 
-    def make(transport: Transport, url: str) -> Meeting:
-        meetings.append(Meeting(transport, Endpoint.parse(url)))
+    def make(transport: Transport, url: str) -> LinkHarness:
+        meetings.append(LinkHarness(transport, Endpoint.parse(url)))
         return meetings[-1]
 
     yield make
-    for meeting in meetings:
-        await meeting.close()
+    for link_harness in meetings:
+        await link_harness.close()
 
 
 @pytest.fixture(params=["tcp", "unix", "tls", "mem"])
-def meeting(
+def link_harness(
     request: pytest.FixtureRequest,
     meet: Meet,
     both_sides: TlsConfig,
     tmp_path: Path,
-) -> Meeting:
+) -> LinkHarness:
     """A meeting over each transport in turn."""
     if request.param == "tcp":
         return meet(TcpTransport(), "tcp://127.0.0.1:0")

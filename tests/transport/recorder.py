@@ -1,4 +1,4 @@
-"""The two ends of a link under test: a receiver that keeps what it is told, and the place where such ends meet."""
+"""A receiver that records its events, and a harness that links such receivers."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Recorder(asyncio.BufferedProtocol):
         return bytes(self.received)
 
 
-class Meeting:
+class LinkHarness:
     """One listener, and the links made to it. `close` ends all of them and waits for their ends."""
 
     def __init__(self, transport: Transport, listen_at: Endpoint) -> None:
@@ -83,13 +83,13 @@ class Meeting:
 
     async def listen(self, sizes: Sizes = lambda: 65_536) -> Endpoint:
         """Begin to listen; where."""
-        meeting = self
+        link_harness = self
 
         class Server(Recorder):
             def connection_made(self, transport: asyncio.BaseTransport) -> None:
                 super().connection_made(transport)
-                meeting.servers.append(self)
-                meeting._arrivals.put_nowait(self)
+                link_harness.servers.append(self)
+                link_harness._arrivals.put_nowait(self)
 
         self.listener = await self.transport.listen(self.listen_at, lambda: Server(sizes))
         return self.listener.endpoint
@@ -124,7 +124,7 @@ class Meeting:
                 await end.lost
 
 
-Meet = Callable[[Transport, str], Meeting]
+Meet = Callable[[Transport, str], LinkHarness]
 """Makes a meeting over a transport, at a URL."""
 
 

@@ -1,4 +1,4 @@
-"""What every transport promises, on both loops."""
+"""The contract that every transport satisfies, on both loops."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import vectored_write
-from tests.transport.recorder import Meeting, Recorder, link_of
+from tests.transport.recorder import LinkHarness, Recorder, link_of
 
 pytestmark = pytest.mark.both_loops
 
@@ -23,11 +23,13 @@ SETTING: ContextVar[str] = ContextVar("SETTING", default="unset")
 
 
 @pytest.mark.slow_cases
-async def test_bytes_arrive_whole_and_in_order_both_ways(meeting: Meeting, rng: random.Random) -> None:
+async def test_bytes_arrive_whole_and_in_order_both_ways(
+    link_harness: LinkHarness, rng: random.Random
+) -> None:
     def sizes() -> int:
         return rng.choice((1 << 10, 1 << 14, 1 << 18))
 
-    ends = await meeting.pair(sizes)
+    ends = await link_harness.pair(sizes)
     sent = (rng.randbytes(3_000_000 + rng.randrange(1000)), rng.randbytes(2_000_000 + rng.randrange(1000)))
     for end, data in zip(ends, sent, strict=True):
         rest = memoryview(data)
@@ -45,8 +47,10 @@ async def test_bytes_arrive_whole_and_in_order_both_ways(meeting: Meeting, rng: 
 
 
 @pytest.mark.slow_cases
-async def test_a_receiver_with_tiny_buffers_gets_every_byte(meeting: Meeting, rng: random.Random) -> None:
-    client, server = await meeting.pair(lambda: rng.randrange(1, 8))
+async def test_a_receiver_with_tiny_buffers_gets_every_byte(
+    link_harness: LinkHarness, rng: random.Random
+) -> None:
+    client, server = await link_harness.pair(lambda: rng.randrange(1, 8))
     data = rng.randbytes(30_000)
     link_of(client).write(data)
     link_of(client).close()
@@ -54,24 +58,26 @@ async def test_a_receiver_with_tiny_buffers_gets_every_byte(meeting: Meeting, rn
     assert bytes(server.received) == data
 
 
-async def test_data_written_while_connecting_arrives_first(meeting: Meeting) -> None:
+async def test_data_written_while_connecting_arrives_first(link_harness: LinkHarness) -> None:
     class Eager(Recorder):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             super().connection_made(transport)
             link_of(self).write(b"first ")
 
-    endpoint = await meeting.listen()
+    endpoint = await link_harness.listen()
     client = Eager()
-    meeting.clients.append(client)
-    link = await meeting.transport.connect(endpoint, lambda: client)
+    link_harness.clients.append(client)
+    link = await link_harness.transport.connect(endpoint, lambda: client)
     link.write(b"second")
-    assert await (await meeting.accept()).until_received(12) == b"first second"
+    assert await (await link_harness.accept()).until_received(12) == b"first second"
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("vectored", [False, True])
-async def test_a_paused_receiver_stops_the_writer_until_it_resumes(vectored: bool, meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_a_paused_receiver_stops_the_writer_until_it_resumes(
+    vectored: bool, link_harness: LinkHarness
+) -> None:
+    client, server = await link_harness.pair()
     link = link_of(client)
     writelines = vectored_write(link)
     link.set_write_buffer_limits(high=100_000, low=20_000)
@@ -98,8 +104,8 @@ async def test_a_paused_receiver_stops_the_writer_until_it_resumes(vectored: boo
     assert data == chunk * (written // len(chunk))
 
 
-async def test_lower_limits_pause_a_writer_that_was_below_the_old_ones(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_lower_limits_pause_a_writer_that_was_below_the_old_ones(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     link = link_of(client)
     link.set_write_buffer_limits(high=MORE_THAN_ANY_SYSTEM_BUFFERS * 2)
     link_of(server).pause_reading()
@@ -113,8 +119,8 @@ async def test_lower_limits_pause_a_writer_that_was_below_the_old_ones(meeting: 
         link.set_write_buffer_limits(high=1, low=2)
 
 
-async def test_close_delivers_written_data_and_ends_both_sides(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_close_delivers_written_data_and_ends_both_sides(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     data = random.Random(1).randbytes(2_000_000)
     link = link_of(client)
     link.write(data)
@@ -127,8 +133,8 @@ async def test_close_delivers_written_data_and_ends_both_sides(meeting: Meeting)
     assert link_of(server).is_closing()
 
 
-async def test_a_link_closed_by_the_server_delivers_written_data(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_a_link_closed_by_the_server_delivers_written_data(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     vectored_write(link_of(server))([b"fare", b"well", b""])
     link_of(server).close()
     assert await client.lost is None
@@ -136,8 +142,8 @@ async def test_a_link_closed_by_the_server_delivers_written_data(meeting: Meetin
     assert bytes(client.received) == b"farewell"
 
 
-async def test_both_sides_may_close_at_once_with_bytes_on_their_way(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_both_sides_may_close_at_once_with_bytes_on_their_way(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     link_of(client).write(b"to the server")
     link_of(server).write(b"to the client")
     link_of(client).close()
@@ -146,8 +152,8 @@ async def test_both_sides_may_close_at_once_with_bytes_on_their_way(meeting: Mee
     await asyncio.gather(client.lost, server.lost)
 
 
-async def test_using_a_closed_link_does_nothing(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_using_a_closed_link_does_nothing(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     link = link_of(client)
     link.close()
     link.write(b"late")
@@ -160,8 +166,8 @@ async def test_using_a_closed_link_does_nothing(meeting: Meeting) -> None:
     assert not server.received
 
 
-async def test_abort_drops_written_data_and_ends_both_sides(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_abort_drops_written_data_and_ends_both_sides(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     link = link_of(client)
     link.set_write_buffer_limits(high=1000)
     link_of(server).pause_reading()
@@ -175,15 +181,15 @@ async def test_abort_drops_written_data_and_ends_both_sides(meeting: Meeting) ->
     await server.lost
 
 
-async def test_a_peer_disconnect_ends_the_link(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_a_peer_disconnect_ends_the_link(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     link_of(server).abort()
     await client.lost
     assert link_of(client).is_closing()
 
 
-async def test_a_paused_link_delivers_the_rest_and_the_end_after_resuming(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_a_paused_link_delivers_the_rest_and_the_end_after_resuming(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     link_of(server).pause_reading()
     link_of(client).write(b"the rest")
     link_of(client).close()
@@ -196,7 +202,7 @@ async def test_a_paused_link_delivers_the_rest_and_the_end_after_resuming(meetin
     assert bytes(server.received) == b"the rest"
 
 
-async def test_a_receiver_that_raises_loses_its_link_and_no_other(meeting: Meeting) -> None:
+async def test_a_receiver_that_raises_loses_its_link_and_no_other(link_harness: LinkHarness) -> None:
     class Broken(Recorder):
         def buffer_updated(self, nbytes: int) -> None:
             raise ZeroDivisionError("of the test")
@@ -205,12 +211,12 @@ async def test_a_receiver_that_raises_loses_its_link_and_no_other(meeting: Meeti
     asyncio.get_running_loop().set_exception_handler(
         lambda loop, context: reports.append(context.get("exception"))
     )
-    client, server = await meeting.pair()
+    client, server = await link_harness.pair()
     broken = Broken()
-    meeting.clients.append(broken)
-    assert meeting.listener is not None
-    await meeting.transport.connect(meeting.listener.endpoint, lambda: broken)
-    victim = await meeting.accept()
+    link_harness.clients.append(broken)
+    assert link_harness.listener is not None
+    await link_harness.transport.connect(link_harness.listener.endpoint, lambda: broken)
+    victim = await link_harness.accept()
     link_of(victim).write(b"x")
     assert isinstance(await broken.lost, ZeroDivisionError)
     await victim.lost
@@ -219,7 +225,7 @@ async def test_a_receiver_that_raises_loses_its_link_and_no_other(meeting: Meeti
     assert await server.until_received(8) == b"unharmed"
 
 
-async def test_a_receiver_does_not_see_the_context_variables_of_the_writer(meeting: Meeting) -> None:
+async def test_a_receiver_does_not_see_the_context_variables_of_the_writer(link_harness: LinkHarness) -> None:
     seen: list[str] = []
 
     class Looking(Recorder):
@@ -229,10 +235,10 @@ async def test_a_receiver_does_not_see_the_context_variables_of_the_writer(meeti
 
     SETTING.set("when it began to listen")
     server = Looking()
-    listener = await meeting.transport.listen(meeting.listen_at, lambda: server)
-    meeting.listener = listener
+    listener = await link_harness.transport.listen(link_harness.listen_at, lambda: server)
+    link_harness.listener = listener
     SETTING.set("when it connected")
-    client = await meeting.connect()
+    client = await link_harness.connect()
     SETTING.set("when it wrote")
     link_of(client).write(b"x")
     await server.until_received(1)
@@ -241,13 +247,13 @@ async def test_a_receiver_does_not_see_the_context_variables_of_the_writer(meeti
     await server.lost
 
 
-async def test_a_refused_connection_reports_the_address_and_a_hint(meeting: Meeting) -> None:
-    endpoint = await meeting.listen()
-    assert meeting.listener is not None
-    meeting.listener.close()
-    await meeting.listener.wait_closed()
+async def test_a_refused_connection_reports_the_address_and_a_hint(link_harness: LinkHarness) -> None:
+    endpoint = await link_harness.listen()
+    assert link_harness.listener is not None
+    link_harness.listener.close()
+    await link_harness.listener.wait_closed()
     with pytest.raises(RpcError) as caught:
-        await meeting.connect(endpoint)
+        await link_harness.connect(endpoint)
     error = caught.value
     assert (error.code, error.origin, error.executed) == (Code.UNAVAILABLE, Origin.CONNECTION, False)
     assert error.message.startswith(f"cannot connect to {endpoint.address}: ")
@@ -256,54 +262,56 @@ async def test_a_refused_connection_reports_the_address_and_a_hint(meeting: Meet
     assert error.details == {"endpoint": endpoint.address, "errno": error.__cause__.errno}
 
 
-async def test_listening_on_a_used_address_is_reported(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
-    assert meeting.listener is not None
-    endpoint = meeting.listener.endpoint
+async def test_listening_on_a_used_address_is_reported(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
+    assert link_harness.listener is not None
+    endpoint = link_harness.listener.endpoint
     with pytest.raises(OSError, match=f"cannot listen on {endpoint.address}: ") as caught:
-        await meeting.transport.listen(endpoint, Recorder)
+        await link_harness.transport.listen(endpoint, Recorder)
     assert caught.value.errno == errno.EADDRINUSE
     link_of(client).write(b"x")  # and the first one is as before
     await server.until_received(1)
-    await meeting.connect()
+    await link_harness.connect()
 
 
-async def test_a_closed_listener_keeps_its_links_and_frees_its_address(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
-    assert meeting.listener is not None
-    endpoint = meeting.listener.endpoint
-    meeting.listener.close()
-    meeting.listener.close()
-    await meeting.listener.wait_closed()
+async def test_a_closed_listener_keeps_its_links_and_frees_its_address(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
+    assert link_harness.listener is not None
+    endpoint = link_harness.listener.endpoint
+    link_harness.listener.close()
+    link_harness.listener.close()
+    await link_harness.listener.wait_closed()
     link_of(client).write(b"still here")
     assert await server.until_received(10) == b"still here"
-    again = await meeting.transport.listen(endpoint, Recorder)
+    again = await link_harness.transport.listen(endpoint, Recorder)
     assert again.endpoint == endpoint
     again.close()
     await again.wait_closed()
 
 
-async def test_wait_closed_waits_for_close(meeting: Meeting) -> None:
-    await meeting.listen()
-    assert meeting.listener is not None
-    waiting = asyncio.create_task(meeting.listener.wait_closed())
+async def test_wait_closed_waits_for_close(link_harness: LinkHarness) -> None:
+    await link_harness.listen()
+    assert link_harness.listener is not None
+    waiting = asyncio.create_task(link_harness.listener.wait_closed())
     for _ in range(5):
         await asyncio.sleep(0)
     assert not waiting.done()
-    meeting.listener.close()
+    link_harness.listener.close()
     await waiting
 
 
 @pytest.mark.slow_cases
-async def test_a_connect_cancelled_at_any_turn_leaves_nothing_behind(meeting: Meeting) -> None:
-    endpoint = await meeting.listen()
-    first, accepted = await meeting.pair()  # the first link of a loop opens more than itself
+async def test_a_connect_cancelled_at_any_turn_leaves_nothing_behind(link_harness: LinkHarness) -> None:
+    endpoint = await link_harness.listen()
+    first, accepted = await link_harness.pair()  # the first link of a loop opens more than itself
     link_of(first).close()
     await asyncio.gather(first.lost, accepted.lost)
     descriptors = _descriptors()
     for turns in range(25):
         client = Recorder()
-        task = asyncio.create_task(meeting.transport.connect(endpoint, itertools.repeat(client).__next__))
+        task = asyncio.create_task(
+            link_harness.transport.connect(endpoint, itertools.repeat(client).__next__)
+        )
         for _ in range(turns):
             await asyncio.sleep(0)
         if not task.cancel():
@@ -318,12 +326,12 @@ async def test_a_connect_cancelled_at_any_turn_leaves_nothing_behind(meeting: Me
             break
         await asyncio.sleep(0)
     assert _descriptors() == descriptors
-    assert all(server.lost.done() for server in meeting.servers)
-    await meeting.pair()
+    assert all(server.lost.done() for server in link_harness.servers)
+    await link_harness.pair()
 
 
-async def test_a_link_reports_the_name_of_its_peer(meeting: Meeting) -> None:
-    client, server = await meeting.pair()
+async def test_a_link_reports_the_name_of_its_peer(link_harness: LinkHarness) -> None:
+    client, server = await link_harness.pair()
     assert link_of(client).get_extra_info("peername")
     assert link_of(server).get_extra_info("sockname")
     assert link_of(client).get_extra_info("no such thing", "default") == "default"

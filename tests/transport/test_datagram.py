@@ -1,4 +1,4 @@
-"""Datagrams: there and back, too long, and nobody there."""
+"""Datagrams: round trips, size limits and unreachable peers."""
 
 from __future__ import annotations
 

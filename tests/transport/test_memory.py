@@ -1,4 +1,4 @@
-"""Memory links: names, who owns the bytes, and fairness, where sockets leave it to the system."""
+"""In-memory links: names, buffer ownership and fairness."""
 
 from __future__ import annotations
 
@@ -134,12 +134,12 @@ async def test_a_failing_pause_callback_is_reported_and_harmless(meet: Meet) -> 
 
     reports = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: reports.append(context["message"]))
-    meeting = meet(MemoryTransport(), "mem://shop")
-    endpoint = await meeting.listen()
+    link_harness = meet(MemoryTransport(), "mem://shop")
+    endpoint = await link_harness.listen()
     client = Fragile()
-    link = await meeting.transport.connect(endpoint, lambda: client)
-    meeting.clients.append(client)
-    server = await meeting.accept()
+    link = await link_harness.transport.connect(endpoint, lambda: client)
+    link_harness.clients.append(client)
+    server = await link_harness.accept()
     link.set_write_buffer_limits(high=1)
     link.write(b"all of it")
     assert await server.until_received(9) == b"all of it"

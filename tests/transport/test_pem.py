@@ -1,4 +1,4 @@
-"""PEM files as other programs save them: read, or told with the cause; and noticed however they are replaced."""
+"""PEM files: encodings, errors and detection of replaced files."""
 
 from __future__ import annotations
 

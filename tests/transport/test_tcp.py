@@ -37,12 +37,12 @@ def full() -> Iterator[Endpoint]:
 
 @pytest.mark.parametrize("host", ["localhost", "[::1]", "127.0.0.1"])
 async def test_a_link_is_made_by_name_and_over_ipv6(host: str, meet: Meet) -> None:
-    meeting = meet(TcpTransport(), f"tcp://{host}:0?zone=a")
-    endpoint = await meeting.listen()
+    link_harness = meet(TcpTransport(), f"tcp://{host}:0?zone=a")
+    endpoint = await link_harness.listen()
     assert endpoint.port > 0
     assert endpoint.host == host.strip("[]")
     assert endpoint.labels == {"zone": "a"}
-    client, server = await meeting.pair()
+    client, server = await link_harness.pair()
     link_of(client).write(b"x")
     await server.until_received(1)
 
@@ -92,10 +92,10 @@ async def test_a_name_of_several_addresses_is_listened_on_under_one_port(
 
     with monkeypatch.context() as patched:
         patched.setattr(socket, "getaddrinfo", both)
-        meeting = meet(TcpTransport(), "tcp://two.addresses:0")
-        endpoint = await meeting.listen()
+        link_harness = meet(TcpTransport(), "tcp://two.addresses:0")
+        endpoint = await link_harness.listen()
     for host in ("127.0.0.1", "::1"):
-        await meeting.connect(Endpoint("tcp", host, endpoint.port))
+        await link_harness.connect(Endpoint("tcp", host, endpoint.port))
 
 
 @one_loop
@@ -110,9 +110,9 @@ async def test_an_address_of_a_family_the_host_lacks_is_left_out(
 
     with monkeypatch.context() as patched:
         patched.setattr(socket, "getaddrinfo", one_foreign)
-        meeting = meet(TcpTransport(), "tcp://two.addresses:0")
-        endpoint = await meeting.listen()
-    await meeting.connect(Endpoint("tcp", "127.0.0.1", endpoint.port))
+        link_harness = meet(TcpTransport(), "tcp://two.addresses:0")
+        endpoint = await link_harness.listen()
+    await link_harness.connect(Endpoint("tcp", "127.0.0.1", endpoint.port))
 
 
 @one_loop
@@ -145,14 +145,14 @@ class OnLoopback(socket.socket):
 async def test_the_ipv6_address_for_every_address_takes_ipv4_as_well(
     meet: Meet, monkeypatch: pytest.MonkeyPatch, url: str, taken: set[str]
 ) -> None:
-    meeting = meet(TcpTransport(), url.format(free_port()))
+    link_harness = meet(TcpTransport(), url.format(free_port()))
     with monkeypatch.context() as patched:
         patched.setattr(socket, "socket", OnLoopback)
-        endpoint = await meeting.listen()
+        endpoint = await link_harness.listen()
     reached = set()
     for host in ("127.0.0.1", "::1"):
         with contextlib.suppress(RpcError):
-            await meeting.connect(Endpoint("tcp", host, endpoint.port))
+            await link_harness.connect(Endpoint("tcp", host, endpoint.port))
             reached.add(host)
     assert reached == taken
 

@@ -1,4 +1,4 @@
-"""TLS: who is let in, what a refusal says, and certificates that are replaced while the server runs."""
+"""TLS: verification, error messages and certificate rotation."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import TcpTransport, TlsConfig, TlsTransport, peer_subject, unreachable
 from rpcfw.transport.certificates import FollowingContext
-from tests.transport.curt import hanging_up
+from tests.transport.closing_server import hanging_up
 from tests.transport.issue import put, write_certificate
 from tests.transport.recorder import Meet, Recorder, link_of
 
@@ -73,10 +73,10 @@ async def refusal(transport: TlsTransport, endpoint: Endpoint) -> RpcError:
 async def test_mutual_tls_identifies_each_side_to_the_other(
     meet: Meet, server: TlsConfig, ada: TlsConfig
 ) -> None:
-    meeting = meet(TlsTransport(mutual(server)), ANY_PORT)
-    await meeting.listen()
-    meeting.transport = TlsTransport(ada)
-    client, accepted = await meeting.pair()
+    link_harness = meet(TlsTransport(mutual(server)), ANY_PORT)
+    await link_harness.listen()
+    link_harness.transport = TlsTransport(ada)
+    client, accepted = await link_harness.pair()
     assert peer_subject(link_of(accepted)).startswith("CN=ada.shop")
     assert peer_subject(link_of(client)).startswith("CN=localhost")
     assert link_of(client).get_extra_info("ssl_object").version() == "TLSv1.3"
@@ -87,10 +87,10 @@ async def test_mutual_tls_identifies_each_side_to_the_other(
 async def test_a_client_is_anonymous_if_the_server_requests_no_certificate(
     meet: Meet, server: TlsConfig
 ) -> None:
-    meeting = meet(TlsTransport(server), ANY_PORT)
-    await meeting.listen()
-    meeting.transport = TlsTransport(trusting(server))
-    _, accepted = await meeting.pair()
+    link_harness = meet(TlsTransport(server), ANY_PORT)
+    await link_harness.listen()
+    link_harness.transport = TlsTransport(trusting(server))
+    _, accepted = await link_harness.pair()
     assert peer_subject(link_of(accepted)) == ""
 
 
@@ -98,8 +98,8 @@ async def test_a_client_is_anonymous_if_the_server_requests_no_certificate(
 async def test_mutual_tls_rejects_a_client_without_a_valid_certificate(
     shows: str, meet: Meet, server: TlsConfig, tmp_path: Path
 ) -> None:
-    meeting = meet(TlsTransport(mutual(server)), ANY_PORT)
-    endpoint = await meeting.listen()
+    link_harness = meet(TlsTransport(mutual(server)), ANY_PORT)
+    endpoint = await link_harness.listen()
     client = trusting(server)
     if shows != "nothing":
         stranger = write_certificate(trustme.CA(), tmp_path, "stranger")
@@ -107,14 +107,14 @@ async def test_mutual_tls_rejects_a_client_without_a_valid_certificate(
     error = await refusal(TlsTransport(client), endpoint)
     assert (error.code, error.origin, error.executed) == (Code.UNAVAILABLE, Origin.CONNECTION, False)
     assert "set cert= and key= to a certificate signed by a CA that it trusts" in error.message
-    assert meeting.servers == []
+    assert link_harness.servers == []
 
 
 async def test_a_client_rejects_a_server_of_another_authority(
     meet: Meet, server: TlsConfig, tmp_path: Path
 ) -> None:
-    meeting = meet(TlsTransport(server), ANY_PORT)
-    endpoint = await meeting.listen()
+    link_harness = meet(TlsTransport(server), ANY_PORT)
+    endpoint = await link_harness.listen()
     other = write_certificate(trustme.CA(), tmp_path, "other")
     with pytest.raises(
         RpcError,
@@ -134,26 +134,28 @@ async def test_a_client_rejects_a_server_with_another_name_unless_it_is_configur
     meet: Meet, authority: trustme.CA, tmp_path: Path
 ) -> None:
     orders = write_certificate(authority, tmp_path, "orders.shop")
-    meeting = meet(TlsTransport(orders), ANY_PORT)
-    endpoint = await meeting.listen()
+    link_harness = meet(TlsTransport(orders), ANY_PORT)
+    endpoint = await link_harness.listen()
     with pytest.raises(RpcError, match=r"127\.0\.0\.1.*use a host name that the certificate lists"):
         await TlsTransport(trusting(orders)).connect(endpoint, Recorder)
     wrong = dataclasses.replace(trusting(orders), server_hostname="users.shop")
     with pytest.raises(RpcError, match=r"users\.shop.*use a host name that the certificate lists"):
         await TlsTransport(wrong).connect(endpoint, Recorder)
-    meeting.transport = TlsTransport(dataclasses.replace(trusting(orders), server_hostname="orders.shop"))
-    await meeting.pair()
+    link_harness.transport = TlsTransport(
+        dataclasses.replace(trusting(orders), server_hostname="orders.shop")
+    )
+    await link_harness.pair()
 
 
 async def test_a_replaced_server_certificate_serves_the_next_link_and_old_links_continue(
     meet: Meet, server: TlsConfig, authority: trustme.CA
 ) -> None:
-    meeting = meet(TlsTransport(server), ANY_PORT)
-    old, accepted = await meeting.pair()
-    assert serial(await meeting.connect()) == serial(old)
+    link_harness = meet(TlsTransport(server), ANY_PORT)
+    old, accepted = await link_harness.pair()
+    assert serial(await link_harness.connect()) == serial(old)
     assert server.certificate
     write_certificate(authority, server.certificate.parent, "localhost", "127.0.0.1")
-    new = await meeting.connect()
+    new = await link_harness.connect()
     assert serial(new) != serial(old)
     link_of(old).write(b"still here")
     assert await accepted.until_received(10) == b"still here"
@@ -162,13 +164,13 @@ async def test_a_replaced_server_certificate_serves_the_next_link_and_old_links_
 async def test_a_replaced_client_certificate_is_shown_to_the_next_server(
     meet: Meet, server: TlsConfig, ada: TlsConfig, authority: trustme.CA
 ) -> None:
-    meeting = meet(TlsTransport(mutual(server)), ANY_PORT)
-    await meeting.listen()
-    meeting.transport = TlsTransport(ada)
-    _, before = await meeting.pair()
+    link_harness = meet(TlsTransport(mutual(server)), ANY_PORT)
+    await link_harness.listen()
+    link_harness.transport = TlsTransport(ada)
+    _, before = await link_harness.pair()
     assert ada.certificate
     write_certificate(authority, ada.certificate.parent, "ada.shop")
-    _, after = await meeting.pair()
+    _, after = await link_harness.pair()
     assert serial(before) != serial(after)
 
 
@@ -178,17 +180,17 @@ async def test_a_replaced_list_of_client_authorities_judges_the_next_client(
     roots = tmp_path / "clients.pem"
     assert server.ca
     put(roots, server.ca.read_bytes())
-    meeting = meet(TlsTransport(mutual(dataclasses.replace(server, ca=roots))), ANY_PORT)
-    endpoint = await meeting.listen()
-    meeting.transport = TlsTransport(ada)
-    await meeting.pair()
+    link_harness = meet(TlsTransport(mutual(dataclasses.replace(server, ca=roots))), ANY_PORT)
+    endpoint = await link_harness.listen()
+    link_harness.transport = TlsTransport(ada)
+    await link_harness.pair()
 
     newcomers = trustme.CA()
     put(roots, newcomers.cert_pem.bytes())
     assert "signed by a CA that it trusts" in (await refusal(TlsTransport(ada), endpoint)).message
     eve = write_certificate(newcomers, tmp_path, "eve.shop")
-    meeting.transport = TlsTransport(dataclasses.replace(eve, ca=server.ca))
-    _, accepted = await meeting.pair()
+    link_harness.transport = TlsTransport(dataclasses.replace(eve, ca=server.ca))
+    _, accepted = await link_harness.pair()
     assert peer_subject(link_of(accepted)).startswith("CN=eve.shop")
 
 
@@ -199,10 +201,10 @@ async def test_a_pair_half_replaced_leaves_the_old_one_in_use_and_warns_once(
     tmp_path: Path,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    meeting = meet(TlsTransport(server), ANY_PORT)
-    await meeting.listen()
-    meeting.transport = TlsTransport(trusting(server))
-    old, _ = await meeting.pair()
+    link_harness = meet(TlsTransport(server), ANY_PORT)
+    await link_harness.listen()
+    link_harness.transport = TlsTransport(trusting(server))
+    old, _ = await link_harness.pair()
     fresh = write_certificate(authority, tmp_path, "localhost", "127.0.0.1")
     assert server.certificate
     assert server.key
@@ -211,18 +213,18 @@ async def test_a_pair_half_replaced_leaves_the_old_one_in_use_and_warns_once(
     put(server.certificate, fresh.certificate.read_bytes())
     with caplog.at_level(logging.WARNING, "rpcfw.transport"):
         for _ in range(3):
-            assert serial(await meeting.connect()) == serial(old)
+            assert serial(await link_harness.connect()) == serial(old)
     [warning] = [record for record in caplog.records if "cannot load the changed" in record.message]
     assert f"certificate {server.certificate} with key {server.key}" in warning.getMessage()
     assert "KEY_VALUES_MISMATCH" in warning.getMessage()
 
     put(server.key, fresh.key.read_bytes())
-    assert serial(await meeting.connect()) != serial(old)
+    assert serial(await link_harness.connect()) != serial(old)
 
     caplog.clear()
-    replaced = serial(await meeting.connect())
+    replaced = serial(await link_harness.connect())
     server.key.unlink()
-    assert serial(await meeting.connect()) == replaced
+    assert serial(await link_harness.connect()) == replaced
     assert f"cannot read {server.key}" in caplog.text
 
 
@@ -230,24 +232,24 @@ async def test_endpoint_labels_can_hold_all_tls_settings(
     meet: Meet, server: TlsConfig, ada: TlsConfig
 ) -> None:
     url = f"{ANY_PORT}?cert={server.certificate}&key={server.key}&ca={server.ca}&verify_client=1&zone=a"
-    meeting = meet(TlsTransport(), url)
-    endpoint = await meeting.listen()
+    link_harness = meet(TlsTransport(), url)
+    endpoint = await link_harness.listen()
     assert endpoint.labels == {"zone": "a"}  # what is registered names no file of the server's host
     labels = {"cert": str(ada.certificate), "key": str(ada.key), "ca": str(ada.ca), "hostname": "localhost"}
     endpoint = dataclasses.replace(endpoint, labels=MappingProxyType(labels))
-    client = await meeting.connect(endpoint)
-    accepted = await meeting.accept()
+    client = await link_harness.connect(endpoint)
+    accepted = await link_harness.accept()
     assert peer_subject(link_of(client)).startswith("CN=localhost")
     assert peer_subject(link_of(accepted)).startswith("CN=ada.shop")
 
 
 async def test_files_may_be_given_as_text(meet: Meet, server: TlsConfig) -> None:
-    meeting = meet(TlsTransport(TlsConfig(str(server.certificate), str(server.key))), ANY_PORT)
-    await meeting.listen()
+    link_harness = meet(TlsTransport(TlsConfig(str(server.certificate), str(server.key))), ANY_PORT)
+    await link_harness.listen()
     config = TlsConfig(ca=str(server.ca))
     assert config == trusting(server)
-    meeting.transport = TlsTransport(config)
-    await meeting.pair()
+    link_harness.transport = TlsTransport(config)
+    await link_harness.pair()
 
 
 async def test_labels_do_not_override_the_trust_settings_of_a_transport(
@@ -255,8 +257,8 @@ async def test_labels_do_not_override_the_trust_settings_of_a_transport(
 ) -> None:
     false_authority = trustme.CA()
     false_server = write_certificate(false_authority, tmp_path, "localhost", "127.0.0.1")
-    meeting = meet(TlsTransport(false_server), ANY_PORT)
-    endpoint = await meeting.listen()
+    link_harness = meet(TlsTransport(false_server), ANY_PORT)
+    endpoint = await link_harness.listen()
     labels = MappingProxyType({"ca": str(false_server.ca), "hostname": "localhost"})
     false_endpoint = dataclasses.replace(endpoint, labels=labels)
     with pytest.raises(RpcError, match="certificate was rejected"):
@@ -328,12 +330,12 @@ async def test_a_connect_cancelled_in_the_handshake_closes_its_socket(server: Tl
 
 
 async def test_a_client_silent_in_the_handshake_is_dropped_in_time(meet: Meet, server: TlsConfig) -> None:
-    meeting = meet(TlsTransport(server, handshake_timeout_s=0.02), ANY_PORT)
-    endpoint = await meeting.listen()
+    link_harness = meet(TlsTransport(server, handshake_timeout_s=0.02), ANY_PORT)
+    endpoint = await link_harness.listen()
     silent = Recorder()
     await TcpTransport().connect(dataclasses.replace(endpoint, scheme="tcp"), lambda: silent)
     await silent.lost
-    assert meeting.servers == []
+    assert link_harness.servers == []
 
 
 async def test_files_that_cannot_be_used_are_reported_by_name(server: TlsConfig, tmp_path: Path) -> None:
@@ -462,8 +464,8 @@ def test_a_certificate_that_is_not_valid_now_is_reported_at_the_start_and_when_i
 async def test_a_client_without_tls_learns_at_once_that_the_server_uses_tls(
     meet: Meet, server: TlsConfig
 ) -> None:
-    meeting = meet(TlsTransport(server), ANY_PORT)
-    endpoint = await meeting.listen()
+    link_harness = meet(TlsTransport(server), ANY_PORT)
+    endpoint = await link_harness.listen()
     client = Recorder()
     link = await TcpTransport().connect(dataclasses.replace(endpoint, scheme="tcp"), lambda: client)
     link.write(b"GET / HTTP/1.1\r\n\r\n")

@@ -1,4 +1,4 @@
-"""Unix sockets: what happens to the file, and to whatever lies in its place."""
+"""Unix sockets: the socket file, and other files at its path."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ def leave_stale_file(path: Path) -> None:
 
 
 async def test_the_file_is_there_while_listening_and_removed_on_close(meet: Meet, path: Path) -> None:
-    meeting = meet(UnixTransport(), f"unix://{path}")
-    await meeting.listen()
+    link_harness = meet(UnixTransport(), f"unix://{path}")
+    await link_harness.listen()
     assert stat.S_ISSOCK(os.stat(path).st_mode)
-    assert meeting.listener is not None
-    meeting.listener.close()
+    assert link_harness.listener is not None
+    link_harness.listener.close()
     assert not exists(path)
 
 
@@ -51,13 +51,13 @@ async def test_the_file_of_a_dead_server_is_replaced(meet: Meet, path: Path) -> 
 
 
 async def test_the_file_of_a_living_server_is_left_to_it(meet: Meet, path: Path) -> None:
-    meeting = meet(UnixTransport(), f"unix://{path}")
-    endpoint = await meeting.listen()
+    link_harness = meet(UnixTransport(), f"unix://{path}")
+    endpoint = await link_harness.listen()
     file = os.stat(path).st_ino
     with pytest.raises(OSError, match="address already in use; stop the server that is using it"):
         await UnixTransport().listen(endpoint, Recorder)
     assert os.stat(path).st_ino == file
-    await meeting.connect()
+    await link_harness.connect()
 
 
 async def test_a_file_that_is_not_a_socket_is_left_alone(path: Path) -> None:
@@ -68,12 +68,12 @@ async def test_a_file_that_is_not_a_socket_is_left_alone(path: Path) -> None:
 
 
 async def test_close_leaves_the_file_of_a_server_that_took_the_place(meet: Meet, path: Path) -> None:
-    meeting = meet(UnixTransport(), f"unix://{path}")
-    await meeting.listen()
+    link_harness = meet(UnixTransport(), f"unix://{path}")
+    await link_harness.listen()
     os.rename(path, path.with_suffix(".old"))
     leave_stale_file(path)
-    assert meeting.listener is not None
-    meeting.listener.close()
+    assert link_harness.listener is not None
+    link_harness.listener.close()
     assert exists(path)
 
 

@@ -1,4 +1,4 @@
-"""A few servers in memory, a registry that lists them, and clients of it that remember what happened to their nodes."""
+"""In-memory servers, a registry that lists them, and clients that record node events."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Fleet:
     """Servers `a`, `b` ... in memory, a store that lists them, and clients."""
 
     def __init__(self) -> None:
-        self.place = Harness("mem")
+        self.harness = Harness("mem")
         self.store = MemoryStore()
         self.desks: dict[str, Desk] = {}
         self.servers: dict[str, Server] = {}
@@ -65,7 +65,7 @@ class Fleet:
         """Start servers that the store does not list yet."""
         for name in names:
             desk = self.desks[name] = Desk(name)
-            self.servers[name] = await self.place.serve(desk, listen=f"mem://{name}")
+            self.servers[name] = await self.harness.serve(desk, listen=f"mem://{name}")
 
     async def enlist(self, *names: str, **labels: str) -> None:
         """Have the store list servers, with `weight` and `version` and labels."""
@@ -94,11 +94,11 @@ class Fleet:
         options.setdefault("balancer", RoundRobin())
         client = rpcfw.connect(
             self._registry(),
-            transports=self.place.transports,
+            transports=self.harness.transports,
             cluster=ClusterOptions(on_event=self.events.append, **(cluster or {})),
             **options,
         )
-        self.place.clients.append(client)
+        self.harness.clients.append(client)
         return client
 
     def break_link(self, name: str) -> None:
@@ -109,7 +109,7 @@ class Fleet:
     async def crash(self, name: str) -> None:
         """End a server at once."""
         server = self.servers.pop(name)
-        self.place.servers.remove(server)
+        self.harness.servers.remove(server)
         for connection in list(server._connections):
             cast(Any, connection.session.link).abort()
         await server.close()
@@ -120,7 +120,7 @@ class Fleet:
 
     async def close(self) -> None:
         """End everything."""
-        await self.place.close()
+        await self.harness.close()
         for name in list(self._listed):
             await self.unlist(name)
         for registry in self._registries:

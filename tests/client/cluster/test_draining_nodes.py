@@ -1,4 +1,4 @@
-"""Connections that end although their server is well: no node is said to be down for that, and no call fails."""
+"""When a healthy server closes a connection, no node is marked as down and no call fails."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ def test_goaway_from_a_healthy_server_is_not_a_failure(goodbye: str) -> None:
     @virtual_time
     async def scenario() -> None:
         its, options = GOODBYES[goodbye]
-        place, events = Harness("mem"), list[ClusterEvent]()
-        servers = [await place.serve(Desk(name), limits=limits(**its)) for name in "abc"]
-        client = place.connect(*servers, options=options, cluster=ClusterOptions(on_event=events.append))
+        harness, events = Harness("mem"), list[ClusterEvent]()
+        servers = [await harness.serve(Desk(name), limits=limits(**its)) for name in "abc"]
+        client = harness.connect(*servers, options=options, cluster=ClusterOptions(on_event=events.append))
         desk = client.stub(Desk)
         await client.ready(Desk, nodes=3)
         connections = [channel.connections for channel in client.channels]
@@ -48,16 +48,16 @@ def test_goaway_from_a_healthy_server_is_not_a_failure(goodbye: str) -> None:
         assert {event.kind for event in events} == {EventKind.ADDED, EventKind.UP}
         assert len(events) == 6
         assert await asyncio.gather(*(desk.who() for _ in range(10)))
-        await place.close()
+        await harness.close()
 
     scenario()
 
 
 @virtual_time
 async def test_calls_during_a_goaway_wait_for_the_next_connection() -> None:
-    place, failed = Harness("mem"), list[str]()
-    servers = [await place.serve(Desk(name), limits=limits(idle_s=5.0)) for name in "ab"]
-    client = place.connect(*servers, middleware=[], cluster=ClusterOptions(on_event=lambda event: None))
+    harness, failed = Harness("mem"), list[str]()
+    servers = [await harness.serve(Desk(name), limits=limits(idle_s=5.0)) for name in "ab"]
+    client = harness.connect(*servers, middleware=[], cluster=ClusterOptions(on_event=lambda event: None))
     desk = client.stub(Desk)
     await client.ready(Desk, nodes=2)
     for server in servers:
@@ -70,14 +70,14 @@ async def test_calls_during_a_goaway_wait_for_the_next_connection() -> None:
             failed.append(str(error))
         await asyncio.sleep(0)
     assert failed == []
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_server_that_sends_goaway_and_exits_is_down_with_both_reasons() -> None:
-    place, events = Harness("mem"), list[ClusterEvent]()
-    servers = [await place.serve(Desk(name)) for name in "ab"]
-    client = place.connect(*servers, cluster=ClusterOptions(on_event=events.append))
+    harness, events = Harness("mem"), list[ClusterEvent]()
+    servers = [await harness.serve(Desk(name)) for name in "ab"]
+    client = harness.connect(*servers, cluster=ClusterOptions(on_event=events.append))
     await client.ready(Desk, nodes=2)
     address = servers[0].endpoint.address
     await servers[0].drain()
@@ -85,20 +85,20 @@ async def test_a_server_that_sends_goaway_and_exits_is_down_with_both_reasons() 
     (down,) = [event for event in events if event.kind is EventKind.DOWN]
     assert down.endpoint == address
     assert down.reason.startswith("the server is shutting down; ")
-    await place.close()
+    await harness.close()
 
 
 @pytest.mark.parametrize("end", ["drained", "removed"])
 def test_calls_queued_at_a_draining_node_move_to_another(end: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place, desks = Harness("mem"), [Desk("a"), Desk("b")]
+        harness, desks = Harness("mem"), [Desk("a"), Desk("b")]
         registry, its = MemoryRegistry(), limits(connection=ConnectionLimits(max_streams=2))
-        servers = [await place.serve(desk, limits=its) for desk in desks]
+        servers = [await harness.serve(desk, limits=its) for desk in desks]
         client = rpcfw.connect(
-            registry, transports=place.transports, middleware=[], balancer=RoundRobin(), timeout_s=None
+            registry, transports=harness.transports, middleware=[], balancer=RoundRobin(), timeout_s=None
         )
-        place.clients.append(client)
+        harness.clients.append(client)
         async with rpcfw.register(servers[0], registry), rpcfw.register(servers[1], registry) as last:
             await client.ready(Desk, nodes=2)
             for desk in desks:
@@ -117,7 +117,7 @@ def test_calls_queued_at_a_draining_node_move_to_another(end: str) -> None:
                 desk.gate.set()
             assert Counter(await asyncio.gather(*calls)) == {"a": 18, "b": 2}
             await leaving
-        await place.close()
+        await harness.close()
         await registry.close()
 
     scenario()

@@ -1,4 +1,4 @@
-"""Breakers and ejection in a client, calls with a route, and what it tells of itself."""
+"""Circuit breakers, outlier ejection, call routes and events in a cluster client."""
 
 from __future__ import annotations
 
@@ -263,7 +263,7 @@ async def test_a_stream_counts_as_in_flight_until_it_ends_however_it_ends() -> N
     reading.cancel()
     await asyncio.wait([reading])
     assert in_flight() == 0
-    await fleet.place.settle()
+    await fleet.harness.settle()
     await fleet.close()
 
 
@@ -290,7 +290,7 @@ async def test_an_endless_stream_closes_a_half_open_breaker_at_its_first_item() 
     for stream in streams:
         await stream.aclose()  # type: ignore[attr-defined]  # they are generators
     assert node_of(client, "a").in_flight == 0
-    await fleet.place.settle()
+    await fleet.harness.settle()
     await fleet.close()
 
 
@@ -371,10 +371,10 @@ async def test_a_listener_that_raises_does_not_affect_calls(caplog: pytest.LogCa
 
     client = rpcfw.connect(
         fleet._registry(),
-        transports=fleet.place.transports,
+        transports=fleet.harness.transports,
         cluster=rpcfw.ClusterOptions(on_event=broken),
     )
-    fleet.place.clients.append(client)
+    fleet.harness.clients.append(client)
     assert await client.stub(Desk).who() == "a"
     assert "the cluster event listener raised an exception" in caplog.text
     await fleet.close()

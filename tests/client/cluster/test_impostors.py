@@ -1,6 +1,6 @@
-"""What a registry says is not believed: with mutual TLS no call reaches a server that has no right certificate.
+"""With mutual TLS, no call reaches a registered server that lacks a valid certificate.
 
-Real sockets on loopback, certificates of two authorities, and real multicast: anybody on a network can say anything.
+The tests use loopback sockets, two certificate authorities and real multicast, where any host can announce a server.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A place in a registry: what is refused before it is taken, with the mend."""
+"""Invalid registrations are rejected with the fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a review of the cluster found to go wrong on a network that takes time and fails."""
+"""The cluster client on a network with latency and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a review of the cluster found to go wrong: ends, leaks, what registries say, and what peers say."""
+"""The lifecycle of nodes: shutdown, leaks, registry updates and server status reports."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from tests.support.harness import until
 from tests.support.virtual_time import now, turns, virtual_time
 
 
-class Said:
-    """A registry that says what a test makes it say, and whose registrations end as a test tells."""
+class ScriptedRegistry:
+    """A registry whose snapshots and registration outcomes are controlled by the test."""
 
     def __init__(self, *ends: Exception) -> None:
         self.problem = ""
@@ -82,10 +82,10 @@ def cluster_of(client: Client) -> Cluster:
     return client._cluster
 
 
-def join(fleet: Fleet, registry: Said, **options: Any) -> Client:
+def join(fleet: Fleet, registry: ScriptedRegistry, **options: Any) -> Client:
     """A client of such a registry that watches the desk."""
-    client = rpcfw.connect(registry, transports=fleet.place.transports, **options)
-    fleet.place.clients.append(client)
+    client = rpcfw.connect(registry, transports=fleet.harness.transports, **options)
+    fleet.harness.clients.append(client)
     client.watch(Desk)
     return client
 
@@ -124,7 +124,7 @@ async def test_closing_the_client_ends_calls_at_a_node_that_was_taken_off_the_li
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     assert [outcome.code for outcome in outcomes if isinstance(outcome, RpcError)] == [Code.UNAVAILABLE] * 2
     assert now() == begun
-    await fleet.place.settle()
+    await fleet.harness.settle()
     assert fleet.servers["a"].connections == 0
     await fleet.close()
 
@@ -205,7 +205,7 @@ async def test_a_stream_that_a_middleware_drops_is_not_in_flight_forever() -> No
     async for _ in client.stub(Desk).count(-1):
         pass
     gc.collect()
-    await fleet.place.settle()
+    await fleet.harness.settle()
     assert node_of(client, "a").in_flight == 0
     await fleet.close()
 
@@ -314,7 +314,7 @@ async def test_a_registry_outage_and_recovery_are_reported_even_if_watches_are_s
 @virtual_time
 async def test_duplicate_registrations_of_an_address_are_resolved_deterministically() -> None:
     fleet = Fleet()
-    registry = Said()
+    registry = ScriptedRegistry()
     client = join(fleet, registry)
     weights = set()
     for number in range(30):  # sets of other things have another order
@@ -336,7 +336,7 @@ async def test_a_node_that_was_never_reached_is_reported_down_once() -> None:
     await fleet.close()
 
 
-class Strange(MemoryTransport):
+class FaultyTransport(MemoryTransport):
     """Raises what no transport should, twice."""
 
     def __init__(self, memory: MemoryTransport) -> None:
@@ -362,8 +362,8 @@ async def test_an_error_that_no_transport_should_raise_does_not_lose_the_node(
 ) -> None:
     fleet = Fleet()
     await fleet.start("a")
-    fleet.place.transports = {"mem": Strange(fleet.place.memory)}
-    registry = Said()
+    fleet.harness.transports = {"mem": FaultyTransport(fleet.harness.memory)}
+    registry = ScriptedRegistry()
     client = join(fleet, registry)
     registry.say(listed("mem://a"))
     assert await client.stub(Desk).who() == "a"
@@ -375,7 +375,7 @@ async def test_an_error_that_no_transport_should_raise_does_not_lose_the_node(
 async def test_calls_that_need_a_reply_skip_datagram_endpoints() -> None:
     fleet = Fleet()
     await fleet.start("a")
-    registry = Said()
+    registry = ScriptedRegistry()
     client = join(fleet, registry, middleware=[])
     registry.say(listed("mem://a"), listed("udp://127.0.0.1:9"))
     await asyncio.sleep(0.1)
@@ -389,7 +389,7 @@ async def test_calls_that_need_a_reply_skip_datagram_endpoints() -> None:
 
 @virtual_time
 async def test_a_tls_only_client_ignores_datagram_endpoints_in_a_registry() -> None:
-    registry = Said()
+    registry = ScriptedRegistry()
     tls = TlsTransport(None)
     async with rpcfw.connect(registry, transports={"tls": tls}) as client:
         client.watch(Desk)
@@ -502,17 +502,17 @@ async def test_a_server_that_breaks_each_connection_is_ejected_nevertheless() ->
 async def test_successful_streams_count_for_their_node() -> None:
     fleet = Fleet()
     for name in "ab":
-        await fleet.place.serve(Feed(), listen=f"mem://{name}")
+        await fleet.harness.serve(Feed(), listen=f"mem://{name}")
     events: list[ClusterEvent] = []
     client = rpcfw.connect(
         "mem://a",
         "mem://b",
-        transports=fleet.place.transports,
+        transports=fleet.harness.transports,
         balancer=RoundRobin(),
         middleware=[],
         cluster=ClusterOptions(on_event=events.append),
     )
-    fleet.place.clients.append(client)
+    fleet.harness.clients.append(client)
     feed = client.stub(Feed)
     for _ in range(8):
         for count in (-1, -1, 2, 2):
@@ -574,7 +574,7 @@ async def test_a_registration_that_is_rejected_later_is_reported(caplog: pytest.
     fleet = Fleet()
     await fleet.start("a")
     away, refused = RpcError(Code.UNAVAILABLE, "away"), RpcError(Code.PERMISSION_DENIED, "not you")
-    async with rpcfw.register(fleet.servers["a"], Said(away, refused)):
+    async with rpcfw.register(fleet.servers["a"], ScriptedRegistry(away, refused)):
         await asyncio.sleep(5)
         assert "is no longer registered: PERMISSION_DENIED: not you" in caplog.text
     await fleet.close()
@@ -584,7 +584,7 @@ async def test_a_registration_that_is_rejected_later_is_reported(caplog: pytest.
 async def test_a_registry_opened_for_a_registration_is_closed_if_it_rejects_it() -> None:
     fleet = Fleet()
     await fleet.start("a")
-    registry = Said(RpcError(Code.FAILED_PRECONDITION, "takes none"))
+    registry = ScriptedRegistry(RpcError(Code.FAILED_PRECONDITION, "takes none"))
     membership = rpcfw.register(fleet.servers["a"], registry)
     membership._owns_registry = True  # as where it is given by its URL
     with pytest.raises(RpcError, match="takes none"):
@@ -672,7 +672,7 @@ class _Storm:
                 await fleet.crash(name)
             elif what == "drain" and name in fleet.servers:
                 server = fleet.servers.pop(name)
-                fleet.place.servers.remove(server)
+                fleet.harness.servers.remove(server)
                 await server.drain(1.0)
             elif what == "unlist" and name in fleet._listed:
                 await fleet.unlist(name)

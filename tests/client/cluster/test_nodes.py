@@ -284,7 +284,7 @@ async def test_endpoints_of_a_scheme_that_the_client_lacks_are_skipped(
     await fleet.open("a")
     registry = fleet._registry()
     impostor = Registration("tests.Desk", rpcfw.Endpoint.parse("tcp://127.0.0.1:1"))
-    fleet.place.transports = {"mem": fleet.place.memory}
+    fleet.harness.transports = {"mem": fleet.harness.memory}
     async with registry.register(impostor):
         desk = fleet.connect().stub(Desk)
         with caplog.at_level(logging.WARNING):
@@ -353,9 +353,9 @@ async def test_two_services_at_one_endpoint_share_its_connection() -> None:
             return "hello"
 
     fleet = Fleet()
-    server = await fleet.place.serve(Desk("both"), Second(), listen="mem://both")
-    client = rpcfw.connect(server.endpoint, "mem://nobody", transports=fleet.place.transports)
-    fleet.place.clients.append(client)
+    server = await fleet.harness.serve(Desk("both"), Second(), listen="mem://both")
+    client = rpcfw.connect(server.endpoint, "mem://nobody", transports=fleet.harness.transports)
+    fleet.harness.clients.append(client)
     assert await client.stub(Desk).who() == "both"
     assert await client.stub(Second).hello() == "hello"
     assert server.connections == 1

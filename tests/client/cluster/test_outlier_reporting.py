@@ -1,4 +1,4 @@
-"""What a node tells the outlier detection: of the calls that ended well many at a time, and none twice or too late."""
+"""Nodes report successful calls to outlier detection in batches, never twice or too late."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rpcfw._core.call import Call
 from rpcfw.detector import Outlier, OutlierRules
 from rpcfw.registry import Registration
 from tests.client.cluster.fleet import Desk
-from tests.client.cluster.test_walk import MadeUpFleet, MadeUpPeer
+from tests.client.cluster.test_walk import FakeFleet, FakePeer
 from tests.support.virtual_time import virtual_time
 
 WHO = Call(rpcfw.spec_of(Desk).methods["who"], ())
@@ -42,7 +42,7 @@ class Listener(Outlier):
 def node_with(outlier: Outlier) -> Node:
     options = ClusterOptions(on_event=lambda event: None)
     registration = Registration("tests.Desk", Endpoint("mem", "a"), "1.0")
-    peer = cast(Peer, MadeUpPeer("mem://a"))
+    peer = cast(Peer, FakePeer("mem://a"))
     node = Node(peer, registration, options, outlier, lambda node, now: None, lambda *told: None)
     call(node, 0.0)  # the first, whose latency does not count
     node.report_successes(0.0)
@@ -98,7 +98,7 @@ async def test_calls_to_a_previous_server_instance_are_not_reported() -> None:
 
 @virtual_time
 async def test_calls_of_a_removed_node_do_not_count_for_its_successor() -> None:
-    fleet = MadeUpFleet(random.Random(1))
+    fleet = FakeFleet(random.Random(1))
     fleet.options = ClusterOptions(on_event=lambda event: None, outlier=OutlierRules(consecutive=2))
     pool = Pool("tests.Desk", fleet)
     listed = [Registration("tests.Desk", Endpoint("mem", name), "1.0") for name in "ab"]

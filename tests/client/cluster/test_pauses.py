@@ -151,16 +151,16 @@ def test_a_first_call_succeeds_though_the_client_computes_while_it_connects(turn
     @virtual_time
     async def scenario() -> None:
         loop = cast(VirtualLoop, asyncio.get_running_loop())
-        place, events = Harness("mem"), list[ClusterEvent]()
-        servers = [await place.serve(Till(), limits=limits(handshake_timeout_s=100.0)) for _ in range(2)]
-        client = place.connect(*servers, timeout_s=60, cluster=ClusterOptions(on_event=events.append))
+        harness, events = Harness("mem"), list[ClusterEvent]()
+        servers = [await harness.serve(Till(), limits=limits(handshake_timeout_s=100.0)) for _ in range(2)]
+        client = harness.connect(*servers, timeout_s=60, cluster=ClusterOptions(on_event=events.append))
         call = asyncio.create_task(client.stub(Till).price(7))
         for _ in range(turns):
             await asyncio.sleep(0)
         loop.jump(20)
         assert await call == 7
         assert [str(event) for event in events if event.kind is EventKind.DOWN] == []
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -169,23 +169,23 @@ def test_a_first_call_succeeds_though_the_client_computes_while_it_connects(turn
 def test_a_client_of_one_server_connects_though_it_computes_meanwhile(turns: int) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        client = place.connect(
-            await place.serve(Till(), limits=limits(handshake_timeout_s=100.0)), middleware=[]
+        harness = Harness("mem")
+        client = harness.connect(
+            await harness.serve(Till(), limits=limits(handshake_timeout_s=100.0)), middleware=[]
         )
         ready = asyncio.create_task(client.ready(Till))
         for _ in range(turns):
             await asyncio.sleep(0)
         cast(VirtualLoop, asyncio.get_running_loop()).jump(20)
         await ready
-        await place.close()
+        await harness.close()
 
     scenario()
 
 
 @virtual_time
 async def test_an_unanswered_handshake_still_times_out() -> None:
-    place = Harness("mem")
+    harness = Harness("mem")
 
     mute = Session(
         Resources(Budget(1000), BusyPoller(0)),
@@ -194,8 +194,8 @@ async def test_an_unanswered_handshake_still_times_out() -> None:
         on_lost=lambda *_: None,
     )
     mute.handle([lambda *_: None] * 10)
-    await place.memory.listen(rpcfw.Endpoint("mem", "mute"), lambda: mute)
-    client = rpcfw.connect("mem://mute", transports=place.transports, timeout_s=60, middleware=[])
+    await harness.memory.listen(rpcfw.Endpoint("mem", "mute"), lambda: mute)
+    client = rpcfw.connect("mem://mute", transports=harness.transports, timeout_s=60, middleware=[])
     call = asyncio.create_task(client.stub(Till).price(7))
     await asyncio.sleep(1)
     cast(VirtualLoop, asyncio.get_running_loop()).jump(20)

@@ -1,4 +1,4 @@
-"""Servers of a higher priority number stand in for those of the lowest, as SRV records have it."""
+"""Servers with a higher SRV priority number are fallbacks for those with the lowest."""
 
 from __future__ import annotations
 

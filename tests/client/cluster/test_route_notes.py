@@ -1,4 +1,4 @@
-"""What a route says of the node that was chosen."""
+"""The notes that a route records about the chosen node."""
 
 from __future__ import annotations
 

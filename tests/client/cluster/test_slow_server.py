@@ -1,4 +1,4 @@
-"""One of five servers is twenty times slower for a while: what its clients notice of it, in virtual time."""
+"""Client latency while one of five servers is twenty times slower, in virtual time."""
 
 from __future__ import annotations
 
@@ -35,18 +35,18 @@ class Work:
         await asyncio.sleep(self._rng.uniform(0.5, 1.5) * USUAL_S * self.slower)
 
 
-class Town:
+class LoadedCluster:
     """Five servers, a client, and calls at a steady rate."""
 
     def __init__(self, balancer: Balancer, seed: int) -> None:
-        self.place = Harness("mem")
+        self.harness = Harness("mem")
         self.rng = random.Random(seed)
         self.works = [Work(random.Random(self.rng.getrandbits(64))) for _ in range(SERVERS)]
         self._balancer = balancer
 
     async def open(self) -> None:
-        servers = [await self.place.serve(work) for work in self.works]
-        self.client = self.place.connect(*servers, balancer=self._balancer)
+        servers = [await self.harness.serve(work) for work in self.works]
+        self.client = self.harness.connect(*servers, balancer=self._balancer)
         self.stub = self.client.stub(Work)
 
     async def p99_s(self, lasts_s: float) -> float:
@@ -80,32 +80,32 @@ class Town:
 async def test_p99_recovers_in_ten_seconds_and_a_recovered_server_regains_its_share(
     seed: int,
 ) -> None:
-    town = Town(PowerOfTwo(rng=random.Random(seed)), seed)
-    await town.open()
-    await town.p99_s(3)
-    normal_s = await town.p99_s(WINDOW_S)
-    town.works[0].slower = SLOWER
-    slow_s = await town.p99_s(WINDOW_S)
-    after_s = await town.p99_s(WINDOW_S)
-    town.works[0].slower = 1.0
-    await town.p99_s(30)
-    share = await town.share(20)
+    loaded = LoadedCluster(PowerOfTwo(rng=random.Random(seed)), seed)
+    await loaded.open()
+    await loaded.p99_s(3)
+    normal_s = await loaded.p99_s(WINDOW_S)
+    loaded.works[0].slower = SLOWER
+    slow_s = await loaded.p99_s(WINDOW_S)
+    after_s = await loaded.p99_s(WINDOW_S)
+    loaded.works[0].slower = 1.0
+    await loaded.p99_s(30)
+    share = await loaded.share(20)
     print(
         f"seed {seed}: p99 {normal_s * 1000:.1f} ms, in the first 10 s of the fault {slow_s * 1000:.1f}, "
         f"then {after_s * 1000:.1f}; its share when it is well again {share:.1%}"
     )
     assert after_s <= 2 * normal_s
     assert 0.15 <= share <= 0.25
-    await town.place.close()
+    await loaded.harness.close()
 
 
 @pytest.mark.slow
 @virtual_time
 async def test_round_robin_does_not_avoid_a_slow_server() -> None:
-    town = Town(RoundRobin(), 0)
-    await town.open()
-    normal_s = await town.p99_s(WINDOW_S)
-    town.works[0].slower = SLOWER
-    await town.p99_s(WINDOW_S)
-    assert await town.p99_s(WINDOW_S) > 10 * normal_s, "or the other tests would show nothing"
-    await town.place.close()
+    loaded = LoadedCluster(RoundRobin(), 0)
+    await loaded.open()
+    normal_s = await loaded.p99_s(WINDOW_S)
+    loaded.works[0].slower = SLOWER
+    await loaded.p99_s(WINDOW_S)
+    assert await loaded.p99_s(WINDOW_S) > 10 * normal_s, "or the other tests would show nothing"
+    await loaded.harness.close()

@@ -1,4 +1,4 @@
-"""A server that hangs while calls come: who notices it, how soon, and what becomes of the calls it holds."""
+"""Detecting a server that hangs under load, and moving its calls."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Till:
         return "done"
 
 
-class Course:
+class SteadyLoad:
     """Calls at a steady rate to three servers, and what became of them."""
 
     def __init__(
@@ -117,18 +117,18 @@ class Course:
 @pytest.mark.slow
 def test_no_call_fails_or_waits_for_a_second_while_a_server_hangs(policy: str) -> None:
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation, POLICIES[policy](random.Random(simulation.seed)))
-        async with course.client as client:
+        traffic = SteadyLoad(simulation, POLICIES[policy](random.Random(simulation.seed)))
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
-            await course.call(3, 100)
+            await traffic.call(3, 100)
             simulation.pause("s2")
-            await course.call(HANGS_S, 500 if policy == "PowerOfTwo" else 100)
+            await traffic.call(HANGS_S, 500 if policy == "PowerOfTwo" else 100)
             simulation.resume("s2")
-            await course.call(3, 100)
-            await asyncio.gather(*course.calls)
-        assert course.failed == []
-        assert course.slow == 0
-        assert course.told(EventKind.STALLED) == ["tcp://s2:7000"]
+            await traffic.call(3, 100)
+            await asyncio.gather(*traffic.calls)
+        assert traffic.failed == []
+        assert traffic.slow == 0
+        assert traffic.told(EventKind.STALLED) == ["tcp://s2:7000"]
 
     simulate(scenario, 1)
 
@@ -140,15 +140,15 @@ def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(
     """As with a database that locks: no latency tells of it, since no call ends."""
 
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation, POLICIES[policy](random.Random(simulation.seed)), timeout_s=60)
-        async with course.client as client:
+        traffic = SteadyLoad(simulation, POLICIES[policy](random.Random(simulation.seed)), timeout_s=60)
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
-            await course.call(2, 200)
-            course.locked["s2"].set()
-            await course.call(30, 200)
+            await traffic.call(2, 200)
+            traffic.locked["s2"].set()
+            await traffic.call(30, 200)
             (node,) = [node for node in client.nodes if node.endpoint.host == "s2"]
             assert 0 < node.in_flight < 20
-        await asyncio.gather(*course.calls)
+        await asyncio.gather(*traffic.calls)
 
     simulate(scenario, 1)
 
@@ -156,67 +156,67 @@ def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(
 @pytest.mark.slow
 def test_non_idempotent_calls_are_not_retried_and_new_calls_avoid_a_hung_server() -> None:
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation, timeout_s=30)
-        async with course.client as client:
+        traffic = SteadyLoad(simulation, timeout_s=30)
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
-            await course.call(2, 200, sales=True)
+            await traffic.call(2, 200, sales=True)
             simulation.pause("s2")
-            await course.call(1, 200, sales=True)
+            await traffic.call(1, 200, sales=True)
             (node,) = [node for node in client.nodes if node.endpoint.host == "s2"]
             held = node.in_flight
-            await course.call(7, 200, sales=True)
+            await traffic.call(7, 200, sales=True)
             assert 0 < node.in_flight == held, "sales wait for their answer, and no others came"
             simulation.resume("s2")
-            await course.call(3, 200, sales=True)
-            await asyncio.gather(*course.calls)
-        assert course.failed == []
-        assert set(course.ran.values()) == {1}
-        assert course.slow == held
+            await traffic.call(3, 200, sales=True)
+            await asyncio.gather(*traffic.calls)
+        assert traffic.failed == []
+        assert set(traffic.ran.values()) == {1}
+        assert traffic.slow == held
 
     simulate(scenario, 1)
 
 
 def test_a_call_that_takes_long_stays_where_it_is_while_its_server_answers_pings() -> None:
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation, timeout_s=60)
-        async with course.client as client:
+        traffic = SteadyLoad(simulation, timeout_s=60)
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
             route = rpcfw.CallRoute()
-            assert await rpcfw.with_options(course.till, route=route).wait(30) == "done"
+            assert await rpcfw.with_options(traffic.till, route=route).wait(30) == "done"
             assert len(route.tried) == 1
-        assert course.told(EventKind.STALLED) == []
-        assert course.told(EventKind.DOWN) == [], "nor was the client sent away for its pings"
+        assert traffic.told(EventKind.STALLED) == []
+        assert traffic.told(EventKind.DOWN) == [], "nor was the client sent away for its pings"
 
     simulate(scenario, 1)
 
 
 def test_calls_are_not_moved_if_every_server_hangs() -> None:
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation)
-        async with course.client as client:
+        traffic = SteadyLoad(simulation)
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
-            await course.call(1, 100)
+            await traffic.call(1, 100)
             for name in SERVERS:
                 simulation.pause(name)
-            await course.call(3, 100)
+            await traffic.call(3, 100)
             for name in SERVERS:
                 simulation.resume(name)
-            await asyncio.gather(*course.calls)
-        assert course.failed == []
+            await asyncio.gather(*traffic.calls)
+        assert traffic.failed == []
 
     simulate(scenario, 1)
 
 
 def test_moving_calls_from_stalled_servers_is_limited_by_a_budget() -> None:
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation, RoundRobin(), timeout_s=60)
+        traffic = SteadyLoad(simulation, RoundRobin(), timeout_s=60)
         moved = 0
-        async with course.client as client:
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
             for number in range(30):
                 routes = [rpcfw.CallRoute() for _ in range(30)]
                 calls = [
-                    asyncio.create_task(rpcfw.with_options(course.till, route=route).price(1))
+                    asyncio.create_task(rpcfw.with_options(traffic.till, route=route).price(1))
                     for route in routes
                 ]
                 simulation.pause(SERVERS[number % 3])
@@ -254,13 +254,13 @@ def test_pings_of_a_silent_peer_come_early_once_and_not_twice_in_a_row() -> None
 
 def test_calls_queued_at_a_hung_server_move_to_another() -> None:
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation, RoundRobin(), streams=4, timeout_s=60)
-        async with course.client as client:
+        traffic = SteadyLoad(simulation, RoundRobin(), streams=4, timeout_s=60)
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
-            await course.call(1, 100)
+            await traffic.call(1, 100)
             simulation.pause("s2")
             began = simulation.elapsed_s
-            await asyncio.gather(*(course.till.price(number) for number in range(60)))
+            await asyncio.gather(*(traffic.till.price(number) for number in range(60)))
             assert simulation.elapsed_s - began < 5
 
     simulate(scenario, 1)
@@ -268,16 +268,16 @@ def test_calls_queued_at_a_hung_server_move_to_another() -> None:
 
 def test_non_idempotent_calls_leave_the_queue_of_a_hung_server() -> None:
     async def scenario(simulation: Simulation) -> None:
-        course = Course(simulation, RoundRobin(), streams=4, timeout_s=5)
-        async with course.client as client:
+        traffic = SteadyLoad(simulation, RoundRobin(), streams=4, timeout_s=5)
+        async with traffic.client as client:
             await client.ready(Till, nodes=3)
-            await course.call(1, 100)
+            await traffic.call(1, 100)
             simulation.pause("s2")
-            sales = [course.till.sell(number) for number in range(1_000_000, 1_000_060)]
+            sales = [traffic.till.sell(number) for number in range(1_000_000, 1_000_060)]
             outcomes = await asyncio.gather(*sales, return_exceptions=True)
             simulation.resume("s2")
         lost = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         assert len(lost) == 4, "these were sent, and may have run"
-        assert max(course.ran.values()) == 1
+        assert max(traffic.ran.values()) == 1
 
     simulate(scenario, 1)

@@ -1,6 +1,6 @@
-"""Random walks through the states of a pool and of a retry budget: whatever happens in any order, the books balance.
+"""Invariants of the node pool and the retry budget hold during random walks.
 
-Peers are made up, so that 50,000 steps take seconds: they come, go, are lost and fail as the walk will have it.
+Peers are fakes that join, leave and fail at random, so 50,000 steps take only seconds.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ WHO = rpcfw.spec_of(Desk).methods["who"]
 ADDRESSES = [f"mem://{name}" for name in "abcdef"]
 
 
-class MadeUpPeer:
-    """A peer that does as it is told, and its own channel."""
+class FakePeer:
+    """A peer that the test controls. It also acts as its own channel."""
 
     one_way = was_silent = stalled = False
     attempted = True
@@ -75,8 +75,8 @@ class MadeUpPeer:
         return 1.0
 
 
-class MadeUpFleet:
-    """What a pool needs of its client."""
+class FakeFleet:
+    """The parts of a client that a pool uses."""
 
     client_id = "walk"
     wait_for_ready = False
@@ -93,12 +93,12 @@ class MadeUpFleet:
         )
         self.balancer: Balancer = PowerOfTwo(rng=rng)
         self.fast_paths: dict[str, FastPath] = {}
-        self.peers: dict[str, MadeUpPeer] = {}
-        self.left: list[MadeUpPeer] = []
+        self.peers: dict[str, FakePeer] = {}
+        self.left: list[FakePeer] = []
 
     def acquire(self, endpoint: Endpoint) -> Peer:
         """One use more."""
-        peer = self.peers.setdefault(endpoint.address, MadeUpPeer(endpoint.address))
+        peer = self.peers.setdefault(endpoint.address, FakePeer(endpoint.address))
         peer.uses += 1
         return cast(Peer, peer)
 
@@ -132,7 +132,7 @@ class Walk:
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
-        self.fleet = MadeUpFleet(rng)
+        self.fleet = FakeFleet(rng)
         self.pool = self.fleet.pool = Pool("tests.Desk", self.fleet)
         self.calls: set[asyncio.Task[Any]] = set()
         self.nodes: set[Node] = set()
@@ -204,7 +204,7 @@ class Walk:
             self.pool.forget_statistics(peer)
             self.pool.changed(peer)  # as the cluster does
 
-    def everybody(self) -> list[MadeUpPeer]:
+    def everybody(self) -> list[FakePeer]:
         """Peers in use, and those that have left with calls in progress."""
         self.fleet.left = [peer for peer in self.fleet.left if peer.open]
         return [*self.fleet.peers.values(), *self.fleet.left]

@@ -1,4 +1,4 @@
-"""Older names of arguments: they do what the newer ones do, and never both at once."""
+"""Deprecated argument names work like the current ones, and passing both is an error."""
 
 from __future__ import annotations
 

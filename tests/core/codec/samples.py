@@ -1,4 +1,4 @@
-"""Types of every sort that the interface lets pass, each with values, and with what lies on the wire for them."""
+"""Sample values and their wire encodings for every type that interfaces accept."""
 
 from __future__ import annotations
 

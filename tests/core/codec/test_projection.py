@@ -1,4 +1,4 @@
-"""What leaves the process of a value: the fields of its declared type, whatever stands there."""
+"""Only the fields of the declared type are sent, regardless of the value's actual class."""
 
 import collections
 import dataclasses

@@ -1,4 +1,4 @@
-"""What becomes of pydantic's many options on the wire. A model travels by its field names, whatever else it says."""
+"""The effect of pydantic's options on the wire. Models are always sent by field name."""
 
 from __future__ import annotations
 

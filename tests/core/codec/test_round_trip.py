@@ -1,4 +1,4 @@
-"""What is sent arrives, for every sort of type, as the value it was; and its bytes are those that docs/wire.md says."""
+"""Every supported type survives a round trip and is encoded as docs/reference/wire-format.md specifies."""
 
 from __future__ import annotations
 

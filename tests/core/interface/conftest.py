@@ -1,4 +1,4 @@
-"""Declarations made from source text, so that a mistake can be shown as a user would write it."""
+"""Builds declarations from source text, so that tests can show errors as a user would write them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two versions of an interface are compared by what old and new sides make of each other's messages."""
+"""Two interface versions are compatible if old and new peers can decode each other's messages."""
 
 import json
 from typing import Any

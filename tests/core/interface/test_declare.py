@@ -1,4 +1,4 @@
-"""What decorating a class makes of it: names, kinds of call, parameters, options, and the class itself unharmed."""
+"""The service decorator records names, call kinds, parameters and options without changing the class."""
 
 import abc
 import asyncio

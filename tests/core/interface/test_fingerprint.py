@@ -1,4 +1,4 @@
-"""The fingerprint of a method changes exactly with what the wire shows of it."""
+"""A method's fingerprint changes if and only if its wire format does."""
 
 import dataclasses
 import enum

@@ -1,4 +1,4 @@
-"""Interfaces of many methods that share large unions: what they cost to declare and to serve, counted in steps."""
+"""The cost, counted in steps, of declaring and serving many methods that share large unions."""
 
 from __future__ import annotations
 

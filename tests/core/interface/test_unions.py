@@ -1,4 +1,4 @@
-"""Unions travel when a receiver can tell their members apart, by the rules of the engines that will have to."""
+"""A union is accepted if the receiver's decoder can distinguish its members."""
 
 import dataclasses
 import datetime

@@ -1,4 +1,4 @@
-"""Large results: they are encoded once, and read to their place."""
+"""Large results are encoded once and read directly into their final buffer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The compiled decoder of pydantic models gives what pydantic gives, or leaves the message to it."""
+"""The compiled decoder of pydantic models matches pydantic or falls back to it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What programs do with ordinary Python objects works with either core."""
+"""Common uses of Python objects, such as copying and subclassing, work with either core."""
 
 import copy
 import dataclasses

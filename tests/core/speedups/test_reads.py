@@ -1,4 +1,4 @@
-"""What a session does with what it reads, in both forms of the core."""
+"""A session's handling of incoming data, with either core."""
 
 from __future__ import annotations
 

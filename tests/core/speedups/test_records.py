@@ -1,4 +1,4 @@
-"""The compiled decoder of dataclasses gives what msgspec gives, or leaves the message to it."""
+"""The compiled decoder of dataclasses matches msgspec or falls back to it."""
 
 from __future__ import annotations
 

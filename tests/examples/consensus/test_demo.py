@@ -1,4 +1,4 @@
-"""What the demo and the fault runs stand on: relays that are cut, and a load that notices a lost write."""
+"""Helpers of the demo and the fault runs: relays that can be cut, and a load that detects lost writes."""
 
 import asyncio
 import random

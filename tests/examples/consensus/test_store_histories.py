@@ -1,4 +1,4 @@
-"""What clients of the store see while everything fails is linearizable, and would not be without what makes it so."""
+"""The store is linearizable under faults, and the checker fails if its safeguards are removed."""
 
 from __future__ import annotations
 

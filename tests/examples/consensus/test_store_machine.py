@@ -1,4 +1,4 @@
-"""The store as a state machine: what each command does, and that two members with the same log are alike."""
+"""The store's state machine: the effect of each command, and determinism across members."""
 
 from __future__ import annotations
 

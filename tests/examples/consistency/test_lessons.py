@@ -1,4 +1,4 @@
-"""Each lesson shows what it says, and fails when its guarantee is taken out."""
+"""Each lesson demonstrates its guarantee and fails without it."""
 
 from __future__ import annotations
 

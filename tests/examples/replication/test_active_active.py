@@ -1,4 +1,4 @@
-"""Servers that all take writes: stamps, merging in any order, and what is lost."""
+"""Active-active replication: timestamps, merging in any order and lost writes."""
 
 from __future__ import annotations
 

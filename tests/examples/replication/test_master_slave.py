@@ -1,4 +1,4 @@
-"""Master and slaves: logs that part and meet, who is promoted, and what clients are told."""
+"""Master-slave replication: diverging logs, promotion and the responses to clients."""
 
 from __future__ import annotations
 

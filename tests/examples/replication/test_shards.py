@@ -1,4 +1,4 @@
-"""Shards: where keys belong, and what the loss of one costs."""
+"""Sharding: key placement and the effect of losing a shard."""
 
 from __future__ import annotations
 

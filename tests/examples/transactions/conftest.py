@@ -1,4 +1,4 @@
-"""Database servers that tests share: one of a kind in each process, started when the first test wants it."""
+"""Shared database servers. Each process starts one of each kind on first use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is peculiar to the scheme `at`: rows locked at the coordinator, and changes that are undone."""
+"""The `at` scheme: row locks at the coordinator and undoing changes."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ async def test_a_deadlock_is_rejected_at_once_and_a_long_wait_after_its_time() -
         locks.release("2")
 
 
-class Away:
+class UnreachableParticipant:
     """A participant that cannot be reached."""
 
     async def act(self, *_: Any) -> None:
@@ -97,7 +97,7 @@ class Away:
 
 
 async def test_rows_stay_locked_until_commit_or_undo_despite_coordinator_failures() -> None:
-    participants: Any = {"shop.Stock": Away()}
+    participants: Any = {"shop.Stock": UnreachableParticipant()}
     async with in_memory(log.TABLES) as database:
         async with CoordinatorServer(DatabaseLog(database), participants, [At]) as coordinator:
             for gid, row in {"at-1": "a", "at-2": "b"}.items():

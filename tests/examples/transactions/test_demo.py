@@ -1,4 +1,4 @@
-"""What the demo of transactions counts, and the demo itself."""
+"""The transactions demo and its measurements."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The branch guard: whatever order calls and commands come in, and however often, each has its effect once or never."""
+"""The branch guard applies each call and command at most once, despite reordering and duplicates."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is peculiar to LCN: local transactions that stay open, and what a crash makes of them."""
+"""The LCN scheme: local transactions that stay open, and crash recovery."""
 
 from __future__ import annotations
 

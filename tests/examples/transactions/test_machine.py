@@ -1,4 +1,4 @@
-"""What the schemes decide, event by event."""
+"""The decisions of each scheme's state machine, event by event."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The replicated log with a member that applies commands at once, and sometimes does not say so."""
+"""The replicated log, with a fake member that applies commands at once and sometimes loses the reply."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is peculiar to sagas: compensations in order, steps after the commit, and one that cannot be compensated."""
+"""Sagas: the order of compensations, steps after the commit and a failing compensation."""
 
 from __future__ import annotations
 

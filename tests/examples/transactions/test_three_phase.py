@@ -1,4 +1,4 @@
-"""What is peculiar to three-phase commit: it ends without its coordinator, and splits under a partition."""
+"""Three-phase commit finishes without its coordinator, but can split under a partition."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The shop in each scheme: what customers are told is what has happened, whatever else has."""
+"""In each scheme, the outcome that the shop reports to a customer matches its databases."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is peculiar to two-phase commit: the vote, branches in doubt, and the moment of the decision."""
+"""Two-phase commit: voting, in-doubt branches and the commit point."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Prepared transactions: what databases and coordinators do to them when something goes wrong at the worst moment."""
+"""Prepared XA transactions under database and coordinator failures."""
 
 from __future__ import annotations
 

@@ -86,24 +86,24 @@ class Quiet:
         return 1
 
 
-class Scene:
+class LimitedServer:
     """A server with the middleware in question, and a client without any."""
 
     def __init__(self, *middleware: Middleware) -> None:
-        self.place = Harness("mem")
+        self.harness = Harness("mem")
         self.middleware = middleware
         self.service = Shop()
         self.client: Client
         self.shop: Shop
 
-    async def __aenter__(self) -> Scene:
-        server = await self.place.serve(self.service, Quiet(), middleware=self.middleware)
-        self.client = self.place.connect(server, middleware=[])
+    async def __aenter__(self) -> LimitedServer:
+        server = await self.harness.serve(self.service, Quiet(), middleware=self.middleware)
+        self.client = self.harness.connect(server, middleware=[])
         self.shop = self.client.stub(Shop)
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.place.close()
+        await self.harness.close()
 
     async def fill(self, count: int) -> list[asyncio.Task[str]]:
         """So many calls that wait for the gate, once they run."""

@@ -89,15 +89,15 @@ class Run:
     """A server with an engine, and a client."""
 
     def __init__(self, engine: Engine, *middleware: Middleware) -> None:
-        self.place = Harness("mem")
+        self.harness = Harness("mem")
         self.engine, self.middleware = engine, middleware
 
     async def __aenter__(self) -> Engine:
-        server = await self.place.serve(self.engine, middleware=self.middleware)
-        return self.place.connect(server, middleware=[]).stub(Engine)
+        server = await self.harness.serve(self.engine, middleware=self.middleware)
+        return self.harness.connect(server, middleware=[]).stub(Engine)
 
     async def __aexit__(self, *_: object) -> None:
-        await self.place.close()
+        await self.harness.close()
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Priorities: what matters less is refused first, and a call's class holds for all that is called on its behalf."""
+"""Lower priorities are rejected first, and a call's priority propagates to downstream calls."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from rpcfw.middleware.priority import PropagatePriority
-from tests.middleware.overload.shop import Scene, Shop, cancel, refusal_of
+from tests.middleware.overload.shop import LimitedServer, Shop, cancel, refusal_of
 from tests.support.harness import Harness
 from tests.support.virtual_time import virtual_time
 
 METHOD = rpcfw.spec_of(Shop).methods["wait"]
 
 
-def of(scene: Scene, priority: Priority) -> Shop:
-    return rpcfw.with_options(scene.shop, metadata=priority.metadata)
+def of(setup: LimitedServer, priority: Priority) -> Shop:
+    return rpcfw.with_options(setup.shop, metadata=priority.metadata)
 
 
 @pytest.mark.parametrize(
@@ -38,22 +38,22 @@ def of(scene: Scene, priority: Priority) -> Shop:
 def test_a_high_class_passes_while_a_low_one_is_rejected(make: Callable[[], Middleware]) -> None:
     @virtual_time
     async def scenario() -> None:
-        async with Scene(make()) as scene:
-            tasks = await scene.fill(8)
-            await refusal_of(of(scene, Priority.SHEDDABLE).wait())
-            tasks += await scene.fill(1)
-            critical = asyncio.ensure_future(of(scene, Priority.CRITICAL).wait("high"))
+        async with LimitedServer(make()) as setup:
+            tasks = await setup.fill(8)
+            await refusal_of(of(setup, Priority.SHEDDABLE).wait())
+            tasks += await setup.fill(1)
+            critical = asyncio.ensure_future(of(setup, Priority.CRITICAL).wait("high"))
             await asyncio.sleep(0.01)
-            assert scene.service.began[-1] == "high"
-            await refusal_of(of(scene, Priority.SHEDDABLE).wait())
-            await refusal_of(scene.shop.wait())
-            await refusal_of(of(scene, Priority.CRITICAL).wait())
+            assert setup.service.began[-1] == "high"
+            await refusal_of(of(setup, Priority.SHEDDABLE).wait())
+            await refusal_of(setup.shop.wait())
+            await refusal_of(of(setup, Priority.CRITICAL).wait())
             tasks.pop().cancel()
             await asyncio.sleep(0.01)
-            await refusal_of(scene.shop.wait())  # the last tenth is for critical ones now
-            tasks.append(asyncio.ensure_future(of(scene, Priority.CRITICAL).wait()))
+            await refusal_of(setup.shop.wait())  # the last tenth is for critical ones now
+            tasks.append(asyncio.ensure_future(of(setup, Priority.CRITICAL).wait()))
             await asyncio.sleep(0.01)
-            scene.service.gate.set()
+            setup.service.gate.set()
             await asyncio.gather(critical, *tasks)
 
     scenario()
@@ -61,12 +61,12 @@ def test_a_high_class_passes_while_a_low_one_is_rejected(make: Callable[[], Midd
 
 @virtual_time
 async def test_a_rejection_names_the_reserved_capacity_and_the_priority() -> None:
-    async with Scene(ConcurrencyLimit(10)) as scene:
-        tasks = await scene.fill(8)
-        error = await refusal_of(of(scene, Priority.SHEDDABLE).wait())
+    async with LimitedServer(ConcurrencyLimit(10)) as setup:
+        tasks = await setup.fill(8)
+        error = await refusal_of(of(setup, Priority.SHEDDABLE).wait())
         assert "8 of 10 slots are in use (sheddable calls may use 8)" in error.message
         await cancel(tasks)
-        await scene.place.settle()
+        await setup.harness.settle()
 
 
 @rpcfw.service("tests.Relay")
@@ -85,11 +85,11 @@ class Relay:
 
 @virtual_time
 async def test_a_priority_holds_from_hop_to_hop() -> None:
-    place, relay = Harness("mem"), Relay()
-    server = await place.serve(relay)
-    relay.next = place.connect(server, middleware=[PropagatePriority()]).stub(Relay)
-    first = place.connect(server, middleware=[PropagatePriority(Priority.SHEDDABLE)]).stub(Relay)
-    plain = place.connect(server, middleware=[]).stub(Relay)
+    harness, relay = Harness("mem"), Relay()
+    server = await harness.serve(relay)
+    relay.next = harness.connect(server, middleware=[PropagatePriority()]).stub(Relay)
+    first = harness.connect(server, middleware=[PropagatePriority(Priority.SHEDDABLE)]).stub(Relay)
+    plain = harness.connect(server, middleware=[]).stub(Relay)
     for hops in (0, 1, 3):
         assert await first.hop(hops) == "sheddable"
         assert await plain.hop(hops) == "none"
@@ -97,7 +97,7 @@ async def test_a_priority_holds_from_hop_to_hop() -> None:
         assert await critical.hop(hops) == "critical"
         named = rpcfw.with_options(first, metadata={"who": "ada"})
         assert await named.hop(hops) == "sheddable"
-    await place.close()
+    await harness.close()
 
 
 @virtual_time

@@ -1,4 +1,4 @@
-"""`RateLimit`: so many a second and no more, for each key on its own, and the caller is told when to come again."""
+"""`RateLimit` enforces a rate for each key and returns a retry delay."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import rpcfw
 from rpcfw import Call, RpcError
 from rpcfw.middleware import Retry
 from rpcfw.middleware.rate import RateLimit, per_caller, per_method, per_service
-from tests.middleware.overload.shop import Quiet, Scene, Shop, refusal_of
+from tests.middleware.overload.shop import LimitedServer, Quiet, Shop, refusal_of
 from tests.support.virtual_time import now, virtual_time
 
 METHODS = rpcfw.spec_of(Shop).methods
@@ -21,11 +21,11 @@ METHODS = rpcfw.spec_of(Shop).methods
 
 @virtual_time
 async def test_the_rate_and_the_burst_hold_exactly() -> None:
-    async with Scene(RateLimit(10, 5)) as scene:
+    async with LimitedServer(RateLimit(10, 5)) as setup:
         passed: list[float] = []
         while now() < 10.0:
             try:
-                await scene.shop.work(0)
+                await setup.shop.work(0)
                 passed.append(now())
             except RpcError:
                 pass
@@ -37,13 +37,13 @@ async def test_the_rate_and_the_burst_hold_exactly() -> None:
 
 @virtual_time
 async def test_a_rejection_includes_a_retry_delay_that_retry_honors() -> None:
-    async with Scene(RateLimit(2, 1)) as scene:
-        await scene.shop.work(0)
-        error = await refusal_of(scene.shop.work(0))
+    async with LimitedServer(RateLimit(2, 1)) as setup:
+        await setup.shop.work(0)
+        error = await refusal_of(setup.shop.work(0))
         assert error.details["retry_after_s"] == pytest.approx(0.5)
         assert "2 calls per second" in error.message
         assert "try again in 0.5 s" in error.message
-        patient = scene.place.connect(scene.place.servers[0], middleware=[Retry(rng=random.Random(1))])
+        patient = setup.harness.connect(setup.harness.servers[0], middleware=[Retry(rng=random.Random(1))])
         began = now()
         await patient.stub(Shop).work(0)
         assert 0.5 <= now() - began < 0.6
@@ -51,36 +51,36 @@ async def test_a_rejection_includes_a_retry_delay_that_retry_honors() -> None:
 
 @virtual_time
 async def test_streams_are_limited_where_they_begin() -> None:
-    async with Scene(RateLimit(1, 1)) as scene:
-        scene.service.gate.set()
-        assert [item async for item in scene.shop.count(1)] == [1, 2]
-        await refusal_of(anext(scene.shop.count(1)))
+    async with LimitedServer(RateLimit(1, 1)) as setup:
+        setup.service.gate.set()
+        assert [item async for item in setup.shop.count(1)] == [1, 2]
+        await refusal_of(anext(setup.shop.count(1)))
 
 
 @virtual_time
 async def test_keys_do_not_share_a_limit() -> None:
-    async with Scene(RateLimit(1, 1, key=per_method)) as scene:
-        await scene.shop.work(0)
-        error = await refusal_of(scene.shop.work(0))
+    async with LimitedServer(RateLimit(1, 1, key=per_method)) as setup:
+        await setup.shop.work(0)
+        error = await refusal_of(setup.shop.work(0))
         assert "'tests.Shop/work'" in error.message
-        scene.service.gate.set()
-        await scene.shop.wait()
-        await scene.client.stub(Quiet).ping()
-    async with Scene(RateLimit(1, 1, key=per_service)) as scene:
-        await scene.shop.work(0)
-        scene.service.gate.set()
-        await refusal_of(scene.shop.wait())
-        await scene.client.stub(Quiet).ping()
+        setup.service.gate.set()
+        await setup.shop.wait()
+        await setup.client.stub(Quiet).ping()
+    async with LimitedServer(RateLimit(1, 1, key=per_service)) as setup:
+        await setup.shop.work(0)
+        setup.service.gate.set()
+        await refusal_of(setup.shop.wait())
+        await setup.client.stub(Quiet).ping()
 
 
 @virtual_time
 async def test_memory_is_bounded_for_any_number_of_keys_and_active_keys_are_kept() -> None:
     limit = RateLimit(1, 1, key=lambda call: call.argument("name"), max_keys=100)
-    async with Scene(limit) as scene:
-        await scene.shop.work(0, "busy")
+    async with LimitedServer(limit) as setup:
+        await setup.shop.work(0, "busy")
         for number in range(500):
-            await scene.shop.work(0, str(number))
-            await refusal_of(scene.shop.work(0, "busy"))
+            await setup.shop.work(0, str(number))
+            await refusal_of(setup.shop.work(0, "busy"))
         assert limit.keys == 100
 
 

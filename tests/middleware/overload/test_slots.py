@@ -1,4 +1,4 @@
-"""What `ConcurrencyLimit`, `Bulkhead` and `AdaptiveLimit` have in common: the limit holds, and no slot is ever lost."""
+"""`ConcurrencyLimit`, `Bulkhead` and `AdaptiveLimit` enforce their limit and never leak a slot."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rpcfw.limiter import Gradient
 from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
-from tests.middleware.overload.shop import Scene, Shop, cancel, first_of, refusal_of
+from tests.middleware.overload.shop import LimitedServer, Shop, cancel, first_of, refusal_of
 from tests.support.harness import until
 from tests.support.virtual_time import virtual_time
 
@@ -71,19 +71,19 @@ async def test_calls_beyond_the_limit_are_rejected_until_one_ends(
     make: Make,
 ) -> None:
     limit, held = make()
-    async with Scene(limit) as scene:
-        tasks = await scene.fill(LIMIT)
+    async with LimitedServer(limit) as setup:
+        tasks = await setup.fill(LIMIT)
         for _ in range(3):
-            error = await refusal_of(scene.shop.wait())
+            error = await refusal_of(setup.shop.wait())
             assert "tests.Shop/wait: " in error.message
             assert "3" in error.message
             assert "another server" in error.message
         assert held() == LIMIT
-        assert scene.service.most == LIMIT
-        scene.service.gate.set()
+        assert setup.service.most == LIMIT
+        setup.service.gate.set()
         assert await asyncio.gather(*tasks) == ["0", "1", "2"]
         assert held() == 0
-        assert await scene.shop.wait("again") == "again"
+        assert await setup.shop.wait("again") == "again"
 
 
 @each(ALL)
@@ -91,19 +91,19 @@ async def test_a_call_that_fails_is_cancelled_or_cut_off_releases_its_slot(
     make: Make,
 ) -> None:
     limit, held = make()
-    async with Scene(limit) as scene:
+    async with LimitedServer(limit) as setup:
         for _ in range(2 * LIMIT):
             with pytest.raises(RpcError, match="ZeroDivisionError"):
-                await scene.shop.fail()
+                await setup.shop.fail()
         assert held() == 0
-        await cancel(await scene.fill(LIMIT))
+        await cancel(await setup.fill(LIMIT))
         await until(lambda: held() == 0)
-        quick = scene.shop.with_options(timeout_s=0.5)  # type: ignore[attr-defined]
+        quick = setup.shop.with_options(timeout_s=0.5)  # type: ignore[attr-defined]
         for _ in range(2 * LIMIT):
             with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
                 await quick.wait()
         await until(lambda: held() == 0)
-        tasks = await scene.fill(LIMIT)
+        tasks = await setup.fill(LIMIT)
         await cancel(tasks)
         await until(lambda: held() == 0)
 
@@ -111,16 +111,16 @@ async def test_a_call_that_fails_is_cancelled_or_cut_off_releases_its_slot(
 @each(COUNT_STREAMS)
 async def test_a_stream_holds_its_slot_until_its_last_item(make: Make) -> None:
     limit, held = make()
-    async with Scene(limit) as scene:
-        streams = [scene.shop.count(number) for number in range(LIMIT)]
+    async with LimitedServer(limit) as setup:
+        streams = [setup.shop.count(number) for number in range(LIMIT)]
         assert [await anext(stream) for stream in streams] == [0, 1, 2]
         assert held() == LIMIT
-        await refusal_of(anext(scene.shop.count(9)))
-        await refusal_of(scene.shop.work(0))
-        scene.service.gate.set()
+        await refusal_of(anext(setup.shop.count(9)))
+        await refusal_of(setup.shop.work(0))
+        setup.service.gate.set()
         assert [[item async for item in stream] for stream in streams] == [[1], [2], [3]]
         await until(lambda: held() == 0)
-        assert await scene.shop.work(0, "again") == "again"
+        assert await setup.shop.work(0, "again") == "again"
 
 
 @each(COUNT_STREAMS)
@@ -128,17 +128,17 @@ async def test_an_abandoned_failed_or_invalid_stream_releases_its_slot(
     make: Make,
 ) -> None:
     limit, held = make()
-    async with Scene(limit) as scene:
+    async with LimitedServer(limit) as setup:
         for number in range(2 * LIMIT):
-            assert await first_of(scene.shop.count(number)) == number
+            assert await first_of(setup.shop.count(number)) == number
             await until(lambda: held() == 0)
         for _ in range(2 * LIMIT):
             with pytest.raises(RpcError, match="broken"):
-                assert [item async for item in scene.shop.broken()] == [1]
+                assert [item async for item in setup.shop.broken()] == [1]
             with pytest.raises(RpcError, match="never yields"):
-                await anext(scene.shop.no_stream())
+                await anext(setup.shop.no_stream())
         await until(lambda: held() == 0)
-        quick = scene.shop.with_options(timeout_s=0.5)  # type: ignore[attr-defined]
+        quick = setup.shop.with_options(timeout_s=0.5)  # type: ignore[attr-defined]
         with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
             assert [item async for item in quick.count(1)]
         await until(lambda: held() == 0)
@@ -158,9 +158,9 @@ async def test_an_unread_stream_releases_its_slot(make: Make) -> None:
 
         return dropping
 
-    async with Scene(drop, limit) as scene:
+    async with LimitedServer(drop, limit) as setup:
         with pytest.raises(RpcError, match="outer"):
-            await anext(scene.shop.count(1))
+            await anext(setup.shop.count(1))
         gc.collect()
         assert held() == 0
 
@@ -172,25 +172,25 @@ async def test_a_request_stream_is_read_to_its_end(make: Make) -> None:
             yield number
 
     limit, held = make()
-    async with Scene(limit) as scene:
-        assert await scene.shop.total(numbers()) == 6
+    async with LimitedServer(limit) as setup:
+        assert await setup.shop.total(numbers()) == 6
         assert held() == 0
 
 
 @virtual_time
 async def test_streams_are_rejected_by_an_adaptive_limit_that_is_full_but_do_not_fill_it() -> None:
     limit = AdaptiveLimit(Gradient(2, max_limit=2))
-    async with Scene(limit) as scene:
-        streams = [scene.shop.count(number) for number in range(5)]
+    async with LimitedServer(limit) as setup:
+        streams = [setup.shop.count(number) for number in range(5)]
         assert [await anext(stream) for stream in streams] == [0, 1, 2, 3, 4]
         assert limit.running == 0
-        tasks = await scene.fill(2)
-        await refusal_of(anext(scene.shop.count(9)))
-        scene.service.gate.set()
+        tasks = await setup.fill(2)
+        await refusal_of(anext(setup.shop.count(9)))
+        setup.service.gate.set()
         await asyncio.gather(*tasks)
         for stream in streams:
             await stream.aclose()  # type: ignore[attr-defined]
-        await scene.place.settle()
+        await setup.harness.settle()
 
 
 def test_middleware_wraps_without_a_loop() -> None:

@@ -1,4 +1,4 @@
-"""A place on each transport, and a server with its client and stub there."""
+"""Fixtures: a harness for each transport, and a server with a client and a stub."""
 
 from __future__ import annotations
 
@@ -38,27 +38,27 @@ def mutual_tls(tmp_path_factory: pytest.TempPathFactory) -> TlsConfig:
 
 
 @pytest_asyncio.fixture(params=SCHEMES)
-async def place(
+async def harness(
     request: pytest.FixtureRequest, tmp_path: Path, mutual_tls: TlsConfig
 ) -> AsyncIterator[Harness]:
-    """A place on each transport in turn."""
-    place = Harness(request.param, tmp_path, mutual_tls)
-    yield place
-    await place.close()
+    """Yield a harness for each transport."""
+    harness = Harness(request.param, tmp_path, mutual_tls)
+    yield harness
+    await harness.close()
 
 
 @pytest_asyncio.fixture
-async def here() -> AsyncIterator[Harness]:
-    """One place, over TCP, for what does not depend on the transport."""
-    place = Harness("tcp")
-    yield place
-    await place.close()
+async def tcp_harness() -> AsyncIterator[Harness]:
+    """Yield a TCP harness, for tests that do not depend on the transport."""
+    harness = Harness("tcp")
+    yield harness
+    await harness.close()
 
 
 @pytest_asyncio.fixture
-async def served(place: Harness) -> Served:
+async def served(harness: Harness) -> Served:
     """The contract, served and called with the standard limits and options."""
     service = Service()
-    server = await place.serve(service)
-    client = place.connect(server)
+    server = await harness.serve(service)
+    client = harness.connect(server)
     return Served(client.stub(Contract), server, client, service)

@@ -37,21 +37,21 @@ class Passing(Hop):
         remaining_s: what was left of the time of each call when it came here.
     """
 
-    def __init__(self, following: Hop | None, diary: EventLog, gate: asyncio.Event) -> None:
+    def __init__(self, following: Hop | None, event_log: EventLog, gate: asyncio.Event) -> None:
         self.following = following
-        self.diary = diary
+        self.event_log = event_log
         self.gate = gate
         self.remaining_s: list[float] = []
 
     async def _arrive(self) -> None:
         self.remaining_s.append(rpcfw.current_call().remaining_s(asyncio.get_running_loop()))
-        self.diary.note("arrived")
+        self.event_log.note("arrived")
         if self.following is None:
-            self.diary.note("leaf")
+            self.event_log.note("leaf")
             try:
                 await self.gate.wait()
             except asyncio.CancelledError:
-                self.diary.note("leaf cancelled")
+                self.event_log.note("leaf cancelled")
                 raise
 
     async def one(self, text: str) -> str:
@@ -59,7 +59,7 @@ class Passing(Hop):
             await self._arrive()
             return text if self.following is None else await self.following.one(text + "+")
         finally:
-            self.diary.note("ended")
+            self.event_log.note("ended")
 
     async def out(self, text: str) -> AsyncIterator[str]:
         try:
@@ -72,7 +72,7 @@ class Passing(Hop):
                 async for item in self.following.out(text + "+"):
                     yield item
         finally:
-            self.diary.note("ended")
+            self.event_log.note("ended")
 
     async def into(self, texts: AsyncIterator[str]) -> str:
         try:
@@ -82,7 +82,7 @@ class Passing(Hop):
             await self._arrive()
             return first + "".join([text async for text in texts])
         finally:
-            self.diary.note("ended")
+            self.event_log.note("ended")
 
     async def both(self, texts: AsyncIterator[str]) -> AsyncIterator[str]:
         try:
@@ -94,15 +94,15 @@ class Passing(Hop):
                     yield text
                     await self._arrive()
         finally:
-            self.diary.note("ended")
+            self.event_log.note("ended")
 
 
 class Chain:
     """`HOPS` servers in a row, and the client at their head."""
 
-    def __init__(self, place: Harness) -> None:
-        self.place = place
-        self.diary = EventLog()
+    def __init__(self, harness: Harness) -> None:
+        self.harness = harness
+        self.event_log = EventLog()
         self.gate = asyncio.Event()
         self.hops: list[Passing] = []
         self.servers: list[Server] = []
@@ -112,10 +112,10 @@ class Chain:
         """Serve all, the leaf first; the stub of the first."""
         following: Hop | None = None
         for _ in range(HOPS):
-            hop = Passing(following, self.diary, self.gate)
+            hop = Passing(following, self.event_log, self.gate)
             self.hops.insert(0, hop)
-            self.servers.insert(0, await self.place.serve(hop))
-            client = self.place.connect(self.servers[0], timeout_s=None)
+            self.servers.insert(0, await self.harness.serve(hop))
+            client = self.harness.connect(self.servers[0], timeout_s=None)
             self.clients.insert(0, client)
             following = client.stub(Hop)
         assert following is not None

@@ -19,8 +19,8 @@ from tests.support.harness import QUIET
 GRACE_S = 20.0
 
 
-@rpcfw.service("tests.Parting")
-class Parting(Protocol):
+@rpcfw.service("tests.ShutdownCalls")
+class ShutdownCalls(Protocol):
     """Calls that are in flight when the server is told to go."""
 
     async def ready(self, calls: int) -> int: ...
@@ -35,7 +35,7 @@ class Parting(Protocol):
     async def tell(self, number: int) -> None: ...
 
 
-class Server(Parting):
+class Server(ShutdownCalls):
     """Holds its calls until it drains."""
 
     def __init__(self) -> None:

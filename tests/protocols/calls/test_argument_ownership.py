@@ -105,16 +105,16 @@ async def sender(kind: str, client: rpcfw.Client) -> Callable[[Array], Awaitable
     }.get(kind, store.put)
 
 
-async def check_ending(place: Harness, ending: str, size: int, *, compression: bool = False) -> None:
+async def check_ending(harness: Harness, ending: str, size: int, *, compression: bool = False) -> None:
     store, array = Store(), NOISE[:size].copy()
     settings = rpcfw.ConnectionLimits(max_streams=1 if ending == "queued" else 100)
-    slow = await place.serve(
+    slow = await harness.serve(
         store, Stores(store), limits=limits(connection=settings, compression=compression)
     )
     middleware = {"forking": [Forking()], "hedge": [Hedge(0.001)], "broadcast": [Broadcast()]}.get(ending)
-    servers = [slow, await place.serve(store)] if middleware else [slow]
+    servers = [slow, await harness.serve(store)] if middleware else [slow]
     options = rpcfw.ConnectionOptions(compression=compression)
-    client = place.connect(*servers, middleware=middleware, options=options)
+    client = harness.connect(*servers, middleware=middleware, options=options)
     await client.ready(Store, nodes=len(servers))
     send = await sender(ending, client)
     if ending == "tunnel":
@@ -146,23 +146,25 @@ ENDINGS = ("timeout", "cancelled", "early error", "closed", "queued", "forking",
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("ending", ENDINGS)
-async def test_a_stalled_server_never_sees_later_content(here: Harness, ending: str) -> None:
+async def test_a_stalled_server_never_sees_later_content(tcp_harness: Harness, ending: str) -> None:
     for size in SIZES[:2]:
-        await check_ending(here, ending, size)
+        await check_ending(tcp_harness, ending, size)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("compression", [False, True])
 @pytest.mark.parametrize("ending", ENDINGS)
-async def test_no_transport_delivers_later_content(place: Harness, ending: str, compression: bool) -> None:
+async def test_no_transport_delivers_later_content(harness: Harness, ending: str, compression: bool) -> None:
     for size in SIZES:
-        await check_ending(place, ending, size, compression=compression)
+        await check_ending(harness, ending, size, compression=compression)
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "grpc"])
-async def test_an_array_is_not_read_after_a_cancellation_at_any_moment(here: Harness, scheme: str) -> None:
+async def test_an_array_is_not_read_after_a_cancellation_at_any_moment(
+    tcp_harness: Harness, scheme: str
+) -> None:
     store = Store()
-    server = await here.serve(store, protocols=[Grpc()])
+    server = await tcp_harness.serve(store, protocols=[Grpc()])
     async with rpcfw.connect(f"{scheme}://127.0.0.1:{server.endpoint.port}") as client:
         stub = client.stub(Store)
         for size in SIZES[:3]:
@@ -176,9 +178,9 @@ async def test_an_array_is_not_read_after_a_cancellation_at_any_moment(here: Har
     assert set(store.intact) == {True}
 
 
-async def test_small_calls_do_not_starve_large_arrays(place: Harness) -> None:
+async def test_small_calls_do_not_starve_large_arrays(harness: Harness) -> None:
     store = Store()
-    stub = place.connect(await place.serve(store)).stub(Store)
+    stub = harness.connect(await harness.serve(store)).stub(Store)
     large = asyncio.gather(*(stub.put(NOISE[:size]) for size in SIZES))
     while not large.done():
         await stub.post(NOISE[:1])
@@ -187,7 +189,7 @@ async def test_small_calls_do_not_starve_large_arrays(place: Harness) -> None:
     assert set(store.intact) == {True}
 
 
-async def test_failback_delivers_an_array_as_it_was(here: Harness) -> None:
+async def test_failback_delivers_an_array_as_it_was(tcp_harness: Harness) -> None:
     store, array = Store(), NOISE[:100_000].copy()
     failures = [RpcError(Code.UNAVAILABLE, "starting", executed=False)]
 
@@ -200,7 +202,11 @@ async def test_failback_delivers_an_array_as_it_was(here: Harness) -> None:
         return handle
 
     async with Failback(every_s=0.001) as failback:
-        await here.connect(await here.serve(store), middleware=[failback, fail_once]).stub(Store).put(array)
+        await (
+            tcp_harness.connect(await tcp_harness.serve(store), middleware=[failback, fail_once])
+            .stub(Store)
+            .put(array)
+        )
         array[:] = 0
         await until(lambda: failback.delivered)
     assert store.intact == [True]
@@ -248,9 +254,9 @@ async def assert_separate_errors(client: rpcfw.Client, fail: Callable[[], None] 
     assert "user" not in second.details
 
 
-async def test_the_callers_of_a_lost_connection_get_separate_errors(here: Harness) -> None:
-    server = await here.serve(Store(), middleware=[IdempotencyCache()])
-    client = here.connect(server, retry=None)
+async def test_the_callers_of_a_lost_connection_get_separate_errors(tcp_harness: Harness) -> None:
+    server = await tcp_harness.serve(Store(), middleware=[IdempotencyCache()])
+    client = tcp_harness.connect(server, retry=None)
     await client.ready(Store)
     await assert_separate_errors(client, stall(server, client).link.abort)
 

@@ -1,4 +1,4 @@
-"""What a handler leaves running, and what serves no call at all: whose deadline holds for it."""
+"""Deadlines of work that outlives its handler or is detached from any call."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ class Leaving:
 def test_work_that_a_handler_leaves_running_is_free_of_its_deadline(method: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        leaf = place.connect(await place.serve(Leaf()), timeout_s=None).stub(Leaf)
+        harness = Harness("mem")
+        leaf = harness.connect(await harness.serve(Leaf()), timeout_s=None).stub(Leaf)
         leaving = Leaving(leaf)
-        stub = place.connect(await place.serve(leaving), timeout_s=2).stub(Leaving)
+        stub = harness.connect(await harness.serve(leaving), timeout_s=2).stub(Leaving)
         await getattr(stub, method)()
         assert await leaving.tasks[0] == math.inf
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -68,6 +68,6 @@ async def test_code_that_is_detached_serves_no_call() -> None:
                 rpcfw.current_call()
             return rpcfw.current_call().method.name
 
-    place = Harness("mem")
-    assert await place.connect(await place.serve(Looking())).stub(Looking).look() == "look"
-    await place.close()
+    harness = Harness("mem")
+    assert await harness.connect(await harness.serve(Looking())).stub(Looking).look() == "look"
+    await harness.close()

@@ -1,4 +1,4 @@
-"""Spinning before sleeping: when it begins, how long it goes on, and that it ends where it does not pay."""
+"""Busy polling: when it starts, how long it lasts, and that it stops if it does not help."""
 
 from __future__ import annotations
 

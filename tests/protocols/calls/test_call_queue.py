@@ -41,20 +41,20 @@ class Desk:
 
 @virtual_time
 async def test_calls_beyond_max_streams_wait_for_their_turn_in_order() -> None:
-    place, desk = Harness("mem"), Desk()
-    server = await place.serve(desk, limits=SMALL)
-    stub = place.connect(server, middleware=[], timeout_s=None).stub(Desk)
+    harness, desk = Harness("mem"), Desk()
+    server = await harness.serve(desk, limits=SMALL)
+    stub = harness.connect(server, middleware=[], timeout_s=None).stub(Desk)
     await asyncio.gather(*(stub.ask(number) for number in range(10 * STREAMS)))
     assert desk.begun == list(range(10 * STREAMS))
     assert server._dispatcher.refused == 0
     assert 10 <= now() < 10.5
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_call_whose_turn_does_not_come_in_time_names_the_limit() -> None:
-    place, desk = Harness("mem"), Desk()
-    stub = place.connect(await place.serve(desk, limits=SMALL), timeout_s=1.5).stub(Desk)
+    harness, desk = Harness("mem"), Desk()
+    stub = harness.connect(await harness.serve(desk, limits=SMALL), timeout_s=1.5).stub(Desk)
     outcomes = await asyncio.gather(*(stub.ask(n) for n in range(2 * STREAMS + 1)), return_exceptions=True)
     late = [outcome for outcome in outcomes if isinstance(outcome, RpcError)]
     assert [error.code for error in late] == [Code.DEADLINE_EXCEEDED] * (STREAMS + 1)
@@ -64,13 +64,13 @@ async def test_a_call_whose_turn_does_not_come_in_time_names_the_limit() -> None
     assert "max_streams" in waited.message
     assert "pool_size" in waited.message
     assert desk.begun == list(range(2 * STREAMS))
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_cancelled_calls_leave_the_queue() -> None:
-    place, desk = Harness("mem"), Desk()
-    client = place.connect(await place.serve(desk, limits=SMALL))
+    harness, desk = Harness("mem"), Desk()
+    client = harness.connect(await harness.serve(desk, limits=SMALL))
     stub = client.stub(Desk)
     calls = [asyncio.create_task(stub.ask(number)) for number in range(3 * STREAMS)]
     await until(lambda: len(desk.begun) == STREAMS)
@@ -81,14 +81,14 @@ async def test_cancelled_calls_leave_the_queue() -> None:
     await asyncio.wait(calls)
     assert desk.begun == [*range(STREAMS), *range(2 * STREAMS, 3 * STREAMS)]
     assert now() < 2.5
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_cancelling_a_running_call_frees_its_slot_at_once() -> None:
-    place, desk = Harness("mem"), Desk()
-    server = await place.serve(desk, limits=SMALL)
-    stub = place.connect(server, middleware=[]).stub(Desk)
+    harness, desk = Harness("mem"), Desk()
+    server = await harness.serve(desk, limits=SMALL)
+    stub = harness.connect(server, middleware=[]).stub(Desk)
     calls = [asyncio.create_task(stub.ask(number)) for number in range(3 * STREAMS)]
     await until(lambda: len(desk.begun) == STREAMS)
     for call in calls[:STREAMS]:
@@ -96,25 +96,25 @@ async def test_cancelling_a_running_call_frees_its_slot_at_once() -> None:
     await asyncio.wait(calls)
     assert [call.exception() for call in calls[STREAMS:]] == [None] * (2 * STREAMS)
     assert server._dispatcher.refused == 0
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_running_one_way_calls_occupy_no_slot() -> None:
-    place, desk = Harness("mem"), Desk()
-    server = await place.serve(desk, limits=SMALL)
-    stub = place.connect(server, middleware=[]).stub(Desk)
+    harness, desk = Harness("mem"), Desk()
+    server = await harness.serve(desk, limits=SMALL)
+    stub = harness.connect(server, middleware=[]).stub(Desk)
     for number in range(2 * STREAMS):  # as many run as other calls may, and no more
         await stub.leave(number)
     await asyncio.gather(*(stub.ask(number) for number in range(STREAMS)))
     assert desk.begun == [*range(STREAMS), *range(STREAMS)]
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_an_unused_slot_passes_to_the_next_call() -> None:
-    place, desk = Harness("mem"), Desk()
-    stub: Any = place.connect(await place.serve(desk, limits=SMALL)).stub(Desk)
+    harness, desk = Harness("mem"), Desk()
+    stub: Any = harness.connect(await harness.serve(desk, limits=SMALL)).stub(Desk)
     first = [asyncio.create_task(stub.ask(number)) for number in range(STREAMS)]
     await until(lambda: len(desk.begun) == STREAMS)
     unsendable = [asyncio.create_task(stub.ask(object())) for _ in range(2 * STREAMS)]
@@ -122,27 +122,27 @@ async def test_an_unused_slot_passes_to_the_next_call() -> None:
     await asyncio.wait([*first, *unsendable, last])
     assert all(isinstance(call.exception(), RpcError) for call in unsendable)
     assert last.result()
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_the_queue_is_bounded() -> None:
-    place, desk = Harness("mem"), Desk()
+    harness, desk = Harness("mem"), Desk()
     options = ConnectionOptions(max_waiting=2)
-    stub = place.connect(await place.serve(desk, limits=SMALL), options=options).stub(Desk)
+    stub = harness.connect(await harness.serve(desk, limits=SMALL), options=options).stub(Desk)
     await stub.ask(0)
     outcomes = await asyncio.gather(*(stub.ask(n) for n in range(STREAMS + 5)), return_exceptions=True)
     refused = [outcome for outcome in outcomes if isinstance(outcome, RpcError)]
     assert [error.code for error in refused] == [Code.RESOURCE_EXHAUSTED] * 3
     assert "max_streams" in refused[0].message
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_calls_that_wait_go_elsewhere_when_the_connection_is_replaced() -> None:
-    place, desk = Harness("mem"), Desk()
-    server = await place.serve(desk, limits=SMALL)
-    stub = place.connect(server, middleware=[]).stub(Desk)
+    harness, desk = Harness("mem"), Desk()
+    server = await harness.serve(desk, limits=SMALL)
+    stub = harness.connect(server, middleware=[]).stub(Desk)
     calls = [asyncio.create_task(stub.ask(number)) for number in range(2 * STREAMS)]
     await until(lambda: len(desk.begun) == STREAMS)
     for connection in list(server._connections):
@@ -150,18 +150,18 @@ async def test_calls_that_wait_go_elsewhere_when_the_connection_is_replaced() ->
     await asyncio.wait(calls)
     assert [call.exception() for call in calls] == [None] * len(calls)
     assert sorted(desk.begun) == list(range(2 * STREAMS))
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_calls_that_wait_outlast_any_number_of_connections() -> None:
-    place, desk = Harness("mem"), Desk()
+    harness, desk = Harness("mem"), Desk()
     options = ConnectionOptions(max_age_s=1.5)
-    server = await place.serve(desk, limits=SMALL)
-    stub = place.connect(server, middleware=[], timeout_s=None, options=options).stub(Desk)
+    server = await harness.serve(desk, limits=SMALL)
+    stub = harness.connect(server, middleware=[], timeout_s=None, options=options).stub(Desk)
     await asyncio.gather(*(stub.ask(number) for number in range(10 * STREAMS)))
     assert sorted(desk.begun) == list(range(10 * STREAMS))
-    await place.close()
+    await harness.close()
 
 
 # ---------------------------------------------------------------------------------------------- pools
@@ -178,13 +178,13 @@ class Ends:
 
 @pytest.mark.parametrize("calls_before", [0, 3])
 async def test_a_burst_is_spread_evenly_over_the_pool(
-    place: Harness, calls_before: int, monkeypatch: pytest.MonkeyPatch
+    harness: Harness, calls_before: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "rpcfw._protocols.native.client.channel._SPREAD_S", 60.0
     )  # however slow the handshakes are
-    server = await place.serve(Ends())
-    client = place.connect(server, options=ConnectionOptions(pool_size=4))
+    server = await harness.serve(Ends())
+    client = harness.connect(server, options=ConnectionOptions(pool_size=4))
     for _ in range(calls_before):
         await client.stub(Ends).which()
     shares = Counter(await asyncio.gather(*(client.stub(Ends).which() for _ in range(40)))).values()
@@ -194,11 +194,11 @@ async def test_a_burst_is_spread_evenly_over_the_pool(
 
 @virtual_time
 async def test_a_full_connection_of_a_pool_is_skipped() -> None:
-    place, desk = Harness("mem"), Desk()
-    server = await place.serve(desk, limits=SMALL)
-    stub = place.connect(server, options=ConnectionOptions(pool_size=2)).stub(Desk)
+    harness, desk = Harness("mem"), Desk()
+    server = await harness.serve(desk, limits=SMALL)
+    stub = harness.connect(server, options=ConnectionOptions(pool_size=2)).stub(Desk)
     await asyncio.gather(stub.ask(0), stub.ask(1))
     began = now()
     await asyncio.gather(*(stub.ask(number) for number in range(2 * STREAMS)))
     assert now() - began < 1.5
-    await place.close()
+    await harness.close()

@@ -1,7 +1,7 @@
-"""What `rpcfw check` says of a change is what happens between old and new sides, with real calls over the transport.
+"""The verdicts of `rpcfw check` match real calls between old and new peers.
 
-Changes of fields are made to each kind of class, others to a method. Old clients call new servers and new clients old
-ones; each side sends and returns what its own version can say.
+Field changes are applied to each kind of class, and other changes to a method. Old clients call new servers and vice
+versa. Each side sends the values that its own version supports.
 """
 
 from __future__ import annotations
@@ -217,9 +217,9 @@ def module(monkeypatch: pytest.MonkeyPatch) -> Module:
 
 @pytest.fixture
 async def memory() -> Any:
-    place = Harness("mem")
-    yield place
-    await place.close()
+    harness = Harness("mem")
+    yield harness
+    await harness.close()
 
 
 def declared(module: Module, head: str, version: Version) -> ModuleType:
@@ -239,11 +239,11 @@ def declared(module: Module, head: str, version: Version) -> ModuleType:
     return made
 
 
-async def refused(place: Harness, sender: ModuleType, receiver: ModuleType) -> list[bool]:
+async def refused(harness: Harness, sender: ModuleType, receiver: ModuleType) -> list[bool]:
     """For each message of a sender whether the receiver does not get it, or gets another: as argument and as result."""
     outcomes = []
-    as_client = place.connect(await place.serve(receiver.Changes())).stub(sender.Changes)
-    as_server = place.connect(await place.serve(sender.Changes())).stub(receiver.Changes)
+    as_client = harness.connect(await harness.serve(receiver.Changes())).stub(sender.Changes)
+    as_server = harness.connect(await harness.serve(sender.Changes())).stub(receiver.Changes)
     for index, message in enumerate(sender.MESSAGES):
         sent = {
             name: value for name, value in sender.SENT[index].items() if name in receiver.M.__annotations__
@@ -299,9 +299,9 @@ def with_methods(module: Module, version: Method) -> ModuleType:
     return made
 
 
-async def failures(place: Harness, client: ModuleType, server: ModuleType) -> list[bool]:
+async def failures(harness: Harness, client: ModuleType, server: ModuleType) -> list[bool]:
     """For each call that a client makes, whether it fails with a server, other than by an error that is declared."""
-    stub = place.connect(await place.serve(server.Changes())).stub(client.Changes)
+    stub = harness.connect(await harness.serve(server.Changes())).stub(client.Changes)
     outcomes = []
     for arguments in client.CALLS:
         result = stub.f(**arguments)

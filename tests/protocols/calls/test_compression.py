@@ -60,10 +60,10 @@ class Blobs:
 
 
 @pytest.fixture
-async def place():
-    place = Harness("tcp")
-    yield place
-    await place.close()
+async def harness():
+    harness = Harness("tcp")
+    yield harness
+    await harness.close()
 
 
 @pytest.fixture
@@ -79,11 +79,13 @@ def chunks(monkeypatch):
     return seen
 
 
-async def connect(place, service=None, *, server=True, client=True, sizes=None, **limits):
+async def connect(harness, service=None, *, server=True, client=True, sizes=None, **limits):
     sizes = sizes or ConnectionLimits()
     limits = Limits(compression=server, connection=sizes, block_threshold_s=None, **limits)
-    served = await place.serve(service or Blobs(), limits=limits)
-    return place.connect(served, middleware=[], options=ConnectionOptions(compression=client, settings=sizes))
+    served = await harness.serve(service or Blobs(), limits=limits)
+    return harness.connect(
+        served, middleware=[], options=ConnectionOptions(compression=client, settings=sizes)
+    )
 
 
 def saved(chunks):
@@ -92,8 +94,8 @@ def saved(chunks):
 
 @pytest.mark.parametrize("server", [False, True])
 @pytest.mark.parametrize("client", [False, True])
-async def test_messages_are_compressed_only_if_both_sides_enable_it(place, chunks, server, client):
-    stub = (await connect(place, server=server, client=client)).stub(Blobs)
+async def test_messages_are_compressed_only_if_both_sides_enable_it(harness, chunks, server, client):
+    stub = (await connect(harness, server=server, client=client)).stub(Blobs)
     assert await stub.echo(TEXT[:MIB]) == TEXT[:MIB]
     assert saved(chunks) > 1.5 * MIB if server and client else not chunks
 
@@ -123,29 +125,29 @@ def test_unknown_algorithms_are_ignored(entry, offered):
         ConnectionLimits(max_frame_bytes=MAX_SIZE, max_message_bytes=MAX_SIZE),  # grpc/grpc-go#6119
     ],
 )
-async def test_concurrent_messages_of_all_sizes_arrive_intact(place, sizes):
+async def test_concurrent_messages_of_all_sizes_arrive_intact(harness, sizes):
     # faye/permessage-deflate-node#4, grpc/grpc-swift#2245, warmcat/libwebsockets#1192
-    stub = (await connect(place, sizes=sizes)).stub(Blobs)
+    stub = (await connect(harness, sizes=sizes)).stub(Blobs)
     lengths = [0, 1, *range(64 * KIB - 12, 64 * KIB + 2), 65 * KIB - 5, 128 * KIB - 5, 256 * KIB + 1]
     messages = [source[:length] for length in lengths for source in (TEXT, NOISE)]
     messages += [NOISE[: 100 * KIB] + TEXT, TEXT[: 100 * KIB] + NOISE]
     assert await asyncio.gather(*map(stub.echo, messages)) == messages
 
 
-async def test_incompressible_data_at_the_size_limit_is_sent_as_it_is(place, chunks):
+async def test_incompressible_data_at_the_size_limit_is_sent_as_it_is(harness, chunks):
     # faye/faye-websocket-node#39, Eugeny/russh#757, BonsaiDen/cobalt-rs#2
     sizes = ConnectionLimits(max_message_bytes=len(NOISE) + 13)  # the size of the encoded arguments
-    assert await (await connect(place, sizes=sizes)).stub(Blobs).echo(NOISE) == NOISE
+    assert await (await connect(harness, sizes=sizes)).stub(Blobs).echo(NOISE) == NOISE
     assert [body for _, body in chunks] == [None] * 4  # one attempt per MiB in each direction
 
 
-async def test_compression_resumes_after_incompressible_data(place, chunks):
+async def test_compression_resumes_after_incompressible_data(harness, chunks):
     message = NOISE[: 100 * KIB] + TEXT
-    assert await (await connect(place)).stub(Blobs).echo(message) == message
+    assert await (await connect(harness)).stub(Blobs).echo(message) == message
     assert saved(chunks) > MIB
 
 
-async def test_a_stream_of_compressed_and_uncompressed_items_keeps_its_order(place, chunks):
+async def test_a_stream_of_compressed_and_uncompressed_items_keeps_its_order(harness, chunks):
     # websockets/ws#983
     items = [TEXT[: 300 * KIB], b"a", TEXT[: 70 * KIB], NOISE[: 70 * KIB], b"", TEXT[: 20 * KIB]] * 4
 
@@ -153,14 +155,14 @@ async def test_a_stream_of_compressed_and_uncompressed_items_keeps_its_order(pla
         for item in items:
             yield item
 
-    stub = (await connect(place)).stub(Blobs)
+    stub = (await connect(harness)).stub(Blobs)
     assert [item async for item in stub.relay(source())] == items
     assert saved(chunks) > 2 * MIB
 
 
-async def test_one_way_calls_arrive_in_order_even_if_the_client_closes(place):
+async def test_one_way_calls_arrive_in_order_even_if_the_client_closes(harness):
     service, messages = Blobs(), [TEXT[: 100 * KIB], b"small", TEXT[: 70 * KIB]]
-    client = await connect(place, service)
+    client = await connect(harness, service)
     for message in messages:
         await client.stub(Blobs).keep(message)
     await client.close()
@@ -168,10 +170,10 @@ async def test_one_way_calls_arrive_in_order_even_if_the_client_closes(place):
     assert service.kept == messages
 
 
-async def test_metadata_and_errors_are_not_compressed(place, chunks):
-    server = await place.serve(Blobs(), limits=Limits(compression=True, block_threshold_s=None))
+async def test_metadata_and_errors_are_not_compressed(harness, chunks):
+    server = await harness.serve(Blobs(), limits=Limits(compression=True, block_threshold_s=None))
     options = ConnectionOptions(compression=True)
-    stub = place.connect(server, middleware=[BearerToken("secret")], options=options).stub(Blobs)
+    stub = harness.connect(server, middleware=[BearerToken("secret")], options=options).stub(Blobs)
     assert await stub.echo(TEXT[: 100 * KIB]) == TEXT[: 100 * KIB]
     assert saved(chunks) > 100 * KIB
     assert not any(b"secret" in chunk for chunk, _ in chunks)
@@ -181,9 +183,9 @@ async def test_metadata_and_errors_are_not_compressed(place, chunks):
     assert sum(len(chunk) for chunk, _ in chunks) < 101 * KIB  # only the request
 
 
-async def test_the_loop_keeps_running_while_messages_are_compressed(place, chunks):
+async def test_the_loop_keeps_running_while_messages_are_compressed(harness, chunks):
     # scylladb/seastar#2002
-    stub = (await connect(place)).stub(Blobs)
+    stub = (await connect(harness)).stub(Blobs)
     calls = asyncio.gather(stub.echo(bytes(4 * MIB)), *(stub.echo(bytes(100 * KIB)) for _ in range(20)))
     per_turn = []
     while not calls.done():
@@ -194,8 +196,8 @@ async def test_the_loop_keeps_running_while_messages_are_compressed(place, chunk
     assert 0 < max(per_turn) <= 2 * 256 * KIB  # client and server share this loop
 
 
-async def test_cancelling_a_partly_sent_message_leaves_the_connection_usable(place, chunks):
-    stub = (await connect(place, sizes=ConnectionLimits(max_assemblies=1))).stub(Blobs)
+async def test_cancelling_a_partly_sent_message_leaves_the_connection_usable(harness, chunks):
+    stub = (await connect(harness, sizes=ConnectionLimits(max_assemblies=1))).stub(Blobs)
     call = asyncio.ensure_future(stub.echo(TEXT))
     await until(lambda: chunks)
     call.cancel()
@@ -204,19 +206,19 @@ async def test_cancelling_a_partly_sent_message_leaves_the_connection_usable(pla
     assert await stub.echo(TEXT[: 200 * KIB]) == TEXT[: 200 * KIB]
 
 
-async def test_the_size_limit_applies_to_the_uncompressed_message(place):
+async def test_the_size_limit_applies_to_the_uncompressed_message(harness):
     # grpc/grpc-rust#2484
-    stub = (await connect(place, sizes=ConnectionLimits(max_message_bytes=MIB))).stub(Blobs)
+    stub = (await connect(harness, sizes=ConnectionLimits(max_message_bytes=MIB))).stub(Blobs)
     with pytest.raises(RpcError, match=r"the request is .* exceeds the limit"):
         await stub.echo(bytes(2 * MIB))
     with pytest.raises(RpcError, match=r"the result is .* exceeds the client's limit"):
         await stub.repeat(b"a", 2 * MIB)
 
 
-async def test_decompression_stops_at_the_memory_budget(place, monkeypatch):
+async def test_decompression_stops_at_the_memory_budget(harness, monkeypatch):
     sizes, decompress = [], reader.decompress_chunk
     monkeypatch.setattr(reader, "decompress_chunk", lambda body: sizes.append(64 * KIB) or decompress(body))
-    stub = (await connect(place, max_memory_bytes=MIB)).stub(Blobs)
+    stub = (await connect(harness, max_memory_bytes=MIB)).stub(Blobs)
     with pytest.raises(RpcError) as raised:
         await stub.echo(bytes(4 * MIB))
     assert (raised.value.code, raised.value.executed) == (Code.RESOURCE_EXHAUSTED, False)
@@ -225,8 +227,8 @@ async def test_decompression_stops_at_the_memory_budget(place, monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def raw_peer(place, *, offer):
-    server = await place.serve(Blobs(), limits=Limits(compression=True, block_threshold_s=None))
+async def raw_peer(harness, *, offer):
+    server = await harness.serve(Blobs(), limits=Limits(compression=True, block_threshold_s=None))
     peer = RawPeer(*await asyncio.open_connection(server.endpoint.host, server.endpoint.port))
     try:
         peer.write(Hello(ConnectionLimits(), compression=offer).pack())
@@ -257,28 +259,28 @@ INVALID = {
 
 
 @pytest.mark.parametrize(("total", "body", "reason"), INVALID.values(), ids=INVALID)
-async def test_an_invalid_frame_closes_the_connection(place, total, body, reason):
-    async with raw_peer(place, offer=True) as peer:
+async def test_an_invalid_frame_closes_the_connection(harness, total, body, reason):
+    async with raw_peer(harness, offer=True) as peer:
         peer.write(frame(COMPRESSED, 0, 0, 1, total, body))
-        code, message = await peer.farewell()
+        code, message = await peer.goaway()
     assert code is Code.INVALID_ARGUMENT
     assert reason in message
 
 
-async def test_a_frame_is_not_expanded_beyond_its_declared_size(place):
+async def test_a_frame_is_not_expanded_beyond_its_declared_size(harness):
     # grpc/grpc-go#9114, smallnest/rpcx#943
     body = body_of(1000, zlib.compress(bytes(16 * MIB)))
-    async with raw_peer(place, offer=True) as peer:
+    async with raw_peer(harness, offer=True) as peer:
         tracemalloc.start()
         try:
             peer.write(frame(COMPRESSED, 0, 0, 1, 2000, body))
-            assert "one zlib stream of 1,000 bytes" in (await peer.farewell())[1]
+            assert "one zlib stream of 1,000 bytes" in (await peer.goaway())[1]
             assert tracemalloc.get_traced_memory()[1] < 4 * MIB
         finally:
             tracemalloc.stop()
 
 
-async def test_a_compressed_frame_is_rejected_without_negotiation(place):
-    async with raw_peer(place, offer=False) as peer:
+async def test_a_compressed_frame_is_rejected_without_negotiation(harness):
+    async with raw_peer(harness, offer=False) as peer:
         peer.write(frame(COMPRESSED, 0, 0, 1, 2000, body_of(1000, ZEROS)))
-        assert "unknown type" in (await peer.farewell())[1]
+        assert "unknown type" in (await peer.goaway())[1]

@@ -35,7 +35,7 @@ WHO: contextvars.ContextVar[object] = contextvars.ContextVar("who", default="nob
 """Whom code runs for, as tracing and logging would have it."""
 
 
-class Noting:
+class RecordingTransport:
     """A transport that passes on what another does, and notes for whom each thing is done on the connecting side.
 
     Attributes:
@@ -53,14 +53,16 @@ class Noting:
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
         self.note("connect")
-        return await self._transport.connect(endpoint, lambda: Noted(receiver(), self.note))
+        return await self._transport.connect(endpoint, lambda: RecordingProtocol(receiver(), self.note))
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        return await self._transport.listen(endpoint, lambda: Noted(receiver(), keep=self.far.append))
+        return await self._transport.listen(
+            endpoint, lambda: RecordingProtocol(receiver(), keep=self.far.append)
+        )
 
 
-class Noted(asyncio.BufferedProtocol):
-    """Stands before one end of a link, and tells of what that end is told."""
+class RecordingProtocol(asyncio.BufferedProtocol):
+    """Wraps one end of a link and records its callbacks."""
 
     def __init__(
         self,
@@ -98,8 +100,8 @@ class Noted(asyncio.BufferedProtocol):
         self._receiver.connection_lost(exc)
 
 
-class Asked(Service):
-    """Notes for whom it believes to be asked."""
+class RecordingService(Service):
+    """Records the context of each call."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -111,10 +113,10 @@ class Asked(Service):
 
 
 @pytest_asyncio.fixture
-async def noting(place: Harness) -> Noting:
+async def noting(harness: Harness) -> RecordingTransport:
     """Notes every connect of the place."""
-    noting = Noting(place.transports[place.scheme])
-    place.transports[place.scheme] = noting
+    noting = RecordingTransport(harness.transports[harness.scheme])
+    harness.transports[harness.scheme] = noting
     return noting
 
 
@@ -140,10 +142,10 @@ async def collected(reference: weakref.ref[Any]) -> bool:
 
 
 async def test_a_connection_opens_and_runs_outside_any_callers_context(
-    place: Harness, noting: Noting
+    harness: Harness, noting: RecordingTransport
 ) -> None:
-    service = Asked()
-    client = place.connect(await place.serve(service))
+    service = RecordingService()
+    client = harness.connect(await harness.serve(service))
     for who in ("ada", "bob"):
         await ask(client, who)
     noting.far[-1].abort()
@@ -155,13 +157,13 @@ async def test_a_connection_opens_and_runs_outside_any_callers_context(
 
 
 async def test_connection_logs_are_not_attributed_to_the_call_that_opened_it(
-    place: Harness, noting: Noting, caplog: pytest.LogCaptureFixture
+    harness: Harness, noting: RecordingTransport, caplog: pytest.LogCaptureFixture
 ) -> None:
     def name_the_caller(record: logging.LogRecord) -> bool:
         record.who = WHO.get()
         return True
 
-    client = place.connect(await place.serve(Service()))
+    client = harness.connect(await harness.serve(Service()))
     await ask(client, "ada")
     caplog.handler.addFilter(name_the_caller)
     noting.far[-1].write(frame(99, 0, 0, 0, 0))
@@ -188,18 +190,18 @@ async def test_a_call_that_a_transport_makes_to_connect_has_not_the_deadline_of_
     class Resolving(MemoryTransport):
         async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
             await names.look_up()
-            return await place.memory.connect(endpoint, receiver)
+            return await harness.memory.connect(endpoint, receiver)
 
-    place = Harness("mem")
-    names = place.connect(await place.serve(Names()), timeout_s=None).stub(Names)
-    server = await place.serve(Service())
-    front = place.connect(await place.serve(Front())).stub(Front)
+    harness = Harness("mem")
+    names = harness.connect(await harness.serve(Names()), timeout_s=None).stub(Names)
+    server = await harness.serve(Service())
+    front = harness.connect(await harness.serve(Front())).stub(Front)
     client = rpcfw.connect(server.endpoint, transports={"mem": Resolving()}, timeout_s=None)
-    place.clients.append(client)
+    harness.clients.append(client)
     behind = client.stub(Contract)
     await rpcfw.with_options(front, timeout_s=5).pass_on()
     assert remaining_s == [math.inf]
-    await place.close()
+    await harness.close()
 
 
 # ---------------------------------------------------------------------------------------------- whose time it takes
@@ -222,10 +224,10 @@ class Slow(MemoryTransport):
 def test_the_end_of_the_call_that_began_to_connect_does_not_end_the_attempt(ending: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        place.memory = slow = Slow()
-        place.transports["mem"] = slow
-        client = place.connect(await place.serve(Service()), timeout_s=None)
+        harness = Harness("mem")
+        harness.memory = slow = Slow()
+        harness.transports["mem"] = slow
+        client = harness.connect(await harness.serve(Service()), timeout_s=None)
         stub = client.stub(Contract)
         first = asyncio.create_task(rpcfw.with_options(stub, timeout_s=1).nothing())
         await asyncio.sleep(0.5)
@@ -236,7 +238,7 @@ def test_the_end_of_the_call_that_began_to_connect_does_not_end_the_attempt(endi
         assert now() == pytest.approx(3)
         assert slow.dialled == 1
         assert first.cancelled() if ending == "cancelled" else isinstance(first.exception(), RpcError)
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -248,8 +250,8 @@ class Luggage:
     """What a caller carries in its context: a session, a user, a request of some megabytes."""
 
 
-async def test_a_connection_keeps_nothing_of_the_call_that_opened_it(place: Harness) -> None:
-    client = place.connect(await place.serve(Service()), timeout_s=None)
+async def test_a_connection_keeps_nothing_of_the_call_that_opened_it(harness: Harness) -> None:
+    client = harness.connect(await harness.serve(Service()), timeout_s=None)
     luggage = Luggage()
     reference = weakref.ref(luggage)
     await ask(client, luggage)

@@ -1,4 +1,4 @@
-"""What every call promises, over every transport: results, errors, metadata, payloads, arguments, validation."""
+"""The contract of calls over every transport: results, errors, metadata, payloads, arguments and validation."""
 
 from __future__ import annotations
 
@@ -89,8 +89,8 @@ async def test_a_declared_error_without_fields_arrives_as_itself(served: Served)
     assert caught.value.args == ("for lunch", 7)
 
 
-async def test_in_dev_mode_an_undeclared_error_brings_its_traceback(place: Harness) -> None:
-    stub = place.connect(await place.serve(Service(), dev=True)).stub(Contract)
+async def test_in_dev_mode_an_undeclared_error_brings_its_traceback(harness: Harness) -> None:
+    stub = harness.connect(await harness.serve(Service(), dev=True)).stub(Contract)
     with pytest.raises(RpcError, match="secret of the server") as caught:
         await stub.one(Step.UNDECLARED)
     assert "in _play" in (caught.value.remote_traceback or "")
@@ -139,15 +139,15 @@ async def test_a_wrong_call_is_a_type_error_that_names_the_parameter(
 @pytest.mark.parametrize(
     ("method", "value"), VALUES, ids=[f"{m}-{number}" for number, (m, _) in enumerate(VALUES)]
 )
-async def test_every_sort_of_value_comes_back_equal(place: Harness, method: str, value: Any) -> None:
-    stub = place.connect(await place.serve(Messages())).stub(Messages)
+async def test_every_sort_of_value_comes_back_equal(harness: Harness, method: str, value: Any) -> None:
+    stub = harness.connect(await harness.serve(Messages())).stub(Messages)
     back = await getattr(stub, method)(value)
     assert back == value
     assert type(back) is type(value)
 
 
-async def test_messages_come_back_equal_in_streams(place: Harness) -> None:
-    stub = place.connect(await place.serve(Messages())).stub(Messages)
+async def test_messages_come_back_equal_in_streams(harness: Harness) -> None:
+    stub = harness.connect(await harness.serve(Messages())).stub(Messages)
 
     async def orders() -> AsyncIterator[Order]:
         for _ in range(200):
@@ -178,8 +178,8 @@ async def test_a_wrong_argument_is_rejected_with_its_path_and_value(served: Serv
     assert (caught.value.code, caught.value.executed) == (Code.INVALID_ARGUMENT, False)
 
 
-async def test_a_wrong_field_deep_inside_is_rejected_with_its_path_and_value(place: Harness) -> None:
-    stub = place.connect(await place.serve(Messages())).stub(Messages)
+async def test_a_wrong_field_deep_inside_is_rejected_with_its_path_and_value(harness: Harness) -> None:
+    stub = harness.connect(await harness.serve(Messages())).stub(Messages)
     order = {"id": 1, "lines": [{"sku": "a"}, {"sku": "b", "count": "many"}], "at": ORDER.at}
     with pytest.raises(RpcError, match=r"value\.lines\[1\]\.count: .*'many'"):
         await stub.dataclass(cast(Any, order))
@@ -276,7 +276,7 @@ async def test_metadata_that_cannot_be_serialized_is_rejected_by_name(served: Se
 
 async def test_too_much_metadata_is_rejected_with_both_sizes_and_harms_no_other_call(served: Served) -> None:
     waiting = asyncio.create_task(served.stub.one(Step.WAIT))
-    await served.service.diary.until("waiting")
+    await served.service.event_log.until("waiting")
     with pytest.raises(
         RpcError, match=r"metadata is 20,0\d\d bytes, which exceeds the limit of 16,384"
     ) as caught:
@@ -322,7 +322,7 @@ async def test_a_message_over_the_limit_is_rejected_by_its_sender_and_harms_no_o
     served: Served,
 ) -> None:
     waiting = asyncio.create_task(served.stub.one(Step.WAIT))
-    await served.service.diary.until("waiting")
+    await served.service.event_log.until("waiting")
     over = r"request is 17,000,0\d\d bytes, which exceeds the limit of 16,777,216"
     with pytest.raises(RpcError, match=over) as caught:
         await served.stub.blob(bytes(17 * MB))
@@ -389,23 +389,23 @@ async def test_an_empty_stream_is_a_stream(served: Served) -> None:
 async def test_one_way_calls_do_not_wait_and_are_done_in_order(served: Served) -> None:
     for number in range(100):
         await served.stub.tell(str(number))
-    await served.service.diary.until("told", 100)
+    await served.service.event_log.until("told", 100)
     assert served.service.told == [str(number) for number in range(100)]
 
 
 @pytest.mark.slow_cases
 @pytest.mark.parametrize("size", [10, 5 * MB])
-async def test_a_one_way_call_arrives_though_its_client_closes_at_once(place: Harness, size: int) -> None:
+async def test_a_one_way_call_arrives_though_its_client_closes_at_once(harness: Harness, size: int) -> None:
     service = Service()
-    client = place.connect(await place.serve(service))
+    client = harness.connect(await harness.serve(service))
     stub = client.stub(Contract)
     await stub.nothing()
     await stub.send(bytes(size))
     await stub.tell_slowly("slowly")
     await client.close()
-    await service.diary.until("telling")
+    await service.event_log.until("telling")
     service.gate.set()
-    await service.diary.until("told", 2)
+    await service.event_log.until("told", 2)
     assert service.told == [f"{size} bytes", "slowly"]
 
 
@@ -420,7 +420,7 @@ async def test_blocking_code_runs_in_a_thread_with_the_call_in_its_context(serve
 
 async def test_a_call_whose_thread_has_not_ended_counts_as_running(served: Served) -> None:
     calling = asyncio.ensure_future(cast(Any, served.stub).in_thread("x"))
-    await until(lambda: served.service.diary.counts["in thread"])
+    await until(lambda: served.service.event_log.counts["in thread"])
     calling.cancel()
     for _ in range(3):
         await served.stub.nothing()
@@ -429,9 +429,9 @@ async def test_a_call_whose_thread_has_not_ended_counts_as_running(served: Serve
 
 
 @pytest.mark.slow
-async def test_computing_code_runs_in_a_process_of_its_own(here: Harness) -> None:
+async def test_computing_code_runs_in_a_process_of_its_own(tcp_harness: Harness) -> None:
     computing = Computing()
-    stub = cast(Any, here.connect(await here.serve(computing)).stub(Computing))
+    stub = cast(Any, tcp_harness.connect(await tcp_harness.serve(computing)).stub(Computing))
     (four, first), (also_four, second) = await asyncio.gather(stub.divide(12, 3), stub.divide(10, 4, scale=2))
     assert (four, also_four) == (4, 4)
     assert computing.here not in (first, second)
@@ -447,7 +447,7 @@ async def test_computing_code_runs_in_a_process_of_its_own(here: Harness) -> Non
 
 
 @pytest.mark.slow_cases
-async def test_handlers_and_middleware_see_the_call(place: Harness) -> None:
+async def test_handlers_and_middleware_see_the_call(harness: Harness) -> None:
     seen: list[tuple[str, str, float, bool]] = []
 
     def spy(handler: rpcfw.Handler) -> rpcfw.Handler:
@@ -458,15 +458,17 @@ async def test_handlers_and_middleware_see_the_call(place: Harness) -> None:
 
         return look
 
-    server = await place.serve(Service(), middleware=[spy])
-    client = place.connect(server, middleware=[spy], timeout_s=None)
+    server = await harness.serve(Service(), middleware=[spy])
+    client = harness.connect(server, middleware=[spy], timeout_s=None)
     await client.stub(Contract).add(5)
     assert [(path, a) for path, a, _, _ in seen] == [("tests.Contract/add", "5")] * 2
     assert [remaining for _, _, remaining, _ in seen] == [math.inf, math.inf]
     assert [peer for *_, peer in seen] == [False, True]
 
 
-async def test_with_mutual_tls_a_handler_knows_its_callers_name(here: Harness, mutual_tls: Any) -> None:
+async def test_with_mutual_tls_a_handler_knows_its_callers_name(
+    tcp_harness: Harness, mutual_tls: Any
+) -> None:
     peers: list[str] = []
 
     def spy(handler: rpcfw.Handler) -> rpcfw.Handler:
@@ -476,16 +478,16 @@ async def test_with_mutual_tls_a_handler_knows_its_callers_name(here: Harness, m
 
         return look
 
-    place = Harness("tls", tls=mutual_tls)
-    client = place.connect(await place.serve(Service(), middleware=[spy]))
+    harness = Harness("tls", tls=mutual_tls)
+    client = harness.connect(await harness.serve(Service(), middleware=[spy]))
     await client.stub(Contract).nothing()
-    await place.close()
+    await harness.close()
     assert re.fullmatch(r"127.0.0.1:\d+ \(CN=both sides,.*\)", peers[0])
     assert peers[0].count("CN=") == 1
 
 
-async def test_an_unknown_method_or_service_error_lists_the_available_ones(place: Harness) -> None:
-    client: Client = place.connect(await place.serve(Messages()))
+async def test_an_unknown_method_or_service_error_lists_the_available_ones(harness: Harness) -> None:
+    client: Client = harness.connect(await harness.serve(Messages()))
     with pytest.raises(
         RpcError, match=r"does not serve 'tests.Contract'; it serves .*tests.Messages"
     ) as caught:

@@ -1,4 +1,4 @@
-"""Calls over udp://: one-way calls and heartbeats work, anything else is refused with the mend."""
+"""Over udp://, one-way calls and heartbeats work. Other calls are rejected with the fix."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_one_way_call_arrives_with_metadata_and_deadline() -> None:
     ):
         told = cast(Any, client.stub(Contract)).with_options(metadata={"who": "ada"}, timeout_s=30)
         await told.tell("hello")
-        await noting.diary.until("told")
+        await noting.event_log.until("told")
     assert noting.told == ["hello"]
     assert calls[0].metadata["who"] == "ada"
     assert 0 < calls[0].remaining_s(asyncio.get_running_loop()) <= 30
@@ -84,7 +84,7 @@ async def test_first_calls_at_the_same_time_share_one_socket(datagrams: Datagram
     before = len(os.listdir("/dev/fd"))
     await asyncio.gather(*(stub.tell(str(number)) for number in range(10)))
     assert len(os.listdir("/dev/fd")) == before + 1
-    await service.diary.until("told", 10)
+    await service.event_log.until("told", 10)
 
 
 async def test_a_closed_client_sends_nothing_more(datagrams: Datagrams) -> None:
@@ -94,7 +94,7 @@ async def test_a_closed_client_sends_nothing_more(datagrams: Datagrams) -> None:
     with pytest.raises(RpcError, match="closed") as caught:
         await stub.tell("second")
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
-    await service.diary.until("told")
+    await service.event_log.until("told")
 
 
 async def test_invalid_datagrams_are_ignored(datagrams: Datagrams) -> None:
@@ -113,5 +113,5 @@ async def test_invalid_datagrams_are_ignored(datagrams: Datagrams) -> None:
     ):
         transport.sendto(junk)
     await stub.tell("still here")
-    await service.diary.until("told")
+    await service.event_log.until("told")
     transport.abort()  # on Windows, `close` leaks the socket during a write

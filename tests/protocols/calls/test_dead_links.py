@@ -43,14 +43,14 @@ def compute(client: Client) -> None:
 
 
 @pytest.mark.slow_cases
-@pytest.mark.parametrize("place", ["tcp", "unix", "tls"], indirect=True)
+@pytest.mark.parametrize("harness", ["tcp", "unix", "tls"], indirect=True)
 @pytest.mark.parametrize("cluster", [None, ClusterOptions()], ids=["single", "cluster"])
 async def test_the_first_call_after_a_long_computation_goes_over_a_new_connection(
-    place: Harness, cluster: ClusterOptions | None
+    harness: Harness, cluster: ClusterOptions | None
 ) -> None:
     shop = Shop()
-    server = await place.serve(shop)
-    client = place.connect(server, cluster=cluster, middleware=[])  # nothing else repeats it
+    server = await harness.serve(shop)
+    client = harness.connect(server, cluster=cluster, middleware=[])  # nothing else repeats it
     stub = client.stub(Shop)
     assert await stub.buy() == 1
     compute(client)
@@ -61,10 +61,10 @@ async def test_the_first_call_after_a_long_computation_goes_over_a_new_connectio
     assert sorted(await asyncio.gather(*(stub.buy() for _ in range(100)))) == list(range(4, 104))
 
 
-async def test_replies_that_came_before_the_link_was_closed_are_still_read(here: Harness) -> None:
+async def test_replies_that_came_before_the_link_was_closed_are_still_read(tcp_harness: Harness) -> None:
     shop = Shop()
-    server = await here.serve(shop)
-    client = here.connect(server, middleware=[])
+    server = await tcp_harness.serve(shop)
+    client = tcp_harness.connect(server, middleware=[])
     stub = client.stub(Shop)
     await stub.buy()
     link: Any = connection_of(client).session.link
@@ -81,14 +81,14 @@ async def test_replies_that_came_before_the_link_was_closed_are_still_read(here:
 
 
 async def test_a_call_that_may_have_run_is_not_repeated(
-    here: Harness, monkeypatch: pytest.MonkeyPatch
+    tcp_harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "rpcfw._protocols.native.client.requests.QUIET_S", math.inf
     )  # however slow this machine is
     shop = Shop()
-    server = await here.serve(shop)
-    client = here.connect(server)
+    server = await tcp_harness.serve(shop)
+    client = tcp_harness.connect(server)
     await client.stub(Shop).buy()
     hang_up(server)  # right after a reply: the call is on its way before that can be known
     outcome = await asyncio.gather(client.stub(Shop).buy(), return_exceptions=True)
@@ -100,9 +100,9 @@ async def test_a_call_that_may_have_run_is_not_repeated(
 def test_calls_that_were_never_written_are_made_over_another_connection(size: int) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
+        harness = Harness("mem")
         service = Service()
-        client = place.connect(await place.serve(service), middleware=[])
+        client = harness.connect(await harness.serve(service), middleware=[])
         stub = client.stub(Contract)
         assert await stub.blob(b"x") == b"x"
         connection = connection_of(client)
@@ -115,7 +115,7 @@ def test_calls_that_were_never_written_are_made_over_another_connection(size: in
         connection.session.writer.pause()
         connection.session.abort("the link broke")
         assert [await call for call in calls] == [bytes([number]) * size for number in range(5)]
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -126,8 +126,8 @@ def test_a_call_whose_stream_was_read_is_not_retried_with_the_rest_of_it(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        client = place.connect(await place.serve(Service()), cluster=cluster)
+        harness = Harness("mem")
+        client = harness.connect(await harness.serve(Service()), cluster=cluster)
         stub = client.stub(Contract)
         await stub.nothing()
         session = connection_of(client).session
@@ -147,6 +147,6 @@ def test_a_call_whose_stream_was_read_is_not_retried_with_the_rest_of_it(
         with pytest.raises(RpcError, match="the link broke") as caught:
             await call
         assert caught.value.executed is False
-        await place.close()
+        await harness.close()
 
     scenario()

@@ -1,4 +1,4 @@
-"""Deadlines in virtual time: when exactly they end a call, its handler, and whatever a call waits for."""
+"""Deadlines end a call, its handler and its waits at the exact virtual time."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ TICK_S = 1e-5
 """What a deadline is cut down to on the wire."""
 
 
-async def begin(place: Harness, **options: Any) -> tuple[Service, Contract, rpcfw.Client]:
+async def begin(harness: Harness, **options: Any) -> tuple[Service, Contract, rpcfw.Client]:
     service = Service()
-    client = place.connect(await place.serve(service), **options)
+    client = harness.connect(await harness.serve(service), **options)
     stub = client.stub(Contract)
     await stub.nothing()
     return service, stub, client
@@ -34,23 +34,23 @@ def within(stub: Contract, timeout_s: float) -> Contract:
     return cast(Contract, cast(Any, stub).with_options(timeout_s=timeout_s))
 
 
-def server_links(place: Harness) -> list[Any]:
-    return [connection.session.link for server in place.servers for connection in server._connections]
+def server_links(harness: Harness) -> list[Any]:
+    return [connection.session.link for server in harness.servers for connection in server._connections]
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.value.replace(" ", "_"))
 def test_a_call_ends_at_its_deadline_on_both_sides(kind: CallKind) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        service, stub, _ = await begin(place)
+        harness = Harness("mem")
+        service, stub, _ = await begin(harness)
         with pytest.raises(RpcError, match=r"before the deadline|at its deadline") as caught:
             await call(within(stub, 3.5), kind, Step.WAIT)
         assert caught.value.code is Code.DEADLINE_EXCEEDED
         assert now() == pytest.approx(3.5, abs=2 * TICK_S)
-        await service.diary.until("cancelled")
+        await service.event_log.until("cancelled")
         assert now() == pytest.approx(3.5, abs=2 * TICK_S)
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -60,41 +60,41 @@ def test_a_call_ends_at_its_deadline_on_both_sides(kind: CallKind) -> None:
 def test_a_non_positive_remaining_time_is_an_expired_deadline(kind: CallKind, left_s: float) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
+        harness = Harness("mem")
         service = Service()
-        client = place.connect(await place.serve(service))
+        client = harness.connect(await harness.serve(service))
         for _ in range(2):  # before there is a connection, and with one
             with pytest.raises(RpcError, match="the deadline expired before the call was sent") as caught:
                 await call(within(client.stub(Contract), left_s), kind, Step.SUCCEED)
             assert caught.value.code is Code.DEADLINE_EXCEEDED
             await client.stub(Contract).nothing()
-        assert not service.diary.counts["started"]
-        await place.close()
+        assert not service.event_log.counts["started"]
+        await harness.close()
 
     scenario()
 
 
 @pytest.mark.parametrize("timeout_s", [-1, -1.0, -30, float("nan"), float("-inf")])
-async def test_an_invalid_timeout_is_rejected(here: Harness, timeout_s: float) -> None:
-    stub = here.connect(await here.serve(Service())).stub(Contract)
+async def test_an_invalid_timeout_is_rejected(tcp_harness: Harness, timeout_s: float) -> None:
+    stub = tcp_harness.connect(await tcp_harness.serve(Service())).stub(Contract)
     with pytest.raises(ValueError, match="must be None or a positive number"):
         within(stub, timeout_s)
 
 
 @virtual_time
 async def test_a_one_way_call_ends_at_its_deadline_without_a_waiting_caller() -> None:
-    place = Harness("mem")
-    service, stub, client = await begin(place)
+    harness = Harness("mem")
+    service, stub, client = await begin(harness)
     await within(stub, 3).tell_slowly("x")
-    await service.diary.until("telling")
+    await service.event_log.until("telling")
     await client.close()
-    await service.diary.until("cancelled")
+    await service.event_log.until("cancelled")
     assert now() == pytest.approx(3, abs=2 * TICK_S)
-    await place.close()
+    await harness.close()
 
 
-async def test_a_server_enforces_the_deadline_even_if_the_caller_does_not(here: Harness) -> None:
-    server = await here.serve(service := Service())
+async def test_a_server_enforces_the_deadline_even_if_the_caller_does_not(tcp_harness: Harness) -> None:
+    server = await tcp_harness.serve(service := Service())
     peer = await RawPeer.connect(server)
     for name, argument in (("one", "step"), ("out", "step")):
         peer.last_stream += 1
@@ -103,14 +103,14 @@ async def test_a_server_enforces_the_deadline_even_if_the_caller_does_not(here: 
         error = await peer.refusal(peer.last_stream)
         assert (error.code, error.executed) == (Code.DEADLINE_EXCEEDED, True)
         assert "the handler was cancelled because the deadline was exceeded" in error.message
-    assert service.diary.counts["cancelled"] == service.diary.counts["waiting"]
+    assert service.event_log.counts["cancelled"] == service.event_log.counts["waiting"]
     await peer.close()
 
 
 @virtual_time
 async def test_only_unary_calls_have_the_clients_timeout() -> None:
-    place = Harness("mem")
-    _, stub, _ = await begin(place)
+    harness = Harness("mem")
+    _, stub, _ = await begin(harness)
     with pytest.raises(RpcError, match="deadline"):
         await stub.one(Step.WAIT)
     assert now() == pytest.approx(10, abs=0.001)
@@ -118,7 +118,7 @@ async def test_only_unary_calls_have_the_clients_timeout() -> None:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(3600):
                 await call(stub, kind, Step.WAIT)
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
@@ -129,20 +129,20 @@ async def test_timeout_precedence_is_caller_then_interface_then_client() -> None
         async def wait(self) -> None:
             await asyncio.sleep(1000)
 
-    place = Harness("mem")
-    stub = place.connect(await place.serve(Slow()), timeout_s=5).stub(Slow)
+    harness = Harness("mem")
+    stub = harness.connect(await harness.serve(Slow()), timeout_s=5).stub(Slow)
     for waiting, expected in ((stub, 20), (within(cast(Any, stub), 2), 2), (within(cast(Any, stub), 30), 30)):
         began = now()
         with pytest.raises(RpcError):
             await cast(Slow, waiting).wait()
         assert now() - began == pytest.approx(expected, abs=0.001)
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_many_deadlines_each_end_their_own_call() -> None:
-    place = Harness("mem")
-    _, stub, _ = await begin(place)
+    harness = Harness("mem")
+    _, stub, _ = await begin(harness)
     ended: list[float] = []
 
     async def wait(timeout_s: float) -> None:
@@ -152,29 +152,29 @@ async def test_many_deadlines_each_end_their_own_call() -> None:
 
     await asyncio.gather(*(wait(1 + number * 0.37) for number in range(300)))
     assert all(-2 * TICK_S < late < 0.005 for late in ended)
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_handler_is_cancelled_once_at_its_deadline_and_may_clean_up() -> None:
-    place = Harness("mem")
-    service, stub, _ = await begin(place)
+    harness = Harness("mem")
+    service, stub, _ = await begin(harness)
     others = [asyncio.create_task(within(stub, 2.0 + n).one(Step.WAIT)) for n in range(3)]
     with pytest.raises(RpcError):
-        await within(stub, 1).mend_slowly()
+        await within(stub, 1).clean_up_slowly()
     await asyncio.wait(others)
-    service.mending.set()
-    await service.diary.until("mended")
-    assert service.diary.counts["disturbed"] == 0
+    service.cleanup_gate.set()
+    await service.event_log.until("cleaned up")
+    assert service.event_log.counts["disturbed"] == 0
     assert [type(other.exception()) for other in others] == [RpcError] * 3
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_deadline_ends_the_wait_for_a_link_that_takes_no_bytes() -> None:
-    place = Harness("mem")
-    _, stub, client = await begin(place)
-    (link,) = server_links(place)
+    harness = Harness("mem")
+    _, stub, client = await begin(harness)
+    (link,) = server_links(harness)
     link.pause_reading()
     stuck = [asyncio.create_task(stub.blob(bytes(MB))) for _ in range(2)]
     await until(lambda: connection_of(client).session.writer.congested)
@@ -185,28 +185,28 @@ async def test_a_deadline_ends_the_wait_for_a_link_that_takes_no_bytes() -> None
     assert now() - began == pytest.approx(2, abs=0.001)
     link.resume_reading()
     await asyncio.gather(*stuck)
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_deadline_during_a_large_item_ends_the_call_and_no_other() -> None:
-    place = Harness("mem")
-    service, stub, client = await begin(place)
+    harness = Harness("mem")
+    service, stub, client = await begin(harness)
     connection = connection_of(client)
     link = cast(Any, connection.session.link)
     reading = asyncio.create_task(call_blobs(within(stub, 2)))
-    while not any(c.session.writer.congested for server in place.servers for c in server._connections):
+    while not any(c.session.writer.congested for server in harness.servers for c in server._connections):
         link.pause_reading()  # the client stops to read: the item stays on its way
         await asyncio.sleep(0)
     await asyncio.sleep(3)
     assert isinstance(reading.exception(), RpcError)
     waiting = asyncio.create_task(stub.one(Step.WAIT))
     link.resume_reading()
-    await service.diary.until("waiting")
+    await service.event_log.until("waiting")
     service.gate.set()
     assert await waiting == 3
     assert connection_of(client) is connection
-    await place.close()
+    await harness.close()
 
 
 async def call_blobs(stub: Contract) -> list[bytes]:
@@ -234,19 +234,19 @@ class Silent(asyncio.BufferedProtocol):
         pass
 
 
-async def stranger(place: Harness, says: bytes = b"", **options: Any) -> tuple[rpcfw.Client, Contract]:
+async def stranger(harness: Harness, says: bytes = b"", **options: Any) -> tuple[rpcfw.Client, Contract]:
     """A client of something that is no server."""
-    address = Endpoint.parse(place.address())
-    await place.memory.listen(address, lambda: Silent(says))
-    client = rpcfw.connect(address, transports=place.transports, middleware=[], **options)
-    place.clients.append(client)
+    address = Endpoint.parse(harness.address())
+    await harness.memory.listen(address, lambda: Silent(says))
+    client = rpcfw.connect(address, transports=harness.transports, middleware=[], **options)
+    harness.clients.append(client)
     return client, client.stub(Contract)
 
 
 @virtual_time
 async def test_a_silent_listener_fails_after_the_handshake_timeout() -> None:
-    place = Harness("mem")
-    _, stub = await stranger(place)
+    harness = Harness("mem")
+    _, stub = await stranger(harness)
     with pytest.raises(
         RpcError, match=r"did not complete the handshake within 5 s; is it an rpcfw server\?"
     ) as caught:
@@ -254,40 +254,40 @@ async def test_a_silent_listener_fails_after_the_handshake_timeout() -> None:
     error = caught.value
     assert (error.code, error.origin, error.executed) == (Code.UNAVAILABLE, Origin.CONNECTION, False)
     assert now() == pytest.approx(5)
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_deadline_ends_the_wait_for_a_connection() -> None:
-    place = Harness("mem")
-    _, stub = await stranger(place)
+    harness = Harness("mem")
+    _, stub = await stranger(harness)
     with pytest.raises(RpcError, match="no connection to mem://0 before the deadline") as caught:
         await within(stub, 1).nothing()
     assert (caught.value.code, caught.value.executed) == (Code.DEADLINE_EXCEEDED, False)
     assert now() == pytest.approx(1)
-    await place.close()
+    await harness.close()
 
 
 @pytest.mark.parametrize("says", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-OpenSSH_9.6\r\n", bytes(16)])
 def test_another_protocol_is_detected_at_once_from_its_first_bytes(says: bytes) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        _, stub = await stranger(place, says)
+        harness = Harness("mem")
+        _, stub = await stranger(harness, says)
         with pytest.raises(RpcError, match="does not speak rpcfw: the data received starts with") as caught:
             await stub.nothing()
         assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
         assert repr(says[:16]) in caught.value.message
         assert now() == 0
-        await place.close()
+        await harness.close()
 
     scenario()
 
 
 @virtual_time
 async def test_a_call_that_waits_for_a_connection_fails_when_its_client_closes() -> None:
-    place = Harness("mem")
-    client, stub = await stranger(place)
+    harness = Harness("mem")
+    client, stub = await stranger(harness)
     calling = [asyncio.create_task(stub.nothing()) for _ in range(3)]
     await asyncio.sleep(1)
     await client.close()
@@ -297,13 +297,13 @@ async def test_a_call_that_waits_for_a_connection_fails_when_its_client_closes()
         assert "closed" in error.message
     with pytest.raises(RpcError, match="this client is closed"):
         await stub.nothing()
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_call_cancelled_while_it_waits_for_a_connection_leaves_the_attempt_to_others() -> None:
-    place = Harness("mem")
-    _, stub = await stranger(place)
+    harness = Harness("mem")
+    _, stub = await stranger(harness)
     first, second = (asyncio.create_task(stub.nothing()) for _ in range(2))
     await asyncio.sleep(1)
     first.cancel()
@@ -311,39 +311,39 @@ async def test_a_call_cancelled_while_it_waits_for_a_connection_leaves_the_attem
     assert first.cancelled()
     assert isinstance(second.exception(), RpcError)
     assert now() == pytest.approx(5)
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_client_that_never_says_hello_is_closed_with_the_reason() -> None:
-    place = Harness("mem")
-    server = await place.serve(Service(), limits=limits(handshake_timeout_s=3))
+    harness = Harness("mem")
+    server = await harness.serve(Service(), limits=limits(handshake_timeout_s=3))
     heard = bytearray()
 
     class Mute(Silent):
         def buffer_updated(self, nbytes: int) -> None:
             heard.extend(self._buffer[:nbytes])
 
-    await place.memory.connect(server.endpoint, Mute)
+    await harness.memory.connect(server.endpoint, Mute)
     await asyncio.sleep(1)
     assert server.connections == 1
     await asyncio.sleep(4)
     assert server.connections == 0
     assert b"no handshake received within 3 s" in heard
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_server_that_drains_says_hello_first_to_a_client_that_has_not_yet() -> None:
-    place = Harness("mem")
-    server = await place.serve(Service())
+    harness = Harness("mem")
+    server = await harness.serve(Service())
     heard = bytearray()
 
     class Slow(Silent):
         def buffer_updated(self, nbytes: int) -> None:
             heard.extend(self._buffer[:nbytes])
 
-    link = await place.memory.connect(server.endpoint, Slow)
+    link = await harness.memory.connect(server.endpoint, Slow)
     await until(lambda: server.connections)
     draining = asyncio.create_task(server.drain(10))
     await asyncio.sleep(1)
@@ -353,14 +353,14 @@ async def test_a_server_that_drains_says_hello_first_to_a_client_that_has_not_ye
     assert heard[4] == HELLO
     link.close()
     await draining
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_server_that_drains_while_a_client_connects_is_reported() -> None:
-    place = Harness("mem")
-    server = await place.serve(Service())
-    client = place.connect(server, middleware=[])
+    harness = Harness("mem")
+    server = await harness.serve(Service())
+    client = harness.connect(server, middleware=[])
     calling = asyncio.create_task(client.stub(Contract).nothing())
     await until(lambda: server.connections)
     draining = asyncio.create_task(server.drain(10))
@@ -369,4 +369,4 @@ async def test_a_server_that_drains_while_a_client_connects_is_reported() -> Non
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
     await draining
     assert now() < 1
-    await place.close()
+    await harness.close()

@@ -1,6 +1,6 @@
-"""Calls on a loop whose tasks begin at once, where they are made: asyncio's eager task factory, of Python 3.12 on.
+"""Calls under asyncio's eager task factory (Python 3.12 and later).
 
-What a task does before it first waits is then done before whoever made it knows of the task.
+An eager task runs until its first suspension before its creator has a reference to it.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ if sys.version_info >= (3, 12):
     @KIND
     async def test_a_cancelled_call_of_each_kind_cancels_its_handler(served: Served, kind: CallKind) -> None:
         calling = asyncio.create_task(call(served.stub, kind, Step.WAIT))
-        await served.service.diary.until("waiting")
+        await served.service.event_log.until("waiting")
         calling.cancel()
         with pytest.raises(asyncio.CancelledError):
             await calling
-        await served.service.diary.until("cancelled")
+        await served.service.event_log.until("cancelled")
 
-    async def test_a_client_connects_once_its_server_is_there(place: Harness) -> None:
-        first = await place.serve(Service())
-        client = place.connect(first, middleware=[], options=rpcfw.ConnectionOptions(first_backoff_s=0.0))
+    async def test_a_client_connects_once_its_server_is_there(harness: Harness) -> None:
+        first = await harness.serve(Service())
+        client = harness.connect(first, middleware=[], options=rpcfw.ConnectionOptions(first_backoff_s=0.0))
         where = first.endpoint
         await first.close()
         for _ in range(2):
@@ -63,15 +63,15 @@ if sys.version_info >= (3, 12):
             assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, False)
             await asyncio.sleep(0)
         service = Service()
-        await place.serve(service, listen=where)
+        await harness.serve(service, listen=where)
         await client.stub(Contract).nothing()
-        assert service.diary.counts["nothing"] == 1
+        assert service.event_log.counts["nothing"] == 1
 
-    async def test_many_calls_share_one_refused_attempt_and_none_complains(place: Harness) -> None:
+    async def test_many_calls_share_one_refused_attempt_and_none_complains(harness: Harness) -> None:
         complaints: list[Any] = []
         asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
-        server = await place.serve(Service())
-        client = place.connect(server, middleware=[])
+        server = await harness.serve(Service())
+        client = harness.connect(server, middleware=[])
         await server.close()
         stub = client.stub(Contract)
         failed = await asyncio.gather(*(stub.nothing() for _ in range(10)), return_exceptions=True)
@@ -79,9 +79,9 @@ if sys.version_info >= (3, 12):
         assert len(failed) == 10
         assert complaints == []
 
-    async def test_a_client_may_be_closed_while_it_connects(place: Harness) -> None:
-        server = await place.serve(Service())
-        client = place.connect(server, middleware=[])
+    async def test_a_client_may_be_closed_while_it_connects(harness: Harness) -> None:
+        server = await harness.serve(Service())
+        client = harness.connect(server, middleware=[])
         calling = asyncio.create_task(client.stub(Contract).nothing())
         await client.close()
         with pytest.raises(RpcError, match="this client was closed"):
@@ -90,17 +90,17 @@ if sys.version_info >= (3, 12):
     @virtual_time
     async def test_a_refused_connect_that_never_waits_is_over_for_the_next_call() -> None:
         asyncio.get_running_loop().set_task_factory(eager_task)
-        place = Harness("mem")
-        client = rpcfw.connect("mem://later", transports=place.transports, middleware=[])
-        place.clients.append(client)
+        harness = Harness("mem")
+        client = rpcfw.connect("mem://later", transports=harness.transports, middleware=[])
+        harness.clients.append(client)
         stub = client.stub(Contract)
         for complaint in ("connection refused", "next attempt in"):
             with pytest.raises(RpcError, match=complaint):
                 await stub.nothing()
             await asyncio.sleep(0)
         service = Service()
-        await place.serve(service, listen="mem://later")
+        await harness.serve(service, listen="mem://later")
         await asyncio.sleep(1)
         await stub.nothing()
-        assert service.diary.counts["nothing"] == 1
-        await place.close()
+        assert service.event_log.counts["nothing"] == 1
+        await harness.close()

@@ -53,15 +53,15 @@ def assert_nothing_left(chain: Chain, tasks: int) -> None:
 
 @pytest.mark.slow_cases
 @KIND
-async def test_calls_pass_over_four_hops(place: Harness, kind: CallKind) -> None:
-    chain = Chain(place)
+async def test_calls_pass_over_four_hops(harness: Harness, kind: CallKind) -> None:
+    chain = Chain(harness)
     stub = await chain.build()
     chain.gate.set()
     assert await call(stub, kind, chain.gate) == RESULTS[kind]
 
 
-async def test_the_remaining_time_never_grows_from_hop_to_hop(place: Harness) -> None:
-    chain = Chain(place)
+async def test_the_remaining_time_never_grows_from_hop_to_hop(harness: Harness) -> None:
+    chain = Chain(harness)
     stub = await chain.build()
     chain.gate.set()
     await cast(Any, stub).with_options(timeout_s=7.0).one("x")
@@ -75,8 +75,8 @@ async def test_the_remaining_time_never_grows_from_hop_to_hop(place: Harness) ->
 
 @virtual_time
 async def test_elapsed_time_is_deducted_from_downstream_deadlines() -> None:
-    place = Harness("mem")
-    chain = Chain(place)
+    harness = Harness("mem")
+    chain = Chain(harness)
     stub = await chain.build()
     chain.gate.set()
     await stub.one("x")
@@ -90,8 +90,8 @@ async def test_elapsed_time_is_deducted_from_downstream_deadlines() -> None:
 
     chain.hops[0].one = slowly  # type: ignore[method-assign]
     chain.hops[1].remaining_s.clear()
-    server = await place.serve(chain.hops[0])
-    head = cast(Any, place.connect(server).stub(Hop))
+    server = await harness.serve(chain.hops[0])
+    head = cast(Any, harness.connect(server).stub(Hop))
     await head.with_options(timeout_s=5).one("x")
     assert chain.hops[1].remaining_s[0] == pytest.approx(3, abs=1e-4)
     assert chain.hops[1].remaining_s[0] <= 3
@@ -99,34 +99,34 @@ async def test_elapsed_time_is_deducted_from_downstream_deadlines() -> None:
         await head.with_options(timeout_s=1.5).one("x")
     assert caught.value.code is Code.DEADLINE_EXCEEDED
     assert len(chain.hops[1].remaining_s) == 1
-    await place.close()
+    await harness.close()
 
 
 @pytest.mark.slow_cases
 @KIND
 async def test_cancelling_at_the_head_reaches_the_leaf_and_leaves_nothing(
-    place: Harness, kind: CallKind
+    harness: Harness, kind: CallKind
 ) -> None:
-    chain = Chain(place)
+    chain = Chain(harness)
     stub = await chain.build()
     warm = asyncio.create_task(call(stub, kind, chain.gate))
-    await chain.diary.until("leaf")
+    await chain.event_log.until("leaf")
     assert chain.running == HOPS
     chain.gate.set()
     await warm
     chain.gate.clear()
-    await place.settle()
+    await harness.settle()
     tasks = len(asyncio.all_tasks())
 
     calling = asyncio.create_task(call(stub, kind, chain.gate))
-    await chain.diary.until("leaf", 2 if kind is not CallKind.BIDIRECTIONAL else 3)
+    await chain.event_log.until("leaf", 2 if kind is not CallKind.BIDIRECTIONAL else 3)
     assert chain.running == HOPS
     calling.cancel()
     await asyncio.wait([calling])
     assert calling.cancelled()
-    await chain.diary.until("leaf cancelled")
-    await chain.diary.until("ended", 2 * HOPS)
-    await place.settle()
+    await chain.event_log.until("leaf cancelled")
+    await chain.event_log.until("ended", 2 * HOPS)
+    await harness.settle()
     for _ in range(5):
         await asyncio.sleep(0)
     assert_nothing_left(chain, tasks)
@@ -136,28 +136,28 @@ async def test_cancelling_at_the_head_reaches_the_leaf_and_leaves_nothing(
 def test_cancelling_at_the_head_reaches_the_leaf_in_one_round_of_messages(kind: CallKind) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        place.memory = tapped = TappedTransport()
-        place.transports["mem"] = tapped
-        chain = Chain(place)
+        harness = Harness("mem")
+        harness.memory = tapped = TappedTransport()
+        harness.transports["mem"] = tapped
+        chain = Chain(harness)
         stub = await chain.build()
         calling = asyncio.create_task(call(stub, kind, chain.gate))
-        await chain.diary.until("leaf")
+        await chain.event_log.until("leaf")
         for _ in range(20):
             await asyncio.sleep(0)
         began_at, began_turn = now(), turns()
         tapped.frames.clear()
         calling.cancel()
-        await chain.diary.until("leaf cancelled")
+        await chain.event_log.until("leaf cancelled")
         assert now() == began_at
         assert turns() - began_turn <= HOPS * TURNS_OF_A_HOP
         # One message a hop, each in the direction of the leaf: nobody waited for an answer.
         names = [server.endpoint.host for server in chain.servers]
         assert tapped.frames == [(f"{name}>", "RESET") for name in names]
         await asyncio.wait([calling])
-        await place.settle()
+        await harness.settle()
         assert [frame for frame in tapped.frames if frame[1] != "RESET"] == []
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -166,26 +166,26 @@ def test_cancelling_at_the_head_reaches_the_leaf_in_one_round_of_messages(kind: 
 def test_a_deadline_ends_all_hops_and_leaves_nothing(kind: CallKind) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        chain = Chain(place)
+        harness = Harness("mem")
+        chain = Chain(harness)
         stub = await chain.build()
         with pytest.raises(RpcError) as caught:
             await call(cast(Any, stub).with_options(timeout_s=3), kind, chain.gate)
         assert caught.value.code is Code.DEADLINE_EXCEEDED
         assert now() == pytest.approx(3, abs=0.01)
-        await place.settle()
+        await harness.settle()
         assert now() == pytest.approx(3, abs=0.01)
-        assert chain.diary.counts["leaf cancelled"] == 1
-        assert chain.diary.counts["ended"] == HOPS
-        await place.close()
+        assert chain.event_log.counts["leaf cancelled"] == 1
+        assert chain.event_log.counts["ended"] == HOPS
+        await harness.close()
 
     scenario()
 
 
-async def test_an_error_of_the_leaf_reaches_the_head(place: Harness) -> None:
-    chain = Chain(place)
+async def test_an_error_of_the_leaf_reaches_the_head(harness: Harness) -> None:
+    chain = Chain(harness)
     stub = await chain.build()
-    await place.servers[0].close()
+    await harness.servers[0].close()
     with pytest.raises(RpcError, match="a downstream call failed") as caught:
         await stub.one("x")
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, True)

@@ -100,21 +100,21 @@ STACKS: dict[str, list[Middleware]] = {
 def test_a_limit_on_each_item_cuts_no_stream_short(stack: str, cluster: ClusterOptions | None) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        server = await place.serve(Ticks())
-        stub = place.connect(server, middleware=STACKS[stack], cluster=cluster).stub(Ticks)
+        harness = Harness("mem")
+        server = await harness.serve(Ticks())
+        stub = harness.connect(server, middleware=STACKS[stack], cluster=cluster).stub(Ticks)
         assert await patiently(stub.out(4)) == [0, 1, 2, 3]
         assert await patiently(stub.both(slowly(4))) == [0, 1, 2, 3]
         assert await stub.into(slowly(4)) == [0, 1, 2, 3]
-        await place.close()
+        await harness.close()
 
     scenario()
 
 
 @virtual_time
 async def test_a_wait_cut_short_as_the_item_comes_does_not_lose_it() -> None:
-    place = Harness("mem")
-    stub = place.connect(await place.serve(Ticks())).stub(Ticks)
+    harness = Harness("mem")
+    stub = harness.connect(await harness.serve(Ticks())).stub(Ticks)
     stream = stub.both(slowly(200))
     got: list[int] = []
     while len(got) < 200:  # the waits are cut short at another turn of the loop each time
@@ -125,30 +125,30 @@ async def test_a_wait_cut_short_as_the_item_comes_does_not_lose_it() -> None:
         await asyncio.wait([waiting])
         got.append(await anext(stream) if waiting.cancelled() else waiting.result())
     assert got == list(range(200))
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_wait_cut_short_before_there_is_a_connection_makes_one_call() -> None:
-    place = Harness("mem")
-    server = await place.serve(Ticks())
-    connect = place.memory.connect
+    harness = Harness("mem")
+    server = await harness.serve(Ticks())
+    connect = harness.memory.connect
 
     async def late(*arguments: Any) -> Any:
         await asyncio.sleep(PAUSE_S)
         return await connect(*arguments)
 
-    place.memory.connect = late  # type: ignore[method-assign]
-    stub = place.connect(server).stub(Ticks)
+    harness.memory.connect = late  # type: ignore[method-assign]
+    stub = harness.connect(server).stub(Ticks)
     assert await patiently(stub.out(3)) == [0, 1, 2]
     assert server._dispatcher.served == 1
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_several_tasks_may_read_one_stream() -> None:
-    place = Harness("mem")
-    stub = place.connect(await place.serve(Ticks())).stub(Ticks)
+    harness = Harness("mem")
+    stub = harness.connect(await harness.serve(Ticks())).stub(Ticks)
     stream = stub.out(9)
 
     async def some() -> list[int]:
@@ -156,14 +156,14 @@ async def test_several_tasks_may_read_one_stream() -> None:
 
     shares = await asyncio.gather(some(), some(), some())
     assert sorted(number for share in shares for number in share) == list(range(9))
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_stream_that_several_slow_tasks_read_continues() -> None:
-    place, small = Harness("mem"), ConnectionLimits(window_bytes=1000)
-    server = await place.serve(Ticks(), limits=Limits(block_threshold_s=None, connection=small))
-    stub = place.connect(server, options=ConnectionOptions(settings=small)).stub(Ticks)
+    harness, small = Harness("mem"), ConnectionLimits(window_bytes=1000)
+    server = await harness.serve(Ticks(), limits=Limits(block_threshold_s=None, connection=small))
+    stub = harness.connect(server, options=ConnectionOptions(settings=small)).stub(Ticks)
 
     async def in_pairs() -> AsyncIterator[int]:
         for number in range(100):
@@ -180,16 +180,16 @@ async def test_a_stream_that_several_slow_tasks_read_continues() -> None:
     async with asyncio.timeout(PAUSE_S * 100):
         await asyncio.gather(read(), read())
     assert numbers == list(range(100))
-    await place.close()
+    await harness.close()
 
 
 @pytest.mark.parametrize("stack", ["retry", "generator"])
 def test_a_closed_stream_does_not_appear_complete_to_a_waiting_reader(stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
+        harness = Harness("mem")
         ticks = Ticks()
-        stub = place.connect(await place.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
+        stub = harness.connect(await harness.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
         stream: Any = stub.out(9)
         assert await anext(stream) == 0
         reading = asyncio.create_task(anext(stream))
@@ -200,7 +200,7 @@ def test_a_closed_stream_does_not_appear_complete_to_a_waiting_reader(stack: str
         assert caught.value.code is Code.CANCELLED
         assert [number async for number in stream] == []
         await ticks.closed.wait()
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -211,9 +211,9 @@ def test_a_closed_stream_does_not_appear_complete_to_a_waiting_reader(stack: str
 def test_dropping_a_stream_after_a_cancelled_read_ends_its_call(end: str, stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
+        harness = Harness("mem")
         ticks = Ticks()
-        stub = place.connect(await place.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
+        stub = harness.connect(await harness.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
         stream: Any = stub.out(9)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(anext(stream), 1)
@@ -226,7 +226,7 @@ def test_dropping_a_stream_after_a_cancelled_read_ends_its_call(end: str, stack:
         gc.collect()
         await ticks.closed.wait()
         assert now() < 2 * PAUSE_S
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -235,9 +235,9 @@ def test_dropping_a_stream_after_a_cancelled_read_ends_its_call(end: str, stack:
 def test_cancelling_the_task_that_reads_ends_the_call_although_the_task_is_kept(stack: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
+        harness = Harness("mem")
         ticks = Ticks()
-        stub = place.connect(await place.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
+        stub = harness.connect(await harness.serve(ticks), middleware=STACKS[stack]).stub(Ticks)
 
         async def read() -> None:
             stream = stub.out(9)
@@ -250,31 +250,31 @@ def test_cancelling_the_task_that_reads_ends_the_call_although_the_task_is_kept(
         await ticks.closed.wait()
         assert now() < PAUSE_S
         assert reading.cancelled()
-        await place.close()
+        await harness.close()
 
     scenario()
 
 
 @virtual_time
 async def test_waits_cut_short_leave_nothing_behind() -> None:
-    place = Harness("mem")
-    client = place.connect(await place.serve(Ticks()))
+    harness = Harness("mem")
+    client = harness.connect(await harness.serve(Ticks()))
     stream: Any = client.stub(Ticks).out(1)
     for _ in range(50):
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(anext(stream), PAUSE_S / 100)
     assert not stream._reply._readers
     await stream.aclose()
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_stream_deadline_error_reports_the_items_received() -> None:
-    place = Harness("mem")
-    stub: Any = place.connect(await place.serve(Ticks())).stub(Ticks)
+    harness = Harness("mem")
+    stub: Any = harness.connect(await harness.serve(Ticks())).stub(Ticks)
     with pytest.raises(RpcError, match=r"did not finish before the deadline; 3 items were received"):
         _ = [number async for number in stub.with_options(timeout_s=3.5 * PAUSE_S).out(9)]
     with pytest.raises(RpcError, match=r"no reply from .* before the deadline"):
         await anext(stub.with_options(timeout_s=1).out(9))
-    await until(lambda: not place.servers[0].running)
-    await place.close()
+    await until(lambda: not harness.servers[0].running)
+    await harness.close()

@@ -25,7 +25,7 @@ from rpcfw._protocols.native.wire.frames import (
     RESET,
     frame,
 )
-from tests.protocols.calls.handpeer import Hands, Message, Peer
+from tests.protocols.calls.manual_peer import ManualPeers, Message, Peer
 from tests.support.contract import Contract, Service
 from tests.support.harness import Harness, connection_of, in_flight, limits
 from tests.support.virtual_time import now, virtual_time
@@ -41,10 +41,10 @@ TURNS = 20
 
 
 @pytest_asyncio.fixture
-async def hands() -> AsyncIterator[Hands]:
-    hands = Hands()
-    yield hands
-    await hands.close()
+async def manual_peers() -> AsyncIterator[ManualPeers]:
+    manual_peers = ManualPeers()
+    yield manual_peers
+    await manual_peers.close()
 
 
 class Pausing(Service):
@@ -82,8 +82,10 @@ def traffic(stub: Contract) -> list[asyncio.Task[None]]:
     return [asyncio.create_task(stub.send(bytes(200_000))) for _ in range(7)]
 
 
-async def test_large_messages_of_a_callers_stream_go_out_one_after_the_other(hands: Hands) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
+async def test_large_messages_of_a_callers_stream_go_out_one_after_the_other(
+    manual_peers: ManualPeers,
+) -> None:
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
     others = traffic(stub)
     uploading = asyncio.create_task(stub.upload(b"", blobs(SIZES)))
     stream = (await peer.message(lambda m: m.is_end(ITEMS))).stream
@@ -93,9 +95,11 @@ async def test_large_messages_of_a_callers_stream_go_out_one_after_the_other(han
     await asyncio.gather(*others)
 
 
-async def test_large_messages_of_a_handlers_stream_go_out_one_after_the_other(hands: Hands) -> None:
-    server = await hands.place.serve(Pausing())
-    peer = await hands.connect(server, max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
+async def test_large_messages_of_a_handlers_stream_go_out_one_after_the_other(
+    manual_peers: ManualPeers,
+) -> None:
+    server = await manual_peers.harness.serve(Pausing())
+    peer = await manual_peers.connect(server, max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
     for stream in range(1, 9):
         peer.call("blobs", {"sizes": SIZES}, stream)
     await peer.until(lambda: sum(m.is_end(REPLY) for m in peer.messages) == 8)
@@ -103,8 +107,10 @@ async def test_large_messages_of_a_handlers_stream_go_out_one_after_the_other(ha
         assert peer.items(stream) == blobs_of(SIZES)
 
 
-async def test_items_wait_for_the_large_request_that_their_stream_begins_with(hands: Hands) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
+async def test_items_wait_for_the_large_request_that_their_stream_begins_with(
+    manual_peers: ManualPeers,
+) -> None:
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
     for sizes in ([40_000], [20_000], [10], []):
         uploading = asyncio.create_task(stub.upload(bytes(MB), blobs(sizes)))
         stream = (await peer.message(lambda m: m.is_end(ITEMS))).stream
@@ -116,15 +122,19 @@ async def test_items_wait_for_the_large_request_that_their_stream_begins_with(ha
 
 
 @pytest.mark.parametrize("last", [20_000, 400_000])
-async def test_the_end_of_a_stream_waits_for_its_last_large_message(hands: Hands, last: int) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
+async def test_the_end_of_a_stream_waits_for_its_last_large_message(
+    manual_peers: ManualPeers, last: int
+) -> None:
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
     uploading = asyncio.create_task(stub.upload(b"", blobs([last], [0])))
     stream = (await peer.message(lambda m: m.is_end(ITEMS))).stream
     assert peer.items(stream) == blobs_of([last])
     peer.say(frame(REPLY, END, 0, stream, 0, b"\x07"))
     assert await uploading == 7
 
-    caller = await hands.connect(await hands.place.serve(Service()), max_frame_bytes=FRAME_BYTES)
+    caller = await manual_peers.connect(
+        await manual_peers.harness.serve(Service()), max_frame_bytes=FRAME_BYTES
+    )
     caller.call("blobs", {"sizes": [last]}, 1)
     await caller.message(lambda m: m.is_end(REPLY))
     assert caller.items(1) == blobs_of([last])
@@ -132,13 +142,13 @@ async def test_the_end_of_a_stream_waits_for_its_last_large_message(hands: Hands
 
 @pytest.mark.parametrize("seed", range(2))
 async def test_streams_of_large_messages_both_ways_arrive_whole_and_in_order(
-    place: Harness, seed: int
+    harness: Harness, seed: int
 ) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     small = ConnectionLimits(max_frame_bytes=FRAME_BYTES)
-    server = await place.serve(Service(), limits=limits(connection=small))
-    client = place.connect(server, options=ConnectionOptions(settings=small))
+    server = await harness.serve(Service(), limits=limits(connection=small))
+    client = harness.connect(server, options=ConnectionOptions(settings=small))
     stub = client.stub(Contract)
     await stub.nothing()
     connection = connection_of(client)
@@ -162,8 +172,10 @@ async def feed(peer: Peer, stream: int, credit: int) -> None:
         peer.grant(stream, credit)
 
 
-async def test_a_caller_that_makes_room_in_a_message_obeys_the_credit_that_is_left_then(hands: Hands) -> None:
-    peer, stub = await hands.serve(window_bytes=5_000, max_message_bytes=10_000)
+async def test_a_caller_that_makes_room_in_a_message_obeys_the_credit_that_is_left_then(
+    manual_peers: ManualPeers,
+) -> None:
+    peer, stub = await manual_peers.serve(window_bytes=5_000, max_message_bytes=10_000)
     sizes = [8_000, 8_000, 1_000, 9_900, 100, 5_000, 5_000]
     uploading = asyncio.create_task(stub.upload(b"", blobs(sizes, [0] * len(sizes))))
     stream = (await peer.message(lambda m: m.kind == ITEMS)).stream
@@ -174,11 +186,11 @@ async def test_a_caller_that_makes_room_in_a_message_obeys_the_credit_that_is_le
 
 
 async def test_a_handler_that_makes_room_in_a_message_obeys_the_credit_that_is_left_then(
-    hands: Hands,
+    manual_peers: ManualPeers,
 ) -> None:
     sizes = [8_000, 8_000, 1_000, 9_900, 100, 5_000, 5_000]
-    peer = await hands.connect(
-        await hands.place.serve(Service()), window_bytes=5_000, max_message_bytes=10_000
+    peer = await manual_peers.connect(
+        await manual_peers.harness.serve(Service()), window_bytes=5_000, max_message_bytes=10_000
     )
     peer.call("blobs", {"sizes": sizes}, 1)
     await feed(peer, 1, 1_500)
@@ -186,9 +198,9 @@ async def test_a_handler_that_makes_room_in_a_message_obeys_the_credit_that_is_l
 
 
 @pytest.mark.slow_cases
-async def test_a_caller_with_credit_stops_where_the_link_takes_no_more(hands: Hands) -> None:
+async def test_a_caller_with_credit_stops_where_the_link_takes_no_more(manual_peers: ManualPeers) -> None:
     size, yielded = 10_000, 0
-    peer, stub = await hands.serve(window_bytes=PLENTY)
+    peer, stub = await manual_peers.serve(window_bytes=PLENTY)
     peer.hold()
 
     async def many() -> AsyncIterator[bytes]:
@@ -209,9 +221,11 @@ async def test_a_caller_with_credit_stops_where_the_link_takes_no_more(hands: Ha
 
 
 @pytest.mark.parametrize("turns", range(4))
-async def test_a_sender_rechecks_its_credit_after_waiting_for_the_link(hands: Hands, turns: int) -> None:
+async def test_a_sender_rechecks_its_credit_after_waiting_for_the_link(
+    manual_peers: ManualPeers, turns: int
+) -> None:
     frame_bytes, sizes = 20_000, [30_000, 2_000, 2_000, 2_000]
-    peer, stub = await hands.serve(window_bytes=31_000, max_frame_bytes=frame_bytes)
+    peer, stub = await manual_peers.serve(window_bytes=31_000, max_frame_bytes=frame_bytes)
     peer.hold()
     others: list[asyncio.Task[None]] = []
 
@@ -236,13 +250,15 @@ async def test_a_sender_rechecks_its_credit_after_waiting_for_the_link(hands: Ha
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_many_streams_on_a_slow_link_with_little_credit_break_no_rule(hands: Hands, seed: int) -> None:
+async def test_many_streams_on_a_slow_link_with_little_credit_break_no_rule(
+    manual_peers: ManualPeers, seed: int
+) -> None:
     print(f"seed {seed}")
     rng = random.Random(seed)
     few: dict[str, Any] = {"max_frame_bytes": FRAME_BYTES, "max_message_bytes": 50_000, "window_bytes": 3_000}
-    peer, stub = await hands.serve(max_assemblies=2, **few)
-    server = await hands.place.serve(Pausing())
-    caller = await hands.connect(server, max_assemblies=3, **few)
+    peer, stub = await manual_peers.serve(max_assemblies=2, **few)
+    server = await manual_peers.harness.serve(Pausing())
+    caller = await manual_peers.connect(server, max_assemblies=3, **few)
     plans = [[rng.choice((50, 2_000, 17_000, 49_000)) for _ in range(rng.randrange(1, 12))] for _ in range(6)]
     for stream, sizes in enumerate(plans, 1):
         caller.call("blobs", {"sizes": sizes}, stream)
@@ -286,9 +302,11 @@ def sent(message: Message) -> bool:
     return message.kind == REQUEST and bool(message.flags & ONEWAY) and len(message.body) > SIZE
 
 
-async def test_a_large_one_way_call_returns_once_it_is_out_and_counts_until_then(hands: Hands) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
-    (client,) = hands.place.clients
+async def test_a_large_one_way_call_returns_once_it_is_out_and_counts_until_then(
+    manual_peers: ManualPeers,
+) -> None:
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES)
+    (client,) = manual_peers.harness.clients
     sending = await stuck(peer, stub)
     assert in_flight(client) == 1
     peer.read_on()
@@ -297,8 +315,8 @@ async def test_a_large_one_way_call_returns_once_it_is_out_and_counts_until_then
     assert msgpack.unpackb((await peer.message(sent)).body) == {"data": bytes(SIZE)}
 
 
-async def test_a_small_call_passes_a_large_one_way_call(hands: Hands) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
+async def test_a_small_call_passes_a_large_one_way_call(manual_peers: ManualPeers) -> None:
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES)
     sending = asyncio.create_task(stub.send(bytes(SIZE)))
     await peer.until(lambda: any(kind == CHUNK for kind, _ in peer.came))
     for _ in range(3):
@@ -310,8 +328,8 @@ async def test_a_small_call_passes_a_large_one_way_call(hands: Hands) -> None:
 
 @virtual_time
 async def test_a_deadline_ends_a_large_one_way_call_and_no_other() -> None:
-    hands = Hands()
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
+    manual_peers = ManualPeers()
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES)
     began = now()
     sending = await stuck(peer, stub, 2.0)
     with pytest.raises(RpcError, match="before the deadline") as caught:
@@ -323,13 +341,13 @@ async def test_a_deadline_ends_a_large_one_way_call_and_no_other() -> None:
     assert (reset.stream, reset.extra) == (peer.came[-1][1], Code.DEADLINE_EXCEEDED)
     await stub.nothing()
     assert not any(map(sent, peer.messages))
-    await hands.close()
+    await manual_peers.close()
 
 
 @virtual_time
 async def test_a_deadline_ends_a_large_one_way_call_that_waits_for_another_to_make_way() -> None:
-    hands = Hands()
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
+    manual_peers = ManualPeers()
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES)
     first = await stuck(peer, stub)
     began = now()
     with pytest.raises(RpcError, match="did not accept more data before the deadline") as caught:
@@ -338,11 +356,11 @@ async def test_a_deadline_ends_a_large_one_way_call_that_waits_for_another_to_ma
     assert now() - began == pytest.approx(2, abs=0.001)
     peer.read_on()
     await first
-    await hands.close()
+    await manual_peers.close()
 
 
-async def test_a_large_one_way_call_that_its_caller_gives_up_is_reset(hands: Hands) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
+async def test_a_large_one_way_call_that_its_caller_gives_up_is_reset(manual_peers: ManualPeers) -> None:
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES)
     sending = await stuck(peer, stub)
     sending.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -354,9 +372,9 @@ async def test_a_large_one_way_call_that_its_caller_gives_up_is_reset(hands: Han
 
 
 async def test_a_lost_link_fails_a_large_one_way_call_on_its_way_and_the_next_goes_over_another(
-    hands: Hands,
+    manual_peers: ManualPeers,
 ) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES)
     begun = await stuck(peer, stub)
     waiting = asyncio.create_task(stub.send(bytes(SIZE)))
     await turn()
@@ -370,9 +388,9 @@ async def test_a_lost_link_fails_a_large_one_way_call_on_its_way_and_the_next_go
 
 @virtual_time
 async def test_closing_a_client_fails_its_large_one_way_calls() -> None:
-    hands = Hands()
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES)
-    (client,) = hands.place.clients
+    manual_peers = ManualPeers()
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES)
+    (client,) = manual_peers.harness.clients
     begun = await stuck(peer, stub)
     waiting = asyncio.create_task(stub.send(bytes(SIZE)))
     await turn()
@@ -383,37 +401,37 @@ async def test_closing_a_client_fails_its_large_one_way_calls() -> None:
     assert "this client was closed" in str(begun.exception())
     await closing
     assert now() < 10
-    await hands.close()
+    await manual_peers.close()
 
 
 @pytest.mark.parametrize("who", ["server", "client"])
 def test_a_connection_that_is_replaced_sends_its_large_one_way_call_to_the_end(who: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        hands = Hands()
+        manual_peers = ManualPeers()
         options = ConnectionOptions(keepalive_s=None, idle_s=None, max_age_s=100 if who == "client" else None)
-        peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, options=options)
+        peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, options=options)
         sending = await stuck(peer, stub)
         if who == "server":
             peer.say(frame(GOAWAY, 0, 0, 0, int(Code.UNAVAILABLE), b"the test asks for it"))
         await asyncio.sleep(200)
         assert not sending.done()
         await stub.nothing()  # over another connection
-        assert len(hands.peers) == 2
+        assert len(manual_peers.peers) == 2
         peer.read_on()
         await sending
         await peer.message(sent)
         await peer.lost.wait()
-        await hands.close()
+        await manual_peers.close()
 
     scenario()
 
 
 @virtual_time
 async def test_a_connection_that_sends_a_large_one_way_call_is_not_idle() -> None:
-    hands = Hands()
+    manual_peers = ManualPeers()
     options = ConnectionOptions(keepalive_s=None, idle_s=10)
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, options=options)
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, options=options)
     sending = await stuck(peer, stub)
     await asyncio.sleep(100)
     peer.read_on()
@@ -422,34 +440,34 @@ async def test_a_connection_that_sends_a_large_one_way_call_is_not_idle() -> Non
     assert not peer.lost.is_set()
     await asyncio.sleep(20)
     assert peer.lost.is_set()
-    await hands.close()
+    await manual_peers.close()
 
 
 @virtual_time
 async def test_a_peer_that_never_reads_on_fails_a_large_one_way_call_by_its_silence() -> None:
-    hands = Hands()
+    manual_peers = ManualPeers()
     options = ConnectionOptions(keepalive_s=15, keepalive_timeout_s=5)
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, options=options)
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, options=options)
     sending = await stuck(peer, stub)
     with pytest.raises(RpcError, match="no data from the peer for 20 s") as caught:
         await sending
     assert (caught.value.code, caught.value.executed) == (Code.UNAVAILABLE, None)
-    await hands.close()
+    await manual_peers.close()
 
 
 async def test_a_server_that_drains_still_gets_the_large_one_way_call_that_is_on_its_way(
-    place: Harness,
+    harness: Harness,
 ) -> None:
     service = Service()
-    server = await place.serve(
+    server = await harness.serve(
         service, limits=limits(connection=ConnectionLimits(max_frame_bytes=FRAME_BYTES))
     )
-    stub = place.connect(server).stub(Contract)
+    stub = harness.connect(server).stub(Contract)
     await stub.nothing()
     sending = asyncio.create_task(stub.send(bytes(SIZE)))
     await turn(2)
     draining = asyncio.create_task(server.drain(60))
     await sending
-    await service.diary.until("told")
+    await service.event_log.until("told")
     assert service.told == [f"{SIZE} bytes"]
     await draining

@@ -1,4 +1,4 @@
-"""Large replies on their way to a peer that is slow to read them: what they count, and what they do not hold up."""
+"""Large replies to a slow reader count against the memory budget and do not block other calls."""
 
 from __future__ import annotations
 
@@ -22,33 +22,33 @@ MOST = 15 * MB
 
 
 @rpcfw.service("tests.Contract")
-class Givers:
-    """Gives what is large."""
+class LargeResults:
+    """Returns large results."""
 
     def __init__(self) -> None:
-        self.diary = EventLog()
+        self.event_log = EventLog()
 
     async def nothing(self) -> None:
-        self.diary.note("nothing")
+        self.event_log.note("nothing")
 
     async def give(self, size: int) -> bytes:
-        self.diary.note("given")
+        self.event_log.note("given")
         return bytes(size)
 
 
-class Asker:
+class SlowReader:
     """A peer that asks for much more than the budget of its server, and reads nothing of it until it is told to."""
 
-    def __init__(self, place: Harness, server: Server, service: Givers, peer: RawPeer) -> None:
+    def __init__(self, harness: Harness, server: Server, service: LargeResults, peer: RawPeer) -> None:
         self.service = service
         self.server = server
         self.peer = peer
-        self._stub = place.connect(server).stub(Givers)
+        self._stub = harness.connect(server).stub(LargeResults)
 
     async def ask(self, size: int, calls: int) -> None:
         """Ask, and wait until the server has given."""
         self.peer.write(b"".join(self.peer.request("give", {"size": size}) for _ in range(calls)))
-        await self.service.diary.until("given", calls)
+        await self.service.event_log.until("given", calls)
         for _ in range(5):
             await self._stub.nothing()
 
@@ -63,19 +63,19 @@ class Asker:
 
 
 class Open(Protocol):
-    async def __call__(self, settings: ConnectionLimits | None = None) -> Asker: ...
+    async def __call__(self, settings: ConnectionLimits | None = None) -> SlowReader: ...
 
 
 @pytest_asyncio.fixture
-async def opened(here: Harness) -> AsyncIterator[Open]:
+async def opened(tcp_harness: Harness) -> AsyncIterator[Open]:
     """Makes askers, each with a server of its own."""
     peers: list[RawPeer] = []
 
-    async def open_asker(settings: ConnectionLimits | None = None) -> Asker:
-        service = Givers()
-        server = await here.serve(service, limits=limits(max_memory_bytes=BUDGET))
+    async def open_asker(settings: ConnectionLimits | None = None) -> SlowReader:
+        service = LargeResults()
+        server = await tcp_harness.serve(service, limits=limits(max_memory_bytes=BUDGET))
         peers.append(await RawPeer.connect(server, settings))
-        return Asker(here, server, service, peers[-1])
+        return SlowReader(tcp_harness, server, service, peers[-1])
 
     yield open_asker
     for peer in peers:
@@ -83,43 +83,43 @@ async def opened(here: Harness) -> AsyncIterator[Open]:
 
 
 async def test_replies_that_fit_one_frame_count_as_well_while_the_peer_reads_nothing(opened: Open) -> None:
-    asker = await opened()
-    await asker.ask(200_000, 500)
-    assert not await asker.memory_is_free()
+    slow_reader = await opened()
+    await slow_reader.ask(200_000, 500)
+    assert not await slow_reader.memory_is_free()
     given = 0
     for stream in range(1, 501):
         try:
-            assert len(await asker.peer.reply(stream)) == 200_000
+            assert len(await slow_reader.peer.reply(stream)) == 200_000
             given += 1
         except RpcError as error:
             if error.code is not Code.RESOURCE_EXHAUSTED:
                 raise
     assert BUDGET // 200_000 - 1 <= given < 400
-    await until(lambda: asker.server.running == 0)
-    assert await asker.memory_is_free()
+    await until(lambda: slow_reader.server.running == 0)
+    assert await slow_reader.memory_is_free()
 
 
 async def test_a_peer_that_takes_huge_frames_gets_no_more_memory_for_that(opened: Open) -> None:
-    asker = await opened(ConnectionLimits(max_frame_bytes=1 << 30))
-    await asker.ask(MB, ASKED)
-    assert not await asker.memory_is_free()
+    slow_reader = await opened(ConnectionLimits(max_frame_bytes=1 << 30))
+    await slow_reader.ask(MB, ASKED)
+    assert not await slow_reader.memory_is_free()
 
 
 async def test_resets_are_processed_while_replies_are_still_being_sent(opened: Open) -> None:
-    asker = await opened()
-    await asker.ask(MB, ASKED)
-    assert not await asker.memory_is_free()
-    peer, cancel = asker.peer, int(Code.CANCELLED)
+    slow_reader = await opened()
+    await slow_reader.ask(MB, ASKED)
+    assert not await slow_reader.memory_is_free()
+    peer, cancel = slow_reader.peer, int(Code.CANCELLED)
     peer.write(b"".join(frame(RESET, 0, 0, stream, cancel) for stream in range(1, ASKED + 1)))
     await peer.until(lambda f: f[0] == RESET)
-    await until(lambda: asker.server.running == 0)
-    assert await asker.memory_is_free()
+    await until(lambda: slow_reader.server.running == 0)
+    assert await slow_reader.memory_is_free()
 
 
 async def test_a_small_call_is_not_held_up_by_the_large_replies_before_it(opened: Open) -> None:
-    asker = await opened()
-    await asker.ask(MB, ASKED)
-    peer = asker.peer
+    slow_reader = await opened()
+    await slow_reader.ask(MB, ASKED)
+    peer = slow_reader.peer
     peer.write(peer.request("nothing", {}))
     assert await peer.reply(peer.last_stream) is None
     whole = sum(kind == REPLY and len(body) > MB for kind, *_, body in peer.frames)
@@ -129,10 +129,10 @@ async def test_a_small_call_is_not_held_up_by_the_large_replies_before_it(opened
 async def test_unsent_replies_are_dropped_and_freed_at_their_deadline(
     opened: Open,
 ) -> None:
-    asker = await opened()
-    peer, body, ticks = asker.peer, bytes(msgpack.packb({"size": MB})), ticks_of(0.3)
+    slow_reader = await opened()
+    peer, body, ticks = slow_reader.peer, bytes(msgpack.packb({"size": MB})), ticks_of(0.3)
     peer.write(b"".join(frame(REQUEST, END, peer.method("give"), n, ticks, body) for n in range(1, 36)))
-    await until(lambda: asker.server.running)
-    await until(lambda: asker.server.running == 0)  # though the peer has read nothing
+    await until(lambda: slow_reader.server.running)
+    await until(lambda: slow_reader.server.running == 0)  # though the peer has read nothing
     _, _, _, _, code, _ = await peer.until(lambda f: f[0] == RESET)
     assert code == Code.DEADLINE_EXCEEDED

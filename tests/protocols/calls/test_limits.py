@@ -1,4 +1,4 @@
-"""What is too much is refused at once with a named reason, and other calls on the server go on unharmed."""
+"""Requests beyond a limit are rejected at once with the reason, and other calls are unaffected."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ U32 = 0xFFFF_FFFF
 class Shop:
     """A server under attack: what it serves, a raw peer of it, and a bystander whose call must not be harmed."""
 
-    def __init__(self, place: Harness, server: rpcfw.Server, service: Service) -> None:
-        self.place = place
+    def __init__(self, harness: Harness, server: rpcfw.Server, service: Service) -> None:
+        self.harness = harness
         self.server = server
         self.service = service
-        self.bystander = place.connect(server, timeout_s=None).stub(Contract)
+        self.bystander = harness.connect(server, timeout_s=None).stub(Contract)
         self.waiting: asyncio.Task[int] | None = None
         self.peers: list[RawPeer] = []
 
@@ -53,7 +53,7 @@ class Shop:
 
     async def open(self) -> None:
         self.waiting = asyncio.create_task(self.bystander.one(Step.WAIT))
-        await self.service.diary.until("waiting")
+        await self.service.event_log.until("waiting")
 
     async def close(self) -> None:
         """Check that the bystander is unharmed, and that nothing is left of the attack."""
@@ -61,13 +61,13 @@ class Shop:
         assert not self.waiting.done()
         for peer in self.peers:
             await peer.close()
-        self.service.mending.set()
+        self.service.cleanup_gate.set()
         self.service.thread_gate.set()
         await until(lambda: self.server.running == 1)
         await self.bystander.nothing()
         self.service.gate.set()
         assert await self.waiting == 3
-        await self.place.close()
+        await self.harness.close()
         assert_idle(self.server)
 
 
@@ -75,13 +75,13 @@ Opened = Any
 
 
 @pytest_asyncio.fixture
-async def opened(here: Harness) -> AsyncIterator[Opened]:
+async def opened(tcp_harness: Harness) -> AsyncIterator[Opened]:
     """Opens shops with limits of one's own."""
     shops: list[Shop] = []
 
     async def open_shop(**changes: Any) -> Shop:
         service = Service()
-        shops.append(Shop(here, await here.serve(service, limits=limits(**changes)), service))
+        shops.append(Shop(tcp_harness, await tcp_harness.serve(service, limits=limits(**changes)), service))
         await shops[-1].open()
         return shops[-1]
 
@@ -139,8 +139,10 @@ class Anything:
 @pytest.mark.one_loop
 @pytest.mark.parametrize("bomb", BOMBS)
 @pytest.mark.parametrize("method", ["anything", "lists"])
-async def test_a_bomb_is_rejected_at_little_cost(here: Harness, memory: Any, method: str, bomb: str) -> None:
-    server = await here.serve(Anything())
+async def test_a_bomb_is_rejected_at_little_cost(
+    tcp_harness: Harness, memory: Any, method: str, bomb: str
+) -> None:
+    server = await tcp_harness.serve(Anything())
     peer = await RawPeer.connect(server)
     body = b"\x81\xa5value" + BOMBS[bomb]
     peer.write(peer.chunks(method, body) if len(body) > 100_000 else peer.request(method, body))
@@ -190,7 +192,7 @@ async def test_a_length_of_four_gigabytes_is_rejected_at_its_header(
     shop = await opened()
     peer = await shop.peer()
     peer.write(header(U32, kind, stream=1, extra=U32))
-    code, reason = await peer.farewell()
+    code, reason = await peer.goaway()
     assert code is Code.INVALID_ARGUMENT
     assert "the frame is 4,294,967,295 bytes, which exceeds the limit of 262,144" in reason
     assert memory() < 5 * MB
@@ -202,13 +204,13 @@ async def test_a_message_of_four_gigabytes_is_rejected_at_its_first_chunk(
     shop = await opened()
     peer = await shop.peer()
     peer.write(frame(CHUNK, 0, 0, 1, U32, bytes(10)))
-    _, reason = await peer.farewell()
+    _, reason = await peer.goaway()
     assert "the message is 4,294,967,295 bytes, which exceeds the limit of 16,777,216" in reason
     assert memory() < 5 * MB
 
 
-async def test_a_hello_of_four_gigabytes_is_rejected(here: Harness) -> None:
-    server = await here.serve(Service())
+async def test_a_hello_of_four_gigabytes_is_rejected(tcp_harness: Harness) -> None:
+    server = await tcp_harness.serve(Service())
     peer = RawPeer(*await asyncio.open_connection(server.endpoint.host, server.endpoint.port))
     peer.write(header(U32, HELLO, extra=MAGIC))
     with pytest.raises(EOFError):
@@ -221,7 +223,7 @@ async def test_too_many_chunked_messages_are_rejected(opened: Opened) -> None:
     peer = await shop.peer()
     for stream in range(1, 20):
         peer.write(frame(CHUNK, 0, 0, stream, MB, bytes(10)))
-    _, reason = await peer.farewell()
+    _, reason = await peer.goaway()
     assert "more than 8 chunked messages concurrently" in reason
 
 
@@ -232,7 +234,7 @@ async def test_chunks_that_do_not_add_up_are_rejected(opened: Opened, extra: str
     peer.write(frame(CHUNK, 0, 0, 1, 1000, bytes(500)))
     kind, size = (CHUNK, 501) if extra == "too_much" else (REQUEST, 1)
     peer.write(frame(kind, 0, 1, 1, 1000, bytes(size)))
-    _, reason = await peer.farewell()
+    _, reason = await peer.goaway()
     assert "the message has 500 bytes remaining" in reason
 
 
@@ -296,9 +298,9 @@ async def test_a_large_item_without_memory_for_it_is_rejected_by_name(opened: Op
     assert await shop.bystander.upload(b"", _items(500_000, 500_000)) == MB
 
 
-async def test_a_large_reply_without_memory_for_it_is_rejected_by_the_client(here: Harness) -> None:
-    server = await here.serve(Service())
-    stub = here.connect(server, options=ConnectionOptions(max_memory_bytes=MB)).stub(Contract)
+async def test_a_large_reply_without_memory_for_it_is_rejected_by_the_client(tcp_harness: Harness) -> None:
+    server = await tcp_harness.serve(Service())
+    stub = tcp_harness.connect(server, options=ConnectionOptions(max_memory_bytes=MB)).stub(Contract)
     with pytest.raises(RpcError, match=r"not enough memory.*max_memory_bytes") as caught:
         await stub.blob(bytes(2 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, True)
@@ -330,7 +332,7 @@ async def test_ten_thousand_open_streams_are_rejected_beyond_the_limit(opened: O
     assert shop.server.running == 2048 + 1
     assert memory() < 60 * MB
     await peer.close()
-    await shop.service.diary.until("cancelled", 2048)
+    await shop.service.event_log.until("cancelled", 2048)
 
 
 async def test_running_handlers_are_limited_over_all_connections(opened: Opened) -> None:
@@ -344,13 +346,13 @@ async def test_running_handlers_are_limited_over_all_connections(opened: Opened)
     assert {error.code for error in errors} == {Code.RESOURCE_EXHAUSTED}
     assert "the server has reached its limit of 11 concurrent calls" in errors[0].message
     await peers[0].close()
-    await shop.service.diary.until("cancelled", 5)
+    await shop.service.event_log.until("cancelled", 5)
 
 
 async def test_connections_beyond_the_limit_are_rejected_with_the_reason(opened: Opened) -> None:
     shop = await opened(max_connections=2)
     await shop.peer()
-    client = shop.place.connect(shop.server, middleware=[])
+    client = shop.harness.connect(shop.server, middleware=[])
     with pytest.raises(
         RpcError, match="the server has reached its limit of 2 connections; try another"
     ) as caught:
@@ -359,7 +361,7 @@ async def test_connections_beyond_the_limit_are_rejected_with_the_reason(opened:
     await shop.peers[0].close()
     await client.close()
     await until(lambda: shop.server.connections == 1)
-    await shop.place.connect(shop.server).stub(Contract).nothing()
+    await shop.harness.connect(shop.server).stub(Contract).nothing()
 
 
 @pytest.mark.long
@@ -373,14 +375,16 @@ async def test_rapid_resets_run_no_more_handlers_than_the_limit(
     for _ in range(200):
         requests, resets = [], []
         for _ in range(100):
-            requests.append(peer.request("mend_slowly", {}))
+            requests.append(peer.request("clean_up_slowly", {}))
             resets.append(frame(RESET, 0, 0, peer.last_stream, int(Code.CANCELLED)))
         if together:
             pairs = zip(requests, resets, strict=True)
             await peer.write_all(b"".join(part for pair in pairs for part in pair))
         else:
             await peer.write_all(b"".join(requests))
-            await shop.service.diary.until("waiting", min(shop.service.diary.counts["waiting"] + 1, 500))
+            await shop.service.event_log.until(
+                "waiting", min(shop.service.event_log.counts["waiting"] + 1, 500)
+            )
             await peer.write_all(b"".join(resets))
         most = max(most, shop.server.running)
     peer.write(peer.request("nothing", {}))
@@ -392,15 +396,15 @@ async def test_rapid_resets_run_no_more_handlers_than_the_limit(
 async def test_a_reset_handler_counts_until_it_has_ended(opened: Opened) -> None:
     shop = await opened(max_running=6)
     peer = await shop.peer()
-    peer.write(b"".join(peer.request("mend_slowly", {}) for _ in range(5)))
-    await shop.service.diary.until("waiting", 6)
+    peer.write(b"".join(peer.request("clean_up_slowly", {}) for _ in range(5)))
+    await shop.service.event_log.until("waiting", 6)
     peer.write(b"".join(frame(RESET, 0, 0, stream, int(Code.CANCELLED)) for stream in range(1, 6)))
-    await shop.service.diary.until("mending", 5)
+    await shop.service.event_log.until("cleaning up", 5)
     assert shop.server.running == 6
     peer.write(peer.request("nothing", {}))
     assert "limit of 6 concurrent calls" in (await peer.refusal(6)).message
-    shop.service.mending.set()
-    await shop.service.diary.until("mended", 5)
+    shop.service.cleanup_gate.set()
+    await shop.service.event_log.until("cleaned up", 5)
 
 
 async def test_threads_of_cancelled_calls_do_not_pile_up(opened: Opened) -> None:
@@ -413,14 +417,14 @@ async def test_threads_of_cancelled_calls_do_not_pile_up(opened: Opened) -> None
         await peer.until(lambda f: f[0] == REPLY and f[3] == peer.last_stream)
     assert shop.server.running <= 40
     shop.service.thread_gate.set()
-    assert shop.service.diary.counts["in thread"] <= 2
+    assert shop.service.event_log.counts["in thread"] <= 2
 
 
 async def test_a_ping_flood_closes_the_connection(opened: Opened) -> None:
     shop = await opened()
     peer = await shop.peer()
     peer.write(b"".join(frame(PING, 0, 0, 0, number) for number in range(10_000)))
-    _, reason = await peer.farewell()
+    _, reason = await peer.goaway()
     assert "too many pings: the minimum interval between pings is 1 s" in reason
     assert sum(kind == PONG for kind, *_ in peer.frames) <= 11
 
@@ -477,7 +481,7 @@ async def test_a_protocol_violation_is_named_and_closes_the_connection(opened: O
     peer = await shop.peer()
     data, expected = RULES[rule]
     peer.write(cast(Any, data)(peer))
-    code, reason = await peer.farewell()
+    code, reason = await peer.goaway()
     assert code is Code.INVALID_ARGUMENT
     assert expected in reason
 

@@ -41,7 +41,7 @@ class Warehouse:
     """Gives what is large, and takes it, or leaves it lying until the gate opens."""
 
     def __init__(self) -> None:
-        self.diary = EventLog()
+        self.event_log = EventLog()
         self.gate = asyncio.Event()
 
     async def nothing(self) -> None:
@@ -69,20 +69,20 @@ class Warehouse:
         return 0
 
     async def _wait(self) -> None:
-        self.diary.note("waiting")
+        self.event_log.note("waiting")
         try:
             await self.gate.wait()
         finally:
-            self.diary.note("ended")
+            self.event_log.note("ended")
 
 
-class Yard:
-    """A server of little memory, raw peers of it, and somebody whose calls must go on whatever those do."""
+class BudgetHarness:
+    """A server with a small memory budget, raw peers, and a client whose calls must keep working."""
 
-    def __init__(self, place: Harness, server: Server, service: Warehouse) -> None:
+    def __init__(self, harness: Harness, server: Server, service: Warehouse) -> None:
         self.server = server
         self.service = service
-        self.stub = place.connect(server).stub(Warehouse)
+        self.stub = harness.connect(server).stub(Warehouse)
         self.peers: list[RawPeer] = []
 
     async def peer(self) -> RawPeer:
@@ -102,24 +102,26 @@ class Yard:
 
 
 class Open(Protocol):
-    async def __call__(self, max_memory_bytes: int, connection: ConnectionLimits | None = None) -> Yard: ...
+    async def __call__(
+        self, max_memory_bytes: int, connection: ConnectionLimits | None = None
+    ) -> BudgetHarness: ...
 
 
 @pytest_asyncio.fixture
-async def opened(here: Harness) -> AsyncIterator[Open]:
+async def opened(tcp_harness: Harness) -> AsyncIterator[Open]:
     """Opens yards of so much memory."""
-    yards: list[Yard] = []
+    yards: list[BudgetHarness] = []
 
-    async def open_yard(max_memory_bytes: int, connection: ConnectionLimits | None = None) -> Yard:
+    async def open_yard(max_memory_bytes: int, connection: ConnectionLimits | None = None) -> BudgetHarness:
         service = Warehouse()
         allowed = limits(max_memory_bytes=max_memory_bytes, connection=connection or ConnectionLimits())
-        server = await here.serve(service, limits=allowed)
-        yards.append(Yard(here, server, service))
+        server = await tcp_harness.serve(service, limits=allowed)
+        yards.append(BudgetHarness(tcp_harness, server, service))
         return yards[-1]
 
     yield open_yard
-    for yard in yards:
-        for peer in yard.peers:
+    for setup in yards:
+        for peer in setup.peers:
             await peer.close()
 
 
@@ -144,20 +146,20 @@ BUDGET = 12 * MB
 ASKED = 40
 
 
-async def unread_replies(yard: Yard) -> RawPeer:
+async def unread_replies(setup: BudgetHarness) -> RawPeer:
     """A peer that has asked for much more than the budget, and reads nothing of it."""
-    peer = await yard.peer()
+    peer = await setup.peer()
     peer.write(b"".join(peer.request("give", {"size": MB}) for _ in range(ASKED)))
-    await until(lambda: yard.server.running)
+    await until(lambda: setup.server.running)
     for _ in range(3):
-        await yard.stub.nothing()
+        await setup.stub.nothing()
     return peer
 
 
 async def test_unread_large_replies_are_rejected_beyond_the_budget(opened: Open) -> None:
-    yard = await opened(BUDGET)
-    peer = await unread_replies(yard)
-    assert not await yard.is_free()
+    setup = await opened(BUDGET)
+    peer = await unread_replies(setup)
+    assert not await setup.is_free()
     given, errors = await outcomes(peer, range(1, ASKED + 1))
     assert BUDGET // MB - 1 <= len(given) < ASKED / 2
     assert all(len(blob) == MB for blob in given)
@@ -169,25 +171,25 @@ async def test_unread_large_replies_are_rejected_beyond_the_budget(opened: Open)
 async def test_the_memory_of_large_replies_is_free_once_they_are_sent_or_cancelled(
     opened: Open, ending: str
 ) -> None:
-    yard = await opened(BUDGET)
-    peer = await unread_replies(yard)
-    assert not await yard.is_free()
+    setup = await opened(BUDGET)
+    peer = await unread_replies(setup)
+    assert not await setup.is_free()
     if ending == "read":
         await outcomes(peer, range(1, ASKED + 1))
     else:
         await peer.close()
-        await until(lambda: yard.server.running == 0)
-    assert await yard.is_free()
+        await until(lambda: setup.server.running == 0)
+    assert await setup.is_free()
 
 
-async def test_a_request_and_its_reply_do_not_count_at_the_same_time(here: Harness) -> None:
+async def test_a_request_and_its_reply_do_not_count_at_the_same_time(tcp_harness: Harness) -> None:
     @rpcfw.service("tests.Echo")
     class Echo:
         async def double(self, data: bytes) -> bytes:
             return data + data
 
-    server = await here.serve(Echo(), limits=limits(max_memory_bytes=5 * MB))
-    stub = here.connect(server).stub(Echo)
+    server = await tcp_harness.serve(Echo(), limits=limits(max_memory_bytes=5 * MB))
+    stub = tcp_harness.connect(server).stub(Echo)
     assert len(await stub.double(bytes(2 * MB))) == 4 * MB
     with pytest.raises(RpcError, match="0 of 5,000,000 bytes in use") as caught:
         await stub.double(bytes(3 * MB))
@@ -195,7 +197,7 @@ async def test_a_request_and_its_reply_do_not_count_at_the_same_time(here: Harne
 
 
 async def test_a_message_for_which_the_system_has_no_memory_fails_its_call_alone(
-    here: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tcp_harness: Harness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def allocate(size: int) -> bytes:
         if size > 4 * MB:
@@ -212,8 +214,8 @@ async def test_a_message_for_which_the_system_has_no_memory_fails_its_call_alone
         async def give(self, size: int) -> bytes:
             return bytes(size)
 
-    server = await here.serve(Echo())
-    stub = here.connect(server, middleware=[]).stub(Echo)
+    server = await tcp_harness.serve(Echo())
+    stub = tcp_harness.connect(server, middleware=[]).stub(Echo)
     with pytest.raises(RpcError, match="failed to allocate memory for the message") as caught:
         await stub.size(bytes(8 * MB))
     assert (caught.value.code, caught.value.executed) == (Code.RESOURCE_EXHAUSTED, False)
@@ -228,23 +230,23 @@ async def test_a_message_for_which_the_system_has_no_memory_fails_its_call_alone
 # ---------------------------------------------------------------------------------------------- items received
 
 
-async def unread_items(yard: Yard, method: str, calls: int, *items: Any, flags: int = 0) -> RawPeer:
+async def unread_items(setup: BudgetHarness, method: str, calls: int, *items: Any, flags: int = 0) -> RawPeer:
     """A peer that has opened so many streams and sent the same items on each."""
-    peer = await yard.peer()
+    peer = await setup.peer()
     for _ in range(calls):
         peer.write(peer.request(method, {}, flags=0))
         peer.write(items_frame(peer.last_stream, *items, flags=flags))
-    await yard.service.diary.until("waiting", calls)
+    await setup.service.event_log.until("waiting", calls)
     peer.write(peer.request("nothing", {}))
     assert await peer.reply(peer.last_stream) is None  # so all before it has arrived
     return peer
 
 
 async def test_items_that_no_handler_takes_are_rejected_beyond_the_budget(opened: Open) -> None:
-    yard = await opened(MB)
-    peer = await unread_items(yard, "take_later", 20, bytes(ITEM_BYTES), flags=END)
-    assert not await yard.is_free()
-    yard.service.gate.set()
+    setup = await opened(MB)
+    peer = await unread_items(setup, "take_later", 20, bytes(ITEM_BYTES), flags=END)
+    assert not await setup.is_free()
+    setup.service.gate.set()
     given, errors = await outcomes(peer, range(1, 21))
     assert given == [ITEM_BYTES] * 4
     assert {error.code for error in errors} == {Code.RESOURCE_EXHAUSTED}
@@ -252,12 +254,12 @@ async def test_items_that_no_handler_takes_are_rejected_beyond_the_budget(opened
         "not enough memory for a stream item (800,024 of 1,000,000 bytes in use); increase max_memory_bytes"
     )
     assert hold in errors[0].message
-    assert await yard.is_free()
+    assert await setup.is_free()
 
 
 async def test_items_for_which_the_reader_had_no_memory_leave_no_trace(opened: Open) -> None:
-    yard = await opened(MB // 10)
-    peer = await yard.peer()
+    setup = await opened(MB // 10)
+    peer = await setup.peer()
     peer.write(peer.request("take_later", {}, flags=0))
     data = msgpack.packb([bytes(ITEM_BYTES)])
     for _ in range(2):  # the second comes to a stream that has failed already
@@ -266,16 +268,16 @@ async def test_items_for_which_the_reader_had_no_memory_leave_no_trace(opened: O
         )
     peer.write(peer.request("nothing", {}))
     assert await peer.reply(2) is None
-    yard.service.gate.set()
+    setup.service.gate.set()
     with pytest.raises(RpcError, match="not enough memory for a stream item"):
         await peer.reply(1)
 
 
 async def test_credit_comes_back_when_a_handler_takes_items_and_not_before(opened: Open) -> None:
-    yard = await opened(MB)
-    peer = await unread_items(yard, "take_later", 1, bytes(ITEM_BYTES))
+    setup = await opened(MB)
+    peer = await unread_items(setup, "take_later", 1, bytes(ITEM_BYTES))
     assert not [found for found in peer.frames if found[0] == CREDIT]
-    yard.service.gate.set()
+    setup.service.gate.set()
     *_, credit, _ = await peer.until(lambda f: f[0] == CREDIT)
     assert credit == ITEM_BYTES + 64 + 6
     peer.write(items_frame(1, b"", flags=END))
@@ -283,11 +285,11 @@ async def test_credit_comes_back_when_a_handler_takes_items_and_not_before(opene
 
 
 async def test_the_memory_of_items_is_free_when_the_handler_has_taken_them(opened: Open) -> None:
-    yard = await opened(MB)
-    peer = await unread_items(yard, "take_one", 1, bytes(ITEM_BYTES))
-    assert yard.server.running == 1
-    assert await yard.is_free()
-    yard.service.gate.set()
+    setup = await opened(MB)
+    peer = await unread_items(setup, "take_one", 1, bytes(ITEM_BYTES))
+    assert setup.server.running == 1
+    assert await setup.is_free()
+    setup.service.gate.set()
     assert await peer.reply(1) == ITEM_BYTES
 
 
@@ -295,45 +297,45 @@ async def test_the_memory_of_items_is_free_when_the_handler_has_taken_them(opene
 async def test_the_memory_of_items_never_taken_is_free_when_their_call_is_over(
     opened: Open, ending: str
 ) -> None:
-    yard = await opened(MB)
-    peer = await unread_items(yard, "take_none", 3, bytes(ITEM_BYTES))
-    assert not await yard.is_free()
+    setup = await opened(MB)
+    peer = await unread_items(setup, "take_none", 3, bytes(ITEM_BYTES))
+    assert not await setup.is_free()
     if ending == "handler_ends":
-        yard.service.gate.set()
+        setup.service.gate.set()
     elif ending == "reset":
         peer.write(b"".join(frame(RESET, 0, 0, stream, CANCEL) for stream in (1, 2, 3)))
     else:
         await peer.close()
-    await yard.service.diary.until("ended", 3)
-    await until(lambda: yard.server.running == 0)
-    assert await yard.is_free()
+    await setup.service.event_log.until("ended", 3)
+    await until(lambda: setup.server.running == 0)
+    assert await setup.is_free()
 
 
 async def test_large_items_that_do_not_fit_their_type_release_their_memory(opened: Open) -> None:
-    yard = await opened(MB)
-    peer = await unread_items(yard, "take_later", 3, "text" * 50_000)
-    yard.service.gate.set()
+    setup = await opened(MB)
+    peer = await unread_items(setup, "take_later", 3, "text" * 50_000)
+    setup.service.gate.set()
     _, errors = await outcomes(peer, range(1, 4))
     assert [error.code for error in errors] == [Code.INVALID_ARGUMENT] * 3
     assert "an item does not fit" in errors[0].message
-    assert await yard.is_free()
+    assert await setup.is_free()
 
 
 async def test_a_large_batch_that_lies_about_its_count_releases_its_memory(opened: Open) -> None:
-    yard = await opened(MB)
+    setup = await opened(MB)
     for _ in range(6):
-        peer = await yard.peer()
+        peer = await setup.peer()
         peer.write(peer.request("take_later", {}, flags=0))
         peer.write(items_frame(1, bytes(ITEM_BYTES), b"", count=1))
-        _, reason = await peer.farewell()
+        _, reason = await peer.goaway()
         assert "expected 1 items in the batch, got 2" in reason
-        await until(lambda: yard.server.running == 0)
-    assert await yard.is_free()
+        await until(lambda: setup.server.running == 0)
+    assert await setup.is_free()
 
 
-async def test_a_client_rejects_items_it_does_not_take_beyond_its_budget(here: Harness) -> None:
-    server = await here.serve(Warehouse())
-    client = here.connect(server, options=ConnectionOptions(max_memory_bytes=500_000))
+async def test_a_client_rejects_items_it_does_not_take_beyond_its_budget(tcp_harness: Harness) -> None:
+    server = await tcp_harness.serve(Warehouse())
+    client = tcp_harness.connect(server, options=ConnectionOptions(max_memory_bytes=500_000))
     stub = client.stub(Warehouse)
     streams = []
     for _ in range(3):
@@ -359,23 +361,23 @@ async def test_a_message_that_is_announced_and_never_sent_costs_next_to_nothing(
     opened: Open, kind: int
 ) -> None:
     size = 100 * MB
-    yard = await opened(10 * MB, ConnectionLimits(max_message_bytes=size, max_frame_bytes=size))
-    peers = [await yard.peer() for _ in range(5)]
+    setup = await opened(10 * MB, ConnectionLimits(max_message_bytes=size, max_frame_bytes=size))
+    peers = [await setup.peer() for _ in range(5)]
     before = resident_bytes()
     for peer in peers:
         if kind == CHUNK:
             peer.write(frame(CHUNK, 0, 0, 1, size, bytes(10)))
         else:
             peer.write(header(size, REQUEST, method=1, stream=1) + bytes(10))
-    await yard.stub.nothing()
-    await yard.stub.nothing()
+    await setup.stub.nothing()
+    await setup.stub.nothing()
     assert resident_bytes() - before < size / 10
-    assert len(await yard.stub.give(10 * MB - 100)) == 10 * MB - 100
+    assert len(await setup.stub.give(10 * MB - 100)) == 10 * MB - 100
 
 
 async def test_an_oversized_client_hello_is_rejected_without_allocating_memory(opened: Open) -> None:
-    yard = await opened(MB)
-    reader, writer = await asyncio.open_connection(yard.server.endpoint.host, yard.server.endpoint.port)
+    setup = await opened(MB)
+    reader, writer = await asyncio.open_connection(setup.server.endpoint.host, setup.server.endpoint.port)
     writer.write(header(4097, HELLO, extra=MAGIC))
     said = await reader.read()
     writer.close()
@@ -385,11 +387,11 @@ async def test_an_oversized_client_hello_is_rejected_without_allocating_memory(o
 
 
 @pytest.mark.slow
-async def test_a_server_hello_may_be_larger_than_a_client_hello(here: Harness) -> None:
+async def test_a_server_hello_may_be_larger_than_a_client_hello(tcp_harness: Harness) -> None:
     async def nothing(self: Any) -> None:
         pass
 
     methods = {f"method_with_a_long_name_{number:04}": nothing for number in range(500)}
     many = rpcfw.service("tests.Many")(type("Many", (), methods))
-    stub: Any = here.connect(await here.serve(many())).stub(many)
+    stub: Any = tcp_harness.connect(await tcp_harness.serve(many())).stub(many)
     assert await stub.method_with_a_long_name_0499() is None

@@ -1,4 +1,4 @@
-"""Metadata on its way: what a stub sends, what middleware of either side makes of it, what the handler sees."""
+"""Metadata from a stub passes through client and server middleware to the handler."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What observers of clients and servers are told, and that they break no call."""
+"""The events that client and server observers receive. A failing observer breaks no call."""
 
 from __future__ import annotations
 
@@ -125,10 +125,10 @@ def traced() -> Observer:
     return Tracing(TracerProvider())
 
 
-async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(here: Harness) -> None:
+async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(tcp_harness: Harness) -> None:
     near, far, shop = EventLog(), EventLog(), Shopkeeper()
-    server = await here.serve(shop, observers=[far])
-    stub = here.connect(server, observers=[near]).stub(Orders)
+    server = await tcp_harness.serve(shop, observers=[far])
+    stub = tcp_harness.connect(server, observers=[near]).stub(Orders)
     assert await stub.get(7) == "order 7"
     assert shop.spans == ["server 1"]
     assert span.get() == ""
@@ -146,10 +146,10 @@ async def test_a_call_is_seen_from_both_sides_with_its_bytes_and_addresses(here:
         assert seen.duration_s > 0 or (WINDOWS and seen.duration_s == 0)  # its clock ticks every 16 ms
 
 
-async def test_streams_are_seen_item_by_item_until_their_end(here: Harness) -> None:
+async def test_streams_are_seen_item_by_item_until_their_end(tcp_harness: Harness) -> None:
     near, far = EventLog(), EventLog()
-    server = await here.serve(Shopkeeper(), observers=[far])
-    stub = here.connect(server, observers=[near]).stub(Orders)
+    server = await tcp_harness.serve(Shopkeeper(), observers=[far])
+    stub = tcp_harness.connect(server, observers=[near]).stub(Orders)
     assert [event async for event in stub.watch(3)] == ["event 0", "event 1", "event 2"]
     assert far.items == [True] * 3
     assert near.items == [False] * 6  # of the attempt and of the whole call
@@ -178,10 +178,10 @@ async def test_streams_are_seen_item_by_item_until_their_end(here: Harness) -> N
 
 @virtual_time
 async def test_failures_say_how_a_call_ended() -> None:
-    here, near, far = Harness("mem"), EventLog(), EventLog()
+    tcp_harness, near, far = Harness("mem"), EventLog(), EventLog()
     shop = Shopkeeper()
-    server = await here.serve(shop, observers=[far])
-    stub = here.connect(server, observers=[near]).stub(Orders)
+    server = await tcp_harness.serve(shop, observers=[far])
+    stub = tcp_harness.connect(server, observers=[near]).stub(Orders)
     with pytest.raises(OutOfStock):
         await stub.buy("tea")
     with pytest.raises(RpcError, match="does not match the declared type"):
@@ -201,10 +201,10 @@ async def test_failures_say_how_a_call_ended() -> None:
     assert isinstance(far.ended[0].error, OutOfStock)
     assert isinstance(near.ended[0].error, OutOfStock)
     assert not any(seen.refused for seen in far.ended)
-    await here.close()
+    await tcp_harness.close()
 
 
-async def test_requests_rejected_before_dispatch_are_reported(here: Harness) -> None:
+async def test_requests_rejected_before_dispatch_are_reported(tcp_harness: Harness) -> None:
     @rpcfw.service("shop.Orders")
     class Older(Protocol):
         async def get(self, number: str) -> str: ...
@@ -212,8 +212,8 @@ async def test_requests_rejected_before_dispatch_are_reported(here: Harness) -> 
         async def gone(self) -> None: ...
 
     far = EventLog()
-    server = await here.serve(Shopkeeper(), observers=[far], limits=limits(max_running=1))
-    client = here.connect(server, middleware=[])
+    server = await tcp_harness.serve(Shopkeeper(), observers=[far], limits=limits(max_running=1))
+    client = tcp_harness.connect(server, middleware=[])
     connection: Any = client.stub(Orders)
     assert await connection.get(1) == "order 1"
     far.refused.clear()
@@ -228,7 +228,7 @@ async def test_requests_rejected_before_dispatch_are_reported(here: Harness) -> 
     assert busy.peer.startswith("127.0.0.1:")
 
 
-async def test_a_middleware_rejection_is_observed_as_a_rejection(here: Harness) -> None:
+async def test_a_middleware_rejection_is_observed_as_a_rejection(tcp_harness: Harness) -> None:
     def closed(handler: rpcfw.Handler) -> rpcfw.Handler:
         async def refuse(call: rpcfw.Call) -> Any:
             raise RpcError(Code.UNAUTHENTICATED, "no token", executed=False)
@@ -236,18 +236,18 @@ async def test_a_middleware_rejection_is_observed_as_a_rejection(here: Harness) 
         return refuse
 
     far, near = EventLog(), EventLog()
-    server = await here.serve(Shopkeeper(), observers=[far], middleware=[closed])
+    server = await tcp_harness.serve(Shopkeeper(), observers=[far], middleware=[closed])
     with pytest.raises(RpcError, match="no token"):
-        await here.connect(server, observers=[near]).stub(Orders).get(1)
+        await tcp_harness.connect(server, observers=[near]).stub(Orders).get(1)
     for seen in (far.ended[0], near.ended[0], near.ended[1]):
         assert (seen.code, seen.refused) == (Code.UNAUTHENTICATED, True)
 
 
-async def test_attempts_of_retries_and_hedges_belong_to_their_call(here: Harness) -> None:
+async def test_attempts_of_retries_and_hedges_belong_to_their_call(tcp_harness: Harness) -> None:
     near, shop = EventLog(), Shopkeeper()
-    server = await here.serve(shop)
+    server = await tcp_harness.serve(shop)
     shop.slow = 1
-    client = here.connect(server, observers=[near], middleware=[Retry(), Hedge(0.005)])
+    client = tcp_harness.connect(server, observers=[near], middleware=[Retry(), Hedge(0.005)])
     other = asyncio.create_task(client.stub(Orders).wait())  # whose context a shared timer may have
     assert await client.stub(Orders).get(7) == "order 7"
     other.cancel()
@@ -263,7 +263,7 @@ async def test_attempts_of_retries_and_hedges_belong_to_their_call(here: Harness
 
 
 async def test_an_observer_that_fails_is_logged_and_the_call_continues(
-    here: Harness, caplog: pytest.LogCaptureFixture
+    tcp_harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Broken(Observer):
         def begin(self, seen: ObservedCall) -> Any:
@@ -280,8 +280,8 @@ async def test_an_observer_that_fails_is_logged_and_the_call_continues(
             raise KeyError("end")
 
     near, far = EventLog(), EventLog()
-    server = await here.serve(Shopkeeper(), observers=[Broken(), Breaks(), far])
-    stub = here.connect(server, observers=[Broken(), Breaks(), near]).stub(Orders)
+    server = await tcp_harness.serve(Shopkeeper(), observers=[Broken(), Breaks(), far])
+    stub = tcp_harness.connect(server, observers=[Broken(), Breaks(), near]).stub(Orders)
     assert await stub.get(7) == "order 7"
     assert [event async for event in stub.watch(2)] == ["event 0", "event 1"]
     assert len(far.ended) == 2
@@ -291,7 +291,7 @@ async def test_an_observer_that_fails_is_logged_and_the_call_continues(
 
 
 async def test_a_counter_that_fails_is_logged_and_the_call_continues(
-    here: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tcp_harness: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         "rpcfw._core.observers.observer.QUICK_S", -1.0
@@ -313,8 +313,8 @@ async def test_a_counter_that_fails_is_logged_and_the_call_continues(
             raise KeyError("counter")
 
     for observer in (Gives, GivesNone):
-        server = await here.serve(Shopkeeper(), observers=[observer()])
-        stub = here.connect(server, observers=[observer()]).stub(Orders)
+        server = await tcp_harness.serve(Shopkeeper(), observers=[observer()])
+        stub = tcp_harness.connect(server, observers=[observer()]).stub(Orders)
         for _ in range(2):
             assert await stub.get(7) == "order 7"
             with pytest.raises(OutOfStock):
@@ -323,14 +323,16 @@ async def test_a_counter_that_fails_is_logged_and_the_call_continues(
     assert caplog.text.count("the observer") == 4  # each observer of each side once a minute
 
 
-async def test_an_observer_that_counts_some_methods_is_notified_of_each_other_call(here: Harness) -> None:
+async def test_an_observer_that_counts_some_methods_is_notified_of_each_other_call(
+    tcp_harness: Harness,
+) -> None:
     class Choosy(EventLog):
         def counter(self, method: rpcfw.MethodSpec) -> CallCounter | None:
             return None
 
     near, far = Choosy(), Choosy()
-    server = await here.serve(Shopkeeper(), observers=[far])
-    assert await here.connect(server, observers=[near]).stub(Orders).get(7) == "order 7"
+    server = await tcp_harness.serve(Shopkeeper(), observers=[far])
+    assert await tcp_harness.connect(server, observers=[near]).stub(Orders).get(7) == "order 7"
     assert [seen.call.method.name for seen in far.ended] == ["get"]
     assert near.ended
 
@@ -340,7 +342,7 @@ async def test_an_observer_that_counts_some_methods_is_notified_of_each_other_ca
 )
 @pytest.mark.usefixtures("small_heap")
 async def test_the_errors_of_observed_calls_are_freed_at_once(
-    here: Harness, observers: list[Callable[[], Observer]]
+    tcp_harness: Harness, observers: list[Callable[[], Observer]]
 ) -> None:
     raised: list[weakref.ref[Exception]] = []
 
@@ -356,8 +358,8 @@ async def test_the_errors_of_observed_calls_are_freed_at_once(
             yield "event 0"
             raise noted(RpcError(Code.ABORTED, "why"))
 
-    server = await here.serve(Broken(), observers=[make() for make in observers])
-    stub = here.connect(server, observers=[make() for make in observers]).stub(Orders)
+    server = await tcp_harness.serve(Broken(), observers=[make() for make in observers])
+    stub = tcp_harness.connect(server, observers=[make() for make in observers]).stub(Orders)
 
     async def fail() -> None:
         try:

@@ -30,9 +30,9 @@ def asking_is_dear(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("rpcfw._protocols.calls.stub.ASKS_SYSTEM", True)
 
 
-async def used(here: Harness) -> Contract:
+async def used(tcp_harness: Harness) -> Contract:
     """A stub that has been called often."""
-    stub = here.connect(await here.serve(Service())).stub(Contract)
+    stub = tcp_harness.connect(await tcp_harness.serve(Service())).stub(Contract)
     for _ in range(NAMED):
         await stub.nothing()
     return stub
@@ -54,8 +54,8 @@ def in_thread(run: Callable[[], object]) -> BaseException | None:
     return caught[0] if caught else None
 
 
-async def test_calls_do_not_ask_for_the_loop(here: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    stub = await used(here)
+async def test_calls_do_not_ask_for_the_loop(tcp_harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    stub = await used(tcp_harness)
 
     def ask() -> None:
         raise AssertionError("a call asked")
@@ -67,8 +67,8 @@ async def test_calls_do_not_ask_for_the_loop(here: Harness, monkeypatch: pytest.
     await asyncio.gather(*calls)
 
 
-async def test_a_thread_is_rejected_while_the_loop_runs(here: Harness) -> None:
-    stub = await used(here)
+async def test_a_thread_is_rejected_while_the_loop_runs(tcp_harness: Harness) -> None:
+    stub = await used(tcp_harness)
 
     async def call() -> None:
         await stub.nothing()
@@ -84,13 +84,13 @@ def test_loops_of_one_thread_are_distinguished_and_a_stopped_loop_runs_nothing()
     first, second = asyncio.new_event_loop(), asyncio.new_event_loop()
 
     async def begin() -> tuple[Contract, Harness]:
-        place = Harness("mem")
-        return await used(place), place
+        harness = Harness("mem")
+        return await used(harness), harness
 
     async def call(stub: Contract) -> None:
         await stub.nothing()
 
-    stub, place = first.run_until_complete(begin())
+    stub, harness = first.run_until_complete(begin())
     try:
         with pytest.raises(RpcError, match="another event loop"):
             second.run_until_complete(call(stub))
@@ -102,7 +102,7 @@ def test_loops_of_one_thread_are_distinguished_and_a_stopped_loop_runs_nothing()
         )
         first.run_until_complete(call(stub))
     finally:
-        first.run_until_complete(place.close())
+        first.run_until_complete(harness.close())
         first.close()
         second.close()
 

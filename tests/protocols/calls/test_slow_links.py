@@ -1,4 +1,4 @@
-"""Slow links, resets, age limits, failed connects: nothing waits, goes on or is kept that should not."""
+"""Slow links, resets, age limits and failed connections cause no needless waiting, sending or leaks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 import rpcfw
 from rpcfw import Code, RpcError
 from rpcfw._protocols.native.wire.frames import CHUNK, END, GOAWAY, ITEMS, REPLY, REQUEST, RESET, frame
-from tests.protocols.calls.handpeer import Hands
+from tests.protocols.calls.manual_peer import ManualPeers
 from tests.protocols.calls.test_connect_context import Luggage, ask, collected
 from tests.protocols.calls.test_large_messages import (
     FRAME_BYTES,
@@ -21,7 +21,7 @@ from tests.protocols.calls.test_large_messages import (
     MB,
     PLENTY,
     blobs,
-    hands,
+    manual_peers,
     sent,
     stuck,
     traffic,
@@ -31,7 +31,7 @@ from tests.support.contract import Contract, Service
 from tests.support.harness import Harness, limits
 from tests.support.virtual_time import virtual_time
 
-__all__ = ["hands"]  # a fixture
+__all__ = ["manual_peers"]  # a fixture
 
 
 # small calls on a slow link
@@ -39,9 +39,9 @@ __all__ = ["hands"]  # a fixture
 
 @pytest.mark.parametrize("frame_bytes", [FRAME_BYTES, LINK_BYTES])
 async def test_a_small_call_passes_a_large_one_way_call_on_a_slow_link(
-    hands: Hands, frame_bytes: int
+    manual_peers: ManualPeers, frame_bytes: int
 ) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=frame_bytes)
+    peer, stub = await manual_peers.serve(max_frame_bytes=frame_bytes)
     sending = await stuck(peer, stub)
     calling = asyncio.create_task(stub.nothing())
     while not calling.done():
@@ -58,8 +58,8 @@ async def test_a_small_call_passes_a_large_one_way_call_on_a_slow_link(
 
 @virtual_time
 async def test_a_stream_that_its_deadline_has_ended_is_sent_no_more() -> None:
-    hands = Hands()
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
+    manual_peers = ManualPeers()
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
     yielded = 0
 
     async def endless() -> AsyncIterator[bytes]:
@@ -78,11 +78,11 @@ async def test_a_stream_that_its_deadline_has_ended_is_sent_no_more() -> None:
     assert yielded == 21
     assert peer.messages[-1].kind == RESET
     await cast(Any, stream).aclose()
-    await hands.close()
+    await manual_peers.close()
 
 
-async def test_a_stream_that_its_caller_has_left_is_sent_no_more(hands: Hands) -> None:
-    peer, stub = await hands.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
+async def test_a_stream_that_its_caller_has_left_is_sent_no_more(manual_peers: ManualPeers) -> None:
+    peer, stub = await manual_peers.serve(max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY)
     for turns in range(10, 30):
         others = traffic(stub)
         uploading = asyncio.create_task(stub.upload(b"", blobs([20_000] * 40, [1] * 40)))
@@ -94,14 +94,14 @@ async def test_a_stream_that_its_caller_has_left_is_sent_no_more(hands: Hands) -
         assert peer.breaches == []
 
 
-async def test_a_stream_that_its_reader_has_reset_is_sent_no_more(hands: Hands) -> None:
+async def test_a_stream_that_its_reader_has_reset_is_sent_no_more(manual_peers: ManualPeers) -> None:
     class Slowly(Service):
         async def blobs(self, sizes: list[int]) -> AsyncIterator[bytes]:
             async for blob in blobs(sizes, [1] * len(sizes)):
                 yield blob
 
-    peer = await hands.connect(
-        await hands.place.serve(Slowly()), max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY
+    peer = await manual_peers.connect(
+        await manual_peers.harness.serve(Slowly()), max_frame_bytes=FRAME_BYTES, window_bytes=PLENTY
     )
     for round_ in range(20):
         streams = range(8 * round_ + 1, 8 * round_ + 9)
@@ -114,8 +114,8 @@ async def test_a_stream_that_its_reader_has_reset_is_sent_no_more(hands: Hands) 
         assert peer.breaches == []
 
 
-async def test_the_cleanup_of_a_request_stream_is_not_interrupted(hands: Hands) -> None:
-    peer, stub = await hands.serve()
+async def test_the_cleanup_of_a_request_stream_is_not_interrupted(manual_peers: ManualPeers) -> None:
+    peer, stub = await manual_peers.serve()
     tidied: list[str] = []
 
     async def tidy() -> AsyncIterator[bytes]:
@@ -152,8 +152,10 @@ async def test_the_cleanup_of_a_request_stream_is_not_interrupted(hands: Hands) 
 def test_a_large_message_that_is_still_arriving_keeps_its_connection(limit: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        hands = Hands()
-        peer = await hands.connect(await hands.place.serve(Service(), limits=limits(**{limit: 10})))
+        manual_peers = ManualPeers()
+        peer = await manual_peers.connect(
+            await manual_peers.harness.serve(Service(), limits=limits(**{limit: 10}))
+        )
         body = msgpack.packb({"data": bytes(3 * MB)})
         parts = [body[start : start + 100_000] for start in range(0, len(body), 100_000)]
         for part in parts[:-1]:
@@ -162,7 +164,7 @@ def test_a_large_message_that_is_still_arriving_keeps_its_connection(limit: str)
         peer.say(frame(REQUEST, END, peer.methods["blob"], 1, 0, parts[-1]))
         await peer.message(lambda m: m.kind == REPLY)
         assert any(m.kind == GOAWAY for m in peer.messages) == (limit == "max_age_s")
-        await hands.close()
+        await manual_peers.close()
 
     scenario()
 
@@ -171,9 +173,9 @@ def test_a_large_message_that_is_still_arriving_keeps_its_connection(limit: str)
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_an_attempt_that_fails_keeps_nothing_of_the_call_that_made_it(place: Harness) -> None:
-    server = await place.serve(Service())
-    client = place.connect(server, timeout_s=None, middleware=[])
+async def test_an_attempt_that_fails_keeps_nothing_of_the_call_that_made_it(harness: Harness) -> None:
+    server = await harness.serve(Service())
+    client = harness.connect(server, timeout_s=None, middleware=[])
     await server.close()
     luggage = Luggage()
     reference = weakref.ref(luggage)
@@ -183,9 +185,9 @@ async def test_an_attempt_that_fails_keeps_nothing_of_the_call_that_made_it(plac
     assert await collected(reference)
 
 
-async def test_each_call_that_waits_for_a_connection_gets_an_error_of_its_own(place: Harness) -> None:
-    server = await place.serve(Service())
-    client = place.connect(server, timeout_s=None, middleware=[])
+async def test_each_call_that_waits_for_a_connection_gets_an_error_of_its_own(harness: Harness) -> None:
+    server = await harness.serve(Service())
+    client = harness.connect(server, timeout_s=None, middleware=[])
     await server.close()
     errors = await asyncio.gather(*(ask(client, n) for n in range(5)), return_exceptions=True)
     assert len({id(error) for error in errors}) == 5
@@ -199,8 +201,8 @@ async def test_each_call_that_waits_for_a_connection_gets_an_error_of_its_own(pl
 
 
 @pytest.mark.usefixtures("small_heap")
-async def test_a_connection_keeps_nothing_of_the_call_whose_deadline_it_watches(place: Harness) -> None:
-    client = place.connect(await place.serve(Service()), timeout_s=60)
+async def test_a_connection_keeps_nothing_of_the_call_whose_deadline_it_watches(harness: Harness) -> None:
+    client = harness.connect(await harness.serve(Service()), timeout_s=60)
     assert [len(blob) async for blob in client.stub(Contract).blobs([7])] == [
         7
     ]  # connects, without a deadline

@@ -1,4 +1,4 @@
-"""Streams over every transport: who stops whom, who ends first, and what is left afterwards."""
+"""Streams over every transport: backpressure, cancellation and cleanup."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ QUIET_CALLS = 30
 async def standing_still(served: Served, what: str) -> int:
     """How often something has happened, once it has stopped happening while other calls go on."""
     before = -1
-    while served.service.diary.counts[what] != before:
-        before = served.service.diary.counts[what]
+    while served.service.event_log.counts[what] != before:
+        before = served.service.event_log.counts[what]
         for _ in range(QUIET_CALLS):
             await served.stub.nothing()
     return before
@@ -45,7 +45,7 @@ async def test_a_slow_consumer_stops_the_producer_and_no_other_call(served: Serv
         if taken == 400:
             break
     await cast(Any, stream).aclose()
-    await served.service.diary.until("closed")
+    await served.service.event_log.until("closed")
 
 
 @pytest.mark.slow_cases(but="uvloop-tcp")
@@ -60,20 +60,20 @@ async def test_many_tiny_items_stop_as_well(served: Served) -> None:
 async def test_a_slow_handler_stops_its_caller_and_no_other_call(served: Served) -> None:
     async def chunks() -> AsyncIterator[bytes]:
         for _ in range(1000):
-            served.service.diary.note("sent")
+            served.service.event_log.note("sent")
             yield bytes(1000)
 
     swallowing = asyncio.create_task(served.stub.swallow(1, chunks()))
-    await served.service.diary.until("waiting")
+    await served.service.event_log.until("waiting")
     assert 50 < await standing_still(served, "sent") < WINDOW_BYTES / 1000 + 2 * BATCH_ITEMS
     served.service.gate.set()
     assert await swallowing == 1_000_000
 
 
-async def test_a_small_window_still_lets_every_item_pass(place: Harness) -> None:
+async def test_a_small_window_still_lets_every_item_pass(harness: Harness) -> None:
     small = ConnectionLimits(window_bytes=100)
-    server = await place.serve(Service(), limits=limits(connection=small))
-    stub = place.connect(server, options=ConnectionOptions(settings=small)).stub(Contract)
+    server = await harness.serve(Service(), limits=limits(connection=small))
+    stub = harness.connect(server, options=ConnectionOptions(settings=small)).stub(Contract)
     sizes = [0, 1, 99, 100, 101, 5000, 400_000, 0, 7]
     assert [len(blob) async for blob in stub.blobs(sizes)] == sizes
     assert [len(blob) async for blob in stub.mirror(_blobs(sizes))] == sizes
@@ -106,7 +106,7 @@ async def test_a_handler_may_end_before_its_callers_stream(served: Served) -> No
     assert sent < WINDOW_BYTES / 64 + BATCH_ITEMS
 
 
-async def test_a_stream_ends_for_remaining_readers_when_its_call_is_over(place: Harness) -> None:
+async def test_a_stream_ends_for_remaining_readers_when_its_call_is_over(harness: Harness) -> None:
     @rpcfw.service
     class Careless:
         def __init__(self) -> None:
@@ -126,7 +126,7 @@ async def test_a_stream_ends_for_remaining_readers_when_its_call_is_over(place: 
             await asyncio.sleep(0)
 
     careless = Careless()
-    stub = place.connect(await place.serve(careless)).stub(Careless)
+    stub = harness.connect(await harness.serve(careless)).stub(Careless)
     assert await stub.keep(endless()) == 7
     assert careless.reading is not None
     with pytest.raises(
@@ -140,10 +140,10 @@ async def test_a_caller_that_leaves_a_stream_closes_it_in_the_handler(served: Se
     async for _ in stream:
         break
     await cast(Any, stream).aclose()
-    await served.service.diary.until("closed")
+    await served.service.event_log.until("closed")
 
 
-async def test_a_stream_that_its_handler_still_holds_is_closed_anyway(place: Harness) -> None:
+async def test_a_stream_that_its_handler_still_holds_is_closed_anyway(harness: Harness) -> None:
     @rpcfw.service
     class Holding:
         def __init__(self) -> None:
@@ -162,7 +162,7 @@ async def test_a_stream_that_its_handler_still_holds_is_closed_anyway(place: Har
                 self.closed.set()
 
     holding = Holding()
-    stream = place.connect(await place.serve(holding)).stub(Holding).items()
+    stream = harness.connect(await harness.serve(holding)).stub(Holding).items()
     await anext(stream)
     await cast(Any, stream).aclose()
     await holding.closed.wait()
@@ -173,14 +173,14 @@ async def test_a_stream_left_to_the_garbage_collector_is_closed_in_the_handler(s
     async for _ in served.stub.flood(10):
         break
     gc.collect()
-    await served.service.diary.until("closed")
+    await served.service.event_log.until("closed")
 
 
 async def test_a_stream_never_begun_makes_no_call(served: Served) -> None:
     stream = served.stub.flood(10)
     await cast(Any, stream).aclose()
     await served.stub.nothing()
-    assert not served.service.diary.counts["produced"]
+    assert not served.service.event_log.counts["produced"]
 
 
 async def test_leaving_a_bidirectional_stream_closes_the_request_stream(served: Served) -> None:
@@ -225,7 +225,7 @@ async def test_an_error_in_the_request_stream_is_raised_to_the_caller(
         yield 1
         yield 2
         if wait:
-            await served.service.diary.until("started")
+            await served.service.event_log.until("started")
         raise ZeroDivisionError("of the caller")
 
     with pytest.raises(ZeroDivisionError, match="of the caller"):
@@ -242,13 +242,13 @@ KIND = pytest.mark.parametrize("kind", list(CallKind), ids=lambda kind: kind.val
 @KIND
 async def test_cancelling_a_call_cancels_its_handler(served: Served, kind: CallKind) -> None:
     calling = asyncio.create_task(call(served.stub, kind, Step.WAIT))
-    await served.service.diary.until("waiting")
+    await served.service.event_log.until("waiting")
     calling.cancel()
     with pytest.raises(asyncio.CancelledError):
         await calling
-    await served.service.diary.until("cancelled")
+    await served.service.event_log.until("cancelled")
     if kind.streams_out:
-        await served.service.diary.until("closed")
+        await served.service.event_log.until("closed")
 
 
 @pytest.mark.slow_cases
@@ -256,13 +256,13 @@ async def test_cancelling_a_call_cancels_its_handler(served: Served, kind: CallK
 async def test_a_timeout_of_asyncio_cancels_the_handler(served: Served, kind: CallKind) -> None:
     async def bounded() -> None:
         async with asyncio.timeout(None) as limit:
-            waiting = asyncio.create_task(served.service.diary.until("waiting"))
+            waiting = asyncio.create_task(served.service.event_log.until("waiting"))
             waiting.add_done_callback(lambda _: limit.reschedule(0))
             await call(served.stub, kind, Step.WAIT)
 
     with pytest.raises(TimeoutError):
         await bounded()
-    await served.service.diary.until("cancelled")
+    await served.service.event_log.until("cancelled")
 
 
 @pytest.mark.slow_cases
@@ -273,8 +273,8 @@ async def test_a_deadline_ends_the_call_and_its_handler(served: Served, kind: Ca
         await call(stub, kind, Step.WAIT)
     assert caught.value.code is Code.DEADLINE_EXCEEDED
     # Under load the deadline may pass before the handler waits: then it is never asked to.
-    if served.service.diary.counts["waiting"]:
-        await served.service.diary.until("cancelled")
+    if served.service.event_log.counts["waiting"]:
+        await served.service.event_log.until("cancelled")
 
 
 @pytest.mark.slow_cases
@@ -360,31 +360,31 @@ async def test_bytes_that_arrive_after_the_end_are_skipped(served: Served) -> No
 
 async def test_closing_the_client_fails_its_calls(served: Served) -> None:
     calling = [asyncio.create_task(call(served.stub, kind, Step.WAIT)) for kind in CallKind]
-    await served.service.diary.until("waiting", 4)
+    await served.service.event_log.until("waiting", 4)
     await served.client.close()
     for error in await asyncio.gather(*calling, return_exceptions=True):
         assert isinstance(error, RpcError)
         assert (error.code, error.executed) == (Code.UNAVAILABLE, None)
         assert "this client was closed" in error.message
-    await served.service.diary.until("cancelled", 4)
+    await served.service.event_log.until("cancelled", 4)
 
 
 async def test_closing_the_server_fails_its_calls(served: Served) -> None:
     calling = [asyncio.create_task(call(served.stub, kind, Step.WAIT)) for kind in CallKind]
-    await served.service.diary.until("waiting", 4)
+    await served.service.event_log.until("waiting", 4)
     await served.server.close()
     for error in await asyncio.gather(*calling, return_exceptions=True):
         assert isinstance(error, RpcError)
         assert error.code is Code.UNAVAILABLE
         assert "shut" in error.message
-    await served.service.diary.until("cancelled", 4)
+    await served.service.event_log.until("cancelled", 4)
 
 
 async def test_draining_the_server_lets_calls_end(served: Served) -> None:
     calling = [asyncio.create_task(call(served.stub, kind, Step.WAIT)) for kind in CallKind]
     await served.stub.tell_slowly("one-way")
-    await served.service.diary.until("waiting", 4)
-    await served.service.diary.until("telling")
+    await served.service.event_log.until("waiting", 4)
+    await served.service.event_log.until("telling")
     draining = asyncio.create_task(served.server.drain(60))
     (channel,) = served.client.channels
     await until(lambda: cast(Any, channel)._draining)

@@ -1,4 +1,4 @@
-"""Clients that are dropped without being closed: a warning says so, and their connections end with their last call."""
+"""A client that is dropped without being closed warns, and closes its connections after its last call."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ def test_a_dropped_client_warns_and_closes_its_connections(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        server = await place.serve(Slow())
-        clients = [rpcfw.connect(server.endpoint, transports=place.transports, cluster=cluster)]
+        harness = Harness("mem")
+        server = await harness.serve(Slow())
+        clients = [rpcfw.connect(server.endpoint, transports=harness.transports, cluster=cluster)]
         assert await clients[0].stub(Slow).quick() == 7
         assert server.connections == 1
         with pytest.warns(ResourceWarning, match=r"unclosed <Client of mem://0>: use an `async with` block"):
             clients.clear()
         await asyncio.sleep(5)
         assert server.connections == 0
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -50,12 +50,12 @@ def test_a_dropped_client_warns_and_closes_its_connections(
 def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOptions | None) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
-        server = await place.serve(Slow())
+        harness = Harness("mem")
+        server = await harness.serve(Slow())
 
         def call() -> Any:
             client = rpcfw.connect(
-                server.endpoint, timeout_s=None, transports=place.transports, cluster=cluster
+                server.endpoint, timeout_s=None, transports=harness.transports, cluster=cluster
             )
             return client.stub(Slow).wait()
 
@@ -64,7 +64,7 @@ def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOption
         assert await asyncio.gather(*calls) == [7, 7]
         await asyncio.sleep(10)
         assert server.connections == 0
-        await place.close()
+        await harness.close()
 
     scenario()
 
@@ -72,11 +72,11 @@ def test_the_last_calls_of_a_dropped_client_still_succeed(cluster: ClusterOption
 @virtual_time
 @pytest.mark.usefixtures("small_heap")
 async def test_dropping_a_closed_or_unused_client_does_not_warn() -> None:
-    place = Harness("mem")
-    server = await place.serve(Slow())
-    clients: list[Any] = [rpcfw.connect(server.endpoint, transports=place.transports) for _ in range(2)]
+    harness = Harness("mem")
+    server = await harness.serve(Slow())
+    clients: list[Any] = [rpcfw.connect(server.endpoint, transports=harness.transports) for _ in range(2)]
     await clients[0].stub(Slow).quick()
     await clients[0].close()
     clients.clear()
     gc.collect()
-    await place.close()
+    await harness.close()

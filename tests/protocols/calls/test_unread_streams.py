@@ -62,13 +62,13 @@ async def collect() -> None:
 @pytest.mark.slow_cases
 @WAY
 async def test_a_stream_dropped_before_it_starts_is_cancelled_on_both_sides(
-    served: Served, place: Harness, kind: CallKind
+    served: Served, harness: Harness, kind: CallKind
 ) -> None:
-    client = place.connect(served.server, middleware=[])
+    client = harness.connect(served.server, middleware=[])
     source = Source()
     if kind is CallKind.SERVER_STREAM:
         stream = await ask(client, "flood", LARGE_BYTES)
-        await served.service.diary.until("produced", 3)
+        await served.service.event_log.until("produced", 3)
     else:
         stream = await ask(client, "mirror", source.items())
         await until(lambda: served.server.running)
@@ -76,13 +76,13 @@ async def test_a_stream_dropped_before_it_starts_is_cancelled_on_both_sides(
     del stream
     await collect()
     if kind is CallKind.SERVER_STREAM:
-        await served.service.diary.until("closed")
+        await served.service.event_log.until("closed")
     else:
         await source.closed.wait()
     await assert_nothing_left(served, client)
 
 
-async def test_a_middleware_may_ask_for_more_streams_than_it_reads(served: Served, place: Harness) -> None:
+async def test_a_middleware_may_ask_for_more_streams_than_it_reads(served: Served, harness: Harness) -> None:
     def doubling(handler: Handler) -> Handler:
         async def handle(call: Call) -> Any:
             if call.method.kind.streams_out:
@@ -91,7 +91,7 @@ async def test_a_middleware_may_ask_for_more_streams_than_it_reads(served: Serve
 
         return handle
 
-    client = place.connect(served.server, middleware=[doubling])
+    client = harness.connect(served.server, middleware=[doubling])
     assert [number async for number in client.stub(Contract).out(Step.SUCCEED)] == [1, 2, 3]
     await collect()
     await assert_nothing_left(served, client)
@@ -99,13 +99,13 @@ async def test_a_middleware_may_ask_for_more_streams_than_it_reads(served: Serve
 
 @pytest.mark.parametrize("step", [Step.SUCCEED, Step.REFUSE], ids=lambda step: step.value)
 async def test_a_stream_never_begun_whose_call_has_ended_leaves_nothing(
-    served: Served, place: Harness, step: Step
+    served: Served, harness: Harness, step: Step
 ) -> None:
     complaints: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: complaints.append(context))
-    client = place.connect(served.server, middleware=[])
+    client = harness.connect(served.server, middleware=[])
     stream = await ask(client, "out", step)
-    await served.service.diary.until("closed")
+    await served.service.event_log.until("closed")
     await until(lambda: in_flight(client) == 0)
     del stream
     await collect()
@@ -113,18 +113,18 @@ async def test_a_stream_never_begun_whose_call_has_ended_leaves_nothing(
     assert complaints == []  # nor of an error that nobody has seen
 
 
-async def test_a_stream_may_be_begun_long_after_it_was_asked_for(served: Served, place: Harness) -> None:
-    client = place.connect(served.server, middleware=[])
+async def test_a_stream_may_be_begun_long_after_it_was_asked_for(served: Served, harness: Harness) -> None:
+    client = harness.connect(served.server, middleware=[])
     stream = await ask(client, "out", Step.SUCCEED)
-    await served.service.diary.until("closed")
+    await served.service.event_log.until("closed")
     await until(lambda: in_flight(client) == 0)
     await collect()
     assert [number async for number in stream] == [1, 2, 3]
     await assert_nothing_left(served, client)
 
 
-async def test_a_stream_never_begun_does_not_outlive_its_client(served: Served, place: Harness) -> None:
-    client = place.connect(served.server, middleware=[])
+async def test_a_stream_never_begun_does_not_outlive_its_client(served: Served, harness: Harness) -> None:
+    client = harness.connect(served.server, middleware=[])
     source = Source()
     stream = await ask(client, "mirror", source.items())
     await until(lambda: served.server.running)
@@ -139,10 +139,10 @@ async def test_a_stream_never_begun_does_not_outlive_its_client(served: Served, 
 def test_a_stream_dropped_after_its_loop_closes_logs_no_error() -> None:
     async def ask_and_leave() -> AsyncIterator[Any]:
         # the program closes neither the client nor the stream
-        place = Harness("mem")
-        client = place.connect(await place.serve(Service()), middleware=[])
+        harness = Harness("mem")
+        client = harness.connect(await harness.serve(Service()), middleware=[])
         stream = await ask(client, "out", Step.WAIT)
-        await until(lambda: place.servers[0].running)
+        await until(lambda: harness.servers[0].running)
         cast(Any, connection_of(client).session.link).pause_reading()  # nor does it hear how its call ends
         return stream
 
@@ -153,11 +153,11 @@ def test_a_stream_dropped_after_its_loop_closes_logs_no_error() -> None:
 
 
 def test_a_stream_dropped_between_two_runs_of_its_loop_is_cancelled_on_both_sides() -> None:
-    place = Harness("tcp")
+    harness = Harness("tcp")
 
     async def ask_and_pause() -> AsyncIterator[Any]:
-        server = await place.serve(Service())
-        client = place.connect(server, middleware=[], options=ConnectionOptions(busy_poll_turns=10))
+        server = await harness.serve(Service())
+        client = harness.connect(server, middleware=[], options=ConnectionOptions(busy_poll_turns=10))
         stream = await ask(client, "out", Step.WAIT)
         for _ in range(3):
             await client.stub(Contract).nothing()
@@ -168,8 +168,8 @@ def test_a_stream_dropped_between_two_runs_of_its_loop_is_cancelled_on_both_side
         stream = runner.run(ask_and_pause())
         del stream
         gc.collect()
-        runner.run(until(lambda: place.servers[0].running == 0))
-        runner.run(place.close())
+        runner.run(until(lambda: harness.servers[0].running == 0))
+        runner.run(harness.close())
 
 
 # ---------------------------------------------------------------------------------------------- half read
@@ -188,7 +188,7 @@ async def test_a_stream_dropped_half_read_is_cancelled_on_both_sides(served: Ser
     del stream
     await collect()
     if kind is CallKind.SERVER_STREAM:
-        await served.service.diary.until("closed")
+        await served.service.event_log.until("closed")
     else:
         await source.closed.wait()
     await assert_nothing_left(served, served.client)

@@ -1,4 +1,4 @@
-"""Old and new sides of an interface in one call: what is added with a default works both ways."""
+"""Additions with a default work in both directions between old and new peers."""
 
 from __future__ import annotations
 
@@ -96,8 +96,8 @@ async def items(cls: Any) -> Any:
     yield cls("y")
 
 
-async def test_an_old_client_calls_a_new_server(place: Harness) -> None:
-    stub = place.connect(await place.serve(NEW.server)).stub(OLD.Shop)
+async def test_an_old_client_calls_a_new_server(harness: Harness) -> None:
+    stub = harness.connect(await harness.serve(NEW.server)).stub(OLD.Shop)
     assert await stub.find("pen") == OLD.Item("pen")
     assert [item async for item in stub.all()] == [OLD.Item("a"), OLD.Item("b")]
     assert await stub.keep(items(OLD.Item)) == ["x grey here", "y grey here"]
@@ -106,8 +106,8 @@ async def test_an_old_client_calls_a_new_server(place: Harness) -> None:
     assert vars(caught.value) == {"name": "none"}
 
 
-async def test_a_new_client_calls_an_old_server(place: Harness) -> None:
-    stub = place.connect(await place.serve(OLD.server)).stub(NEW.Shop)
+async def test_a_new_client_calls_an_old_server(harness: Harness) -> None:
+    stub = harness.connect(await harness.serve(OLD.server)).stub(NEW.Shop)
     assert await stub.find("pen", "green", limit=3) == NEW.Item("pen", "grey", [])
     assert [item.name async for item in stub.all(1)] == ["b", "c"]
     assert await stub.keep(items(NEW.Item)) == ["x", "y"]
@@ -117,9 +117,9 @@ async def test_a_new_client_calls_an_old_server(place: Harness) -> None:
 
 
 async def test_the_error_for_a_method_that_an_old_server_lacks_lists_the_available_ones(
-    place: Harness,
+    harness: Harness,
 ) -> None:
-    stub = place.connect(await place.serve(OLD.server)).stub(NEW.Shop)
+    stub = harness.connect(await harness.serve(OLD.server)).stub(NEW.Shop)
     with pytest.raises(
         RpcError, match=r"tests.Shop 1.0 at .* has no method 'added'; it has all, find, keep"
     ) as caught:
@@ -128,14 +128,14 @@ async def test_the_error_for_a_method_that_an_old_server_lacks_lists_the_availab
 
 
 async def test_a_parameter_added_without_a_default_is_reported_by_name_before_anything_is_sent(
-    place: Harness,
+    harness: Harness,
 ) -> None:
     @rpcfw.service("tests.Shop", version="2.0")
     class Shop:
         async def find(self, name: str, colour: str) -> str:
             return colour
 
-    stub = place.connect(await place.serve(Shop())).stub(OLD.Shop)
+    stub = harness.connect(await harness.serve(Shop())).stub(OLD.Shop)
     with pytest.raises(RpcError, match=r"tests.Shop/find differs .*colour") as caught:
         await stub.find("pen")
     assert (caught.value.code, caught.value.executed) == (Code.FAILED_PRECONDITION, False)

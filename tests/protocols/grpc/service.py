@@ -29,10 +29,10 @@ class Lab:
     """`action` is an async function that `act` runs as its body."""
 
     def __init__(self, name="", action=None):
-        self.name, self.action, self.diary = name, action, EventLog()
+        self.name, self.action, self.event_log = name, action, EventLog()
 
     async def echo(self, data: bytes = b"") -> bytes:
-        self.diary.note("echo")
+        self.event_log.note("echo")
         return data
 
     async def who(self) -> str:
@@ -50,20 +50,20 @@ class Lab:
         return await self.action()
 
     async def sleep(self, seconds: float) -> None:
-        self.diary.note("sleep")
+        self.event_log.note("sleep")
         try:
             await asyncio.sleep(seconds)
         except asyncio.CancelledError:
-            self.diary.note("cancelled")
+            self.event_log.note("cancelled")
             raise
 
     async def produce(self, count: int, size: int = 1) -> AsyncIterator[bytes]:
         try:
             for _ in range(count):
-                self.diary.note("produced")
+                self.event_log.note("produced")
                 yield bytes(size)
         finally:
-            self.diary.note("closed")
+            self.event_log.note("closed")
 
     async def consume(self, wait_s: float, chunks: AsyncIterator[bytes]) -> int:
         await asyncio.sleep(wait_s)
@@ -77,7 +77,7 @@ class Lab:
 
     @rpcfw.method(oneway=True)
     async def note(self, data: bytes) -> None:
-        self.diary.note("note")
+        self.event_log.note("note")
 
 
 def request(name, *arguments):

@@ -56,7 +56,7 @@ async def test_a_bad_request_affects_only_its_own_call(name):
         peer = await setup.peer()
         other = peer.start(*request("sleep", 5.0))
         assert (await peer.ask(PATH, body, headers)).code == code
-        assert setup.lab.diary.counts["echo"] == (code == "OK")
+        assert setup.lab.event_log.counts["echo"] == (code == "OK")
         assert [(await peer.response(other)).code, (await peer.ask(PATH, BODY)).code] == ["OK", "OK"]
 
 
@@ -237,7 +237,7 @@ async def test_a_client_that_cancels_10_000_calls_keeps_its_connection(seconds):
         for done in range(1000, 10_001, 1000):
             connection.session.link.pause_reading()  # so that replies arrive after the cancellation
             calls = [asyncio.ensure_future(stub.sleep(seconds)) for _ in range(1000)]
-            await setup.lab.diary.until("sleep", done)
+            await setup.lab.event_log.until("sleep", done)
             await asyncio.sleep(0.001)
             for call in calls:
                 call.cancel()
@@ -246,7 +246,7 @@ async def test_a_client_that_cancels_10_000_calls_keeps_its_connection(seconds):
             await asyncio.sleep(0.001)
         assert await stub.echo(b"a") == b"a"
         assert setup.connection is connection
-        assert setup.lab.diary.counts["cancelled"] == (10_000 if seconds else 0)
+        assert setup.lab.event_log.counts["cancelled"] == (10_000 if seconds else 0)
 
 
 @virtual_time
@@ -276,7 +276,7 @@ async def test_a_stream_that_is_blocked_by_flow_control_is_released_after_its_de
         peer = await setup.peer(settings={ngh2.Setting.INITIAL_WINDOW_SIZE: 0})
         asking = peer.ask(*request("produce", 9, 1_000_000), {**GRPC, "grpc-timeout": "1S"})
         assert (await asyncio.wait_for(asking, 600)).reset == ngh2.ErrorCode.CANCEL
-        assert (setup.lab.diary.counts["produced"], setup.lab.diary.counts["closed"]) == (1, 1)
+        assert (setup.lab.event_log.counts["produced"], setup.lab.event_log.counts["closed"]) == (1, 1)
 
 
 @pytest.mark.long

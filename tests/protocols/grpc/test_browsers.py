@@ -119,7 +119,7 @@ async def test_only_the_configured_origins_may_call_from_a_browser(ask, owner):
         for kind, data in (("application/grpc-web", body), ("application/proto", b"")):
             _, headers, _ = await ask(setup, path, data, {"content-type": kind, "origin": ORIGIN})
             assert headers["access-control-allow-origin"] == ORIGIN
-        assert setup.lab.diary.counts["echo"] == 2
+        assert setup.lab.event_log.counts["echo"] == 2
 
 
 @virtual_time

@@ -52,7 +52,7 @@ def lazy_tasks(loop, coroutine, **options):
 async def test_every_kind_of_call_works(listen, tmp_path_factory):
     async with served(listen=listen.format(tmp_path_factory.mktemp("g"))) as setup:
         await call_every_kind(setup.connect())
-        await setup.lab.diary.until("note")
+        await setup.lab.event_log.until("note")
 
 
 @virtual_time
@@ -60,7 +60,7 @@ async def test_every_kind_of_call_works_with_eager_tasks_and_compression():
     asyncio.get_running_loop().set_task_factory(eager_tasks)
     async with served() as setup:
         await call_every_kind(setup.connect("&compression=gzip"))
-        await setup.lab.diary.until("note")
+        await setup.lab.event_log.until("note")
 
 
 @pytest.mark.parametrize(("count", "size"), [(1, 300_000), (1000, 1000)])
@@ -70,7 +70,7 @@ async def test_one_way_calls_are_delivered_if_the_client_closes_immediately(coun
         for _ in range(count):
             await stub.note(bytes(size))
         await setup.client.close()
-        await asyncio.wait_for(setup.lab.diary.until("note", count), 30)
+        await asyncio.wait_for(setup.lab.event_log.until("note", count), 30)
 
 
 @virtual_time
@@ -166,7 +166,7 @@ async def test_the_deadline_reaches_the_handler_and_cancels_it():
         for call in (stub.sleep(9), stub.consume(9, stream_of([LARGE] * 9))):
             assert (await error_of(call)).code is Code.DEADLINE_EXCEEDED
         await asyncio.sleep(0.1)
-        assert (setup.lab.diary.counts["cancelled"], setup.server.running) == (1, 0)
+        assert (setup.lab.event_log.counts["cancelled"], setup.server.running) == (1, 0)
 
 
 @virtual_time
@@ -240,7 +240,7 @@ async def test_a_slow_reader_pauses_the_handler_but_not_other_calls():
         items = stub.produce(1000, 10_000)
         await anext(items)
         await asyncio.sleep(200)
-        assert setup.lab.diary.counts["produced"] < 70
+        assert setup.lab.event_log.counts["produced"] < 70
         assert await stub.echo(LARGE) == LARGE
         assert len(await listed(items)) == 999
 
@@ -271,7 +271,7 @@ async def test_closing_or_dropping_a_stream_cancels_its_handler():
         assert await anext(closed) == await anext(dropped)
         await closed.aclose()
         del dropped
-        await asyncio.wait_for(setup.lab.diary.until("closed", 2), 1)
+        await asyncio.wait_for(setup.lab.event_log.until("closed", 2), 1)
 
 
 @virtual_time
@@ -288,7 +288,7 @@ async def test_calls_above_the_stream_limit_wait_for_their_turn():
         await asyncio.gather(*calls)
         for _ in range(5):  # calls that end before their request do not keep a stream
             await error_of(listed(stub.chat(stream_of([b"stop", LARGE, LARGE]))))
-        assert (setup.lab.diary.counts["sleep"], setup.connection) == (8, connection)
+        assert (setup.lab.event_log.counts["sleep"], setup.connection) == (8, connection)
 
 
 @virtual_time
@@ -296,7 +296,7 @@ async def test_an_overloaded_server_reports_that_the_call_did_not_run():
     async with served(max_running=1) as setup:
         stub = setup.connect()
         first = asyncio.ensure_future(stub.sleep(1))
-        await setup.lab.diary.until("sleep")
+        await setup.lab.event_log.until("sleep")
         error = await error_of(stub.echo())
         assert (error.code, error.executed, await first) == (Code.RESOURCE_EXHAUSTED, False, None)
 
@@ -314,7 +314,7 @@ async def test_the_server_disconnects_a_client_that_ignores_pings():
         await asyncio.wait_for(silent.response(streams[1]), 10)
         assert silent.lost.is_set()
         assert (await healthy.response(streams[0])).code == "OK"
-        assert setup.lab.diary.counts["cancelled"] == 1
+        assert setup.lab.event_log.counts["cancelled"] == 1
 
 
 @pytest.mark.parametrize("limit", ["idle_s", "max_age_s"])
@@ -366,7 +366,7 @@ async def test_a_stream_that_starts_just_before_goaway_is_read_is_served():
 async def test_calls_that_outlast_the_grace_period_fail_as_possibly_executed():
     async with served() as setup:
         calling = asyncio.ensure_future(setup.connect(timeout_s=None).sleep(9999))
-        await setup.lab.diary.until("sleep")
+        await setup.lab.event_log.until("sleep")
         await setup.server.drain(1)
         error = await error_of(calling)
         assert (error.code, error.executed) == (Code.UNAVAILABLE, None)

@@ -131,12 +131,12 @@ async def restart_under_load(servers, labs, calls):
         for call in calls * 4:
             group.create_task(repeat(call))
         for index in [*range(len(servers))] * 2:
-            await labs[index].diary.until("echo", 20)
+            await labs[index].event_log.until("echo", 20)
             address, labs[index] = servers[index].endpoint.address, Lab()
             await servers[index].drain()
             servers[index] = rpcfw.serve(labs[index], listen=address, protocols=[Grpc()], limits=QUIET)
             await servers[index].start()
-            await labs[index].diary.until("echo", 20)
+            await labs[index].event_log.until("echo", 20)
         done.set()
 
 
@@ -156,7 +156,7 @@ async def test_no_call_fails_during_a_rolling_restart():
                 lambda: stub.consume(0, stream_of([b"a", b"b"])),
             ]
             await restart_under_load(servers, labs, calls)
-    assert all(lab.diary.counts["echo"] >= 20 for lab in labs)
+    assert all(lab.event_log.counts["echo"] >= 20 for lab in labs)
 
 
 @pytest.mark.slow
@@ -175,7 +175,7 @@ async def test_no_call_of_a_grpcio_client_fails_during_a_rolling_restart():
             stream = channel.unary_stream(produce.path, produce.encode_request)
             calls = [lambda: unary((b"a",), timeout=60), lambda: listed(stream((3, 1), timeout=60))]
             await restart_under_load(servers, labs, calls)
-    assert all(lab.diary.counts["echo"] >= 20 for lab in labs)
+    assert all(lab.event_log.counts["echo"] >= 20 for lab in labs)
 
 
 @pytest.mark.slow

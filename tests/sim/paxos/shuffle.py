@@ -1,4 +1,4 @@
-"""Paxos's roles without any time: whatever may happen next does, in random order.
+"""Runs the events of Paxos's roles in random order, without a clock.
 
 Three or five servers each have all three roles. Messages are lost, repeated and reordered, disks sync when they like,
 and a crash loses what was not synced. At the end the faults stop, and one proposer has to bring everything to an end.

@@ -1,4 +1,4 @@
-"""Clients that read, write, and compare and set a few keys, and note what they were told."""
+"""Clients that read, write and compare-and-set a few keys, and record the responses."""
 
 from __future__ import annotations
 

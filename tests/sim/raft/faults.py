@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated cluster, and what its operator does meanwhile."""
+"""Faults and operator actions in a simulated cluster."""
 
 from __future__ import annotations
 

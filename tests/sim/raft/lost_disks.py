@@ -1,4 +1,4 @@
-"""How many disks may be lost at a time: of no voters more than half, or nobody could know what was committed."""
+"""Limits lost disks to half of any voter set. Beyond that, committed entries could not be recovered."""
 
 from __future__ import annotations
 

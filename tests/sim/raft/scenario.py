@@ -1,9 +1,9 @@
 """Raft's core under faults, with many seeds: `make sim-consensus`.
 
-One seed is one cluster of 3, 5 or 7 nodes. After every step the paper's safety properties are checked, at the end that
-the cluster recovers in time and that what its clients were told is linearizable. `Shuffle` then leaves time out.
+Each seed is a cluster of 3, 5 or 7 nodes. The paper's safety properties are checked after every step. At the end,
+the cluster must recover in time and the history must be linearizable. `Shuffle` then runs without a clock.
 
-`python -m tests.sim.raft.scenario SEED` tells the story of a seed up to where it fails.
+`python -m tests.sim.raft.scenario SEED` prints the events of a seed up to its failure.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Raft's core without any time: whatever may happen next does, in random order.
+"""Runs the events of the Raft core in random order, without a clock.
 
 Messages arrive in any order, late and again; disks sync when they like; nodes crash between any two steps, and up to
 half of them at a time may have lost their disks. The paper's safety properties are checked after each step, and that no

@@ -1,8 +1,8 @@
 """Raft as it is served: members on simulated hosts with disks, under faults, `make sim-consensus`.
 
-Every member applies the same commands in the same order, which is looked at with each of them. What the clients were
-told is linearizable, though they propose a command again whenever they get no answer. At the end the cluster recovers
-in time. In half of the seeds, members are also replaced by foreign ones; see `mix_ups`.
+Every member must apply the same commands in the same order. The history must be linearizable, although clients retry
+unanswered commands. At the end, the cluster must recover in time. In half of the seeds, members are also replaced by
+foreign ones; see `mix_ups`.
 """
 
 from __future__ import annotations

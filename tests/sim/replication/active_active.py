@@ -1,6 +1,6 @@
-"""Servers that all take writes, under faults: `make sim-replication` plays many seeds.
+"""Active-active replication under faults. `make sim-replication` runs many seeds.
 
-When the faults are over they must have the same within seconds, and each counter all that was confirmed to its users.
+After the faults, the servers must converge within seconds, and each counter must include every confirmed update.
 """
 
 from __future__ import annotations

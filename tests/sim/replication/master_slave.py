@@ -1,7 +1,7 @@
-"""Master and slaves under faults: `make sim-replication` plays many seeds.
+"""Master-slave replication under faults. `make sim-replication` runs many seeds.
 
-The master of the moment crashes, is paused, or is cut off, while clients write, and one asks the ex-master alone.
-What was acknowledged semi-synchronously must be there at the end, in an order that explains all that clients saw.
+The current master crashes, pauses or is partitioned while clients write. One client calls only the former master.
+Semi-synchronously acknowledged writes must survive, in an order consistent with the clients' observations.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The shop on simulated hosts that crash, are cut off, and hear of calls late and twice; and what has to add up then.
+"""The shop's invariants under simulated crashes, partitions, and late or duplicate calls.
 
-Their databases are files of SQLite on simulated disks, which lose at a crash what was not synced.
-`make sim-transactions` plays many seeds.
+The databases are SQLite files on simulated disks, which lose unsynced data in a crash. `make sim-transactions` runs
+many seeds.
 """
 
 from __future__ import annotations

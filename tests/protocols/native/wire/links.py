@@ -1,7 +1,7 @@
-"""Links without a network: what is written is kept, what arrives is put there by hand or by the other end.
+"""Fake links that record writes and receive data from the test or from the other end.
 
-Two ends are joined by `join`. The tests of frames, of their writer and the fuzzer stand on this one fake. After h11's
-tests, which join two connections through lists.
+`join` connects two ends. The frame tests and the fuzzer share this fake. It is modeled on h11's tests, which join
+two connections through lists.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Recorded conversations as text that a person can read: who says what, with every byte of it.
+"""Recorded conversations as readable text, with the sender and bytes of each frame.
 
-The files lie in tests/protocols/native/wire/recorded/. `python -m tests.protocols.native.wire.recordings` writes them
-anew; read the difference before it is committed, since each is a change of the wire.
+The files are in tests/protocols/native/wire/recorded/. `python -m tests.protocols.native.wire.recordings`
+regenerates them. Review the diff before you commit it, because every difference changes the wire format.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Conversations between a real client and a real server, played on a clock that stands still: always the same bytes."""
+"""Conversations between a real client and server. The clock is frozen, so the bytes are reproducible."""
 
 from __future__ import annotations
 

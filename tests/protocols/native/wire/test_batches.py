@@ -1,6 +1,4 @@
-"""How many items of a stream leave together: as docs/reference/wire-format.md says, and whatever there is when the
-producer waits.
-"""
+"""Stream items are batched as docs/reference/wire-format.md specifies, and flushed when the producer waits."""
 
 from __future__ import annotations
 

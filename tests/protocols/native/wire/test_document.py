@@ -1,7 +1,6 @@
-"""docs/reference/wire-format.md says what the code does: its examples are made from the code, and its tables are
-compared with it.
+"""The examples and tables in docs/reference/wire-format.md match the code.
 
-`python -m tests.protocols.native.wire.test_document` writes the examples anew.
+`python -m tests.protocols.native.wire.test_document` regenerates the examples.
 """
 
 from __future__ import annotations

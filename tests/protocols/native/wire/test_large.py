@@ -1,4 +1,4 @@
-"""Large bodies: where they are read to, what is handed out uncopied, and what memory is counted for them and when."""
+"""Large bodies: receive buffers, zero-copy delivery and memory accounting."""
 
 from __future__ import annotations
 

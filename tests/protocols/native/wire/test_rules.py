@@ -1,4 +1,4 @@
-"""What each side does when the other breaks a rule, and when it only seems to: whole connections over fake links."""
+"""Each side's response to real and apparent protocol violations, over fake links."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ SMALL = rpcfw.Limits(
 )
 
 
-class Guest:
-    """A client of a real server that says what it likes."""
+class RawClient:
+    """A client that sends arbitrary frames to a real server."""
 
     def __init__(
         self, limits: rpcfw.Limits = QUIET, *, greet: bool = True, implementation: Orders | None = None
@@ -115,31 +115,31 @@ def request(method: int, stream: int, body: bytes = ARGUMENTS, flags: int = END,
 async def test_a_clients_protocol_violation_is_named_and_closes_the_connection(
     said: bytes, reason: str
 ) -> None:
-    guest = Guest()
-    guest.say(said)
-    kind, _, _, _, code, body = (await guest.answers())[-1]
+    raw_client = RawClient()
+    raw_client.say(said)
+    kind, _, _, _, code, body = (await raw_client.answers())[-1]
     assert (kind, Code(code)) == (GOAWAY, Code.INVALID_ARGUMENT)
     assert reason in bytes(body).decode()
-    assert guest.link.is_closing()
-    await guest.leave()
+    assert raw_client.link.is_closing()
+    await raw_client.leave()
 
 
 @pytest.mark.parametrize("said", [request(GET, 1), frame(PING, 0, 0, 0, 1), b"SSH-2.0-OpenSSH_9.6\r\n"])
 async def test_nothing_may_come_before_the_hello(said: bytes) -> None:
-    guest = Guest(greet=False)
-    guest.say(said)
-    ((kind, _, _, _, _, body),) = await guest.answers()
+    raw_client = RawClient(greet=False)
+    raw_client.say(said)
+    ((kind, _, _, _, _, body),) = await raw_client.answers()
     assert kind == GOAWAY
     assert b"does not speak rpcfw" in bytes(body)
-    await guest.leave()
+    await raw_client.leave()
 
 
 async def test_an_invalid_hello_is_rejected_with_the_reason() -> None:
-    guest = Guest(greet=False)
-    guest.say(frame(HELLO, 0, 0, 0, MAGIC, msgpack.packb({"version": 9})))
-    ((kind, *_, body),) = await guest.answers()
+    raw_client = RawClient(greet=False)
+    raw_client.say(frame(HELLO, 0, 0, 0, MAGIC, msgpack.packb({"version": 9})))
+    ((kind, *_, body),) = await raw_client.answers()
     assert (kind, bytes(body)) == (GOAWAY, b"unsupported protocol version: expected 1, got 9")
-    await guest.leave()
+    await raw_client.leave()
 
 
 @pytest.mark.parametrize(
@@ -179,72 +179,72 @@ async def test_an_invalid_hello_is_rejected_with_the_reason() -> None:
 async def test_a_request_that_cannot_be_served_is_rejected_alone(
     said: bytes, code: Code, reason: str
 ) -> None:
-    guest = Guest()
-    guest.say(said, request(GET, 2))
-    refusal, reply = await guest.answers()
+    raw_client = RawClient()
+    raw_client.say(said, request(GET, 2))
+    refusal, reply = await raw_client.answers()
     assert refusal[:4] == (REPLY, END | ERROR | REFUSED, 0, 1)
     error = unpack_error(refusal[5])
     assert error.code is code
     assert reason in error.message
     assert (reply[0], reply[3]) == (REPLY, 2)
-    await guest.leave()
+    await raw_client.leave()
 
 
 async def test_a_method_may_be_named_instead_of_numbered() -> None:
-    guest = Guest()
+    raw_client = RawClient()
     metadata = msgpack.packb({":method": "shop.Orders/get"})
-    guest.say(request(0, 1, with_metadata(metadata, ARGUMENTS), END | METADATA))
-    ((kind, flags, _, stream, _, _),) = await guest.answers()
+    raw_client.say(request(0, 1, with_metadata(metadata, ARGUMENTS), END | METADATA))
+    ((kind, flags, _, stream, _, _),) = await raw_client.answers()
     assert (kind, flags, stream) == (REPLY, END | METADATA, 1)
-    await guest.leave()
+    await raw_client.leave()
 
 
 @pytest.mark.parametrize("metadata", [b"", with_metadata(b"\x80", b"")])
 async def test_a_large_message_that_finds_no_memory_is_rejected_alone(metadata: bytes) -> None:
-    guest = Guest(SMALL)
+    raw_client = RawClient(SMALL)
     body = metadata + msgpack.packb({"picture": bytes(2000)})
     flags = END | (METADATA if metadata else 0)
-    guest.say(
+    raw_client.say(
         frame(CHUNK, 0, 0, 1, len(body), body[:500]), request(SCAN, 1, body[500:], flags), request(GET, 2)
     )
-    answers = {stream: (flags, body) for _, flags, _, stream, _, body in await guest.answers()}
+    answers = {stream: (flags, body) for _, flags, _, stream, _, body in await raw_client.answers()}
     assert answers[1][0] == END | ERROR | REFUSED
     assert "(0 of 1,000 bytes in use)" in unpack_error(answers[1][1]).message
     assert not answers[2][0] & ERROR
-    await guest.leave()
+    await raw_client.leave()
 
 
 async def test_the_memory_of_a_large_request_is_given_back_when_it_does_not_fit() -> None:
-    guest = Guest()
-    guest.say(request(SCAN, 1, msgpack.packb({"picture": "x" * 100_000})))
-    ((_, flags, _, _, _, body),) = await guest.answers()
+    raw_client = RawClient()
+    raw_client.say(request(SCAN, 1, msgpack.packb({"picture": "x" * 100_000})))
+    ((_, flags, _, _, _, body),) = await raw_client.answers()
     assert flags == END | ERROR | REFUSED
     assert "picture: expected `bytes`, got `str`" in unpack_error(body).message
-    assert guest.server._resources.budget.used == 0
-    await guest.leave()
+    assert raw_client.server._resources.budget.used == 0
+    await raw_client.leave()
 
 
 async def test_a_deadline_cancels_the_handler_and_a_reset_silences_it() -> None:
-    guest = Guest()
-    guest.say(request(WAIT, 1, b"\x80", END, 1), request(WAIT, 2, b"\x80"))
+    raw_client = RawClient()
+    raw_client.say(request(WAIT, 1, b"\x80", END, 1), request(WAIT, 2, b"\x80"))
     await turn(2)
-    guest.say(frame(RESET, 0, 0, 2, int(Code.CANCELLED)))
+    raw_client.say(frame(RESET, 0, 0, 2, int(Code.CANCELLED)))
     loop = asyncio.get_running_loop()
     over = loop.create_future()
     loop.call_later(0.001, over.set_result, None)
     await over
-    answers = [(stream, unpack_error(body).code) for _, _, _, stream, _, body in await guest.answers()]
+    answers = [(stream, unpack_error(body).code) for _, _, _, stream, _, body in await raw_client.answers()]
     assert answers in (
         [],
         [(1, Code.DEADLINE_EXCEEDED)],
     )  # before its first step a handler has nobody to answer for it
-    assert guest.server.running == 0
-    await guest.leave()
+    assert raw_client.server.running == 0
+    await raw_client.leave()
 
 
 async def test_frames_for_streams_that_are_not_there_are_skipped() -> None:
-    guest = Guest()
-    guest.say(
+    raw_client = RawClient()
+    raw_client.say(
         frame(ITEMS, 0, 0, 5, 1, b"\x91\x01"),
         frame(ITEMS, END, 0, 5, 0),
         frame(CREDIT, 0, 0, 5, 0),
@@ -253,21 +253,21 @@ async def test_frames_for_streams_that_are_not_there_are_skipped() -> None:
         frame(GOAWAY, 0, 0, 0, 5, b"\xff" * 2000),
         request(GET, 6),
     )
-    assert [(kind, stream) for kind, _, _, stream, *_ in await guest.answers()] == [(REPLY, 6)]
-    await guest.leave()
+    assert [(kind, stream) for kind, _, _, stream, *_ in await raw_client.answers()] == [(REPLY, 6)]
+    await raw_client.leave()
 
 
 async def test_an_invalid_item_fails_its_call_and_later_items_are_dropped() -> None:
-    guest = Guest()
+    raw_client = RawClient()
     good = msgpack.packb([{"id": 1, "item": "x"}])
-    guest.say(
+    raw_client.say(
         request(TOTAL, 1, b"\x80", 0),
         frame(ITEMS, 0, 0, 1, 1, good),
         frame(ITEMS, 0, 0, 1, 1, b"\x91\x05"),
         frame(ITEMS, 0, 0, 1, 1, good),
         frame(ITEMS, END, 0, 1, 0),
     )
-    ((_, flags, _, _, _, body),) = await guest.answers()
+    ((_, flags, _, _, _, body),) = await raw_client.answers()
     assert flags == END | ERROR
     error = unpack_error(body)
     assert error.code is Code.INVALID_ARGUMENT
@@ -275,7 +275,7 @@ async def test_an_invalid_item_fails_its_call_and_later_items_are_dropped() -> N
         "an item does not fit the stream's declared type: [0]: expected `Order`, got `int`: 5"
         in error.message
     )
-    await guest.leave()
+    await raw_client.leave()
 
 
 async def test_nothing_that_comes_after_the_end_of_a_stream_is_delivered() -> None:
@@ -325,23 +325,23 @@ async def test_large_items_are_not_decoded_while_they_wait() -> None:
 
 
 async def test_items_without_credit_end_the_connection() -> None:
-    guest = Guest(SMALL)
+    raw_client = RawClient(SMALL)
     item = frame(ITEMS, 0, 0, 1, 1, msgpack.packb([{"id": 1, "item": "x" * 200}]))
-    guest.say(request(TOTAL, 1, b"\x80", 0), item, item)
-    (*_, body) = (await guest.answers())[-1]
+    raw_client.say(request(TOTAL, 1, b"\x80", 0), item, item)
+    (*_, body) = (await raw_client.answers())[-1]
     assert b"bytes after the 200-byte window was exhausted" in bytes(body)
-    await guest.leave()
+    await raw_client.leave()
 
 
 @pytest.mark.parametrize("credit", [0, 0xFFFF_FFFF])
 async def test_an_absurd_credit_ends_the_connection(credit: int) -> None:
-    guest = Guest()
-    guest.say(
+    raw_client = RawClient()
+    raw_client.say(
         request(WATCH, 1, msgpack.packb({"first": 1, "count": 100_000})), frame(CREDIT, 0, 0, 1, credit)
     )
-    (*_, body) = (await guest.answers())[-1]
+    (*_, body) = (await raw_client.answers())[-1]
     assert b"invalid flow control credit" in bytes(body)
-    await guest.leave()
+    await raw_client.leave()
 
 
 @pytest.mark.parametrize("silent_s", [0.0, 30.0])
@@ -355,32 +355,34 @@ async def test_a_call_cancelled_in_transit_does_not_run_if_it_arrives_after_a_si
             begun.append(order_id)
             return await super().get(order_id)
 
-    guest = Guest(implementation=Noting())
-    (connection,) = guest.server._connections
+    raw_client = RawClient(implementation=Noting())
+    (connection,) = raw_client.server._connections
     connection.session.heard_at -= silent_s
-    guest.server._connections.sweep()
-    assert guest.server._connections._sweeper is not None
-    guest.server._connections._sweeper.cancel()
+    raw_client.server._connections.sweep()
+    assert raw_client.server._connections._sweeper is not None
+    raw_client.server._connections._sweeper.cancel()
     given_up = frame(RESET, 0, 0, 1, int(Code.DEADLINE_EXCEEDED))
-    guest.say(request(GET, 1, extra=100), given_up)
+    raw_client.say(request(GET, 1, extra=100), given_up)
     await turn(5)
     assert begun == ([] if silent_s or sys.version_info < (3, 12) else [7])  # it began as soon as it came
-    guest.heard()
-    guest.say(request(GET, 2))
-    assert [kind for kind, *_ in await guest.answers()] == [REPLY]
-    guest.say(request(GET, 3))
-    assert sys.version_info < (3, 12) or [kind for kind, *_ in guest.heard()] == [REPLY]  # and at once again
+    raw_client.heard()
+    raw_client.say(request(GET, 2))
+    assert [kind for kind, *_ in await raw_client.answers()] == [REPLY]
+    raw_client.say(request(GET, 3))
+    assert sys.version_info < (3, 12) or [kind for kind, *_ in raw_client.heard()] == [
+        REPLY
+    ]  # and at once again
     await turn(5)
-    await guest.leave()
+    await raw_client.leave()
 
 
 async def test_the_context_that_bytes_arrive_in_keeps_no_call() -> None:
-    guest = Guest()
-    guest.say(request(GET, 1), request(TOTAL, 2, b"\x80", 0))
+    raw_client = RawClient()
+    raw_client.say(request(GET, 1), request(TOTAL, 2, b"\x80", 0))
     with pytest.raises(LookupError):  # else a connection would keep its last call, and all that it was sent
         rpcfw.current_call()
-    assert [kind for kind, *_ in await guest.answers()] == [REPLY]
-    await guest.leave()
+    assert [kind for kind, *_ in await raw_client.answers()] == [REPLY]
+    await raw_client.leave()
 
 
 # the client's side
@@ -540,13 +542,13 @@ async def test_a_large_reply_keeps_its_bytes_and_an_invalid_one_is_reported() ->
 
 
 async def test_a_large_argument_that_does_not_fit_is_rejected_with_its_name() -> None:
-    guest = Guest()
+    raw_client = RawClient()
     body: bytes = msgpack.packb({"order_id": bytes(300_000)})
-    guest.say(frame(CHUNK, 0, 0, 1, len(body), body[:200_000]), request(GET, 1, body[200_000:]))
-    ((_, flags, _, _, _, answer),) = await guest.answers()
+    raw_client.say(frame(CHUNK, 0, 0, 1, len(body), body[:200_000]), request(GET, 1, body[200_000:]))
+    ((_, flags, _, _, _, answer),) = await raw_client.answers()
     assert flags == END | ERROR | REFUSED
     assert "order_id: expected `int`, got `bytes`: b'\\x00\\x00" in unpack_error(answer).message
-    await guest.leave()
+    await raw_client.leave()
 
 
 async def test_an_error_that_is_a_bomb_is_rejected_without_its_memory() -> None:

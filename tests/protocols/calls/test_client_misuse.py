@@ -1,4 +1,4 @@
-"""How a client is made wrongly, and what it says then."""
+"""Errors for incorrect uses of a client."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ class Users:
 
 
 async def test_a_forgotten_await_is_reported_with_the_name_of_the_method() -> None:
-    place = Harness("mem")
-    client = place.connect(await place.serve(Users()))
+    harness = Harness("mem")
+    client = harness.connect(await harness.serve(Users()))
     users = client.stub(Users)
     for _ in range(3):  # before there is a connection, and on it
         with pytest.warns(RuntimeWarning, match=r"coroutine 'tests\.Users\.get' was never awaited"):
             users.get(1)  # type: ignore[unused-coroutine]  # on purpose
         assert await users.get(2) == 2
-    await place.close()
+    await harness.close()
 
 
 async def test_in_debug_mode_every_call_has_the_name_of_its_method() -> None:
-    place = Harness("mem")
-    users = place.connect(await place.serve(Users())).stub(Users)
+    harness = Harness("mem")
+    users = harness.connect(await harness.serve(Users())).stub(Users)
     loop = asyncio.get_running_loop()
     was = loop.get_debug()
     loop.set_debug(True)
@@ -51,4 +51,4 @@ async def test_in_debug_mode_every_call_has_the_name_of_its_method() -> None:
             assert await call == number
     finally:
         loop.set_debug(was)
-    await place.close()
+    await harness.close()

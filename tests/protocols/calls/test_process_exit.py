@@ -1,4 +1,4 @@
-"""Real processes that end: told to, killed, restarted, forked; and peers that never were rpcfw servers."""
+"""Real processes that are stopped, killed, restarted or forked, and peers that use another protocol."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ import pytest
 import rpcfw
 from examples.ports import free_url
 from rpcfw import Code, ConnectionOptions, Origin, RpcError
-from tests.protocols.calls.server_process import GRACE_S, Parting
+from tests.protocols.calls.server_process import GRACE_S, ShutdownCalls
 from tests.support.contract import Contract, Service
 from tests.support.harness import Harness, in_flight
 
@@ -54,7 +54,9 @@ async def numbers(go_on: asyncio.Event) -> AsyncIterator[int]:
     yield 2
 
 
-async def in_progress(stub: Parting, go_on: asyncio.Event, others: int = 0) -> list[asyncio.Task[object]]:
+async def in_progress(
+    stub: ShutdownCalls, go_on: asyncio.Event, others: int = 0
+) -> list[asyncio.Task[object]]:
     """A thousand calls of three kinds, each with its handler waiting, as those of `others` do."""
 
     async def whole(number: int) -> list[int]:
@@ -75,7 +77,7 @@ async def in_progress(stub: Parting, go_on: asyncio.Event, others: int = 0) -> l
 @pytest.mark.slow
 async def test_sigterm_with_a_thousand_calls_in_flight_loses_none() -> None:
     async with server_process() as (process, url), rpcfw.connect(url, timeout_s=None) as client:
-        stub, go_on = client.stub(Parting), asyncio.Event()
+        stub, go_on = client.stub(ShutdownCalls), asyncio.Event()
         for number in range(50):
             await stub.tell(number)
         tasks = await in_progress(stub, go_on, others=50)
@@ -96,7 +98,7 @@ async def test_sigterm_with_a_thousand_calls_in_flight_loses_none() -> None:
 @pytest.mark.slow
 async def test_when_the_server_is_killed_every_pending_call_fails_at_once() -> None:
     async with server_process() as (process, url), rpcfw.connect(url, timeout_s=None) as client:
-        stub = client.stub(Parting)
+        stub = client.stub(ShutdownCalls)
         tasks = await in_progress(stub, asyncio.Event())
         process.kill()
         async with asyncio.timeout(PATIENCE_S):
@@ -113,7 +115,7 @@ async def test_when_the_server_is_killed_every_pending_call_fails_at_once() -> N
 async def test_a_client_finds_its_server_again_after_a_restart() -> None:
     options = ConnectionOptions(first_backoff_s=0.001, max_backoff_s=0.01)
     async with server_process(free_url()) as (process, url), rpcfw.connect(url, options=options) as client:
-        stub = client.stub(Parting)
+        stub = client.stub(ShutdownCalls)
         assert await stub.ready(0) == 0
         process.kill()
         await process.wait()
@@ -129,10 +131,10 @@ async def test_a_client_finds_its_server_again_after_a_restart() -> None:
 FORKING = """
 import asyncio, os, sys
 import rpcfw
-from tests.protocols.calls.server_process import Parting
+from tests.protocols.calls.server_process import ShutdownCalls
 
 async def use(client):
-    return await client.stub(Parting).ready(0)
+    return await client.stub(ShutdownCalls).ready(0)
 
 async def main(url):
     client = rpcfw.connect(url)
@@ -164,8 +166,8 @@ async def test_a_client_used_after_a_fork_is_reported() -> None:
     )
 
 
-async def test_a_client_of_another_loop_is_reported(here: Harness) -> None:
-    client = here.connect(await here.serve(Service()))
+async def test_a_client_of_another_loop_is_reported(tcp_harness: Harness) -> None:
+    client = tcp_harness.connect(await tcp_harness.serve(Service()))
     stub = client.stub(Contract)
     await stub.nothing()
 
@@ -245,9 +247,9 @@ TLS_HANDSHAKE = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(50)
     ids=["http", "tls"],
 )
 async def test_a_server_detects_another_protocol_from_its_first_bytes(
-    here: Harness, says: bytes, answer: bytes
+    tcp_harness: Harness, says: bytes, answer: bytes
 ) -> None:
-    server = await here.serve(Service())
+    server = await tcp_harness.serve(Service())
     reader, writer = await asyncio.open_connection(server.endpoint.host, server.endpoint.port)
     writer.write(says)
     async with asyncio.timeout(PATIENCE_S):

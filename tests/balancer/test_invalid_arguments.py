@@ -1,4 +1,4 @@
-"""What is given to balancers by mistake, and what it says then."""
+"""Errors for invalid balancer arguments."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ def _task() -> asyncio.Task[Any]:
     return task
 
 
-class Asked:
+class BatchCaller:
     """An office, and a peer that sends all its requests in one write."""
 
     def __init__(self, office: Office, server: rpcfw.Server, peer: RawPeer) -> None:
@@ -108,70 +108,76 @@ class Asked:
 
 
 @pytest_asyncio.fixture
-async def asked(here: Harness) -> AsyncIterator[Asked]:
+async def batch_caller(tcp_harness: Harness) -> AsyncIterator[BatchCaller]:
     SESSION.set(NOBODY)  # in the context that the server starts in
     office = Office()
-    server = await here.serve(office)
+    server = await tcp_harness.serve(office)
     peer = await RawPeer.connect(server)
-    yield Asked(office, server, peer)
+    yield BatchCaller(office, server, peer)
     office.go.set()
     await peer.close()
 
 
 async def test_a_context_variable_set_to_an_equal_value_does_not_leak_into_the_next_call(
-    asked: Asked,
+    batch_caller: BatchCaller,
 ) -> None:
-    assert await asked.replies(asked.send(*["equal"] * 4)) == [True] * 4
+    assert await batch_caller.replies(batch_caller.send(*["equal"] * 4)) == [True] * 4
 
 
 @pytest.mark.parametrize("method", ["kept_by_task", "with_attribute"])
-async def test_task_local_state_belongs_to_one_call(asked: Asked, method: str) -> None:
-    numbers = asked.send(*[method] * 4)
-    assert await asked.replies(numbers) == list(numbers)
+async def test_task_local_state_belongs_to_one_call(batch_caller: BatchCaller, method: str) -> None:
+    numbers = batch_caller.send(*[method] * 4)
+    assert await batch_caller.replies(numbers) == list(numbers)
 
 
-async def test_a_callback_on_the_task_is_called_when_the_handler_has_ended(asked: Asked) -> None:
-    numbers = asked.send("with_callback", "slow", "with_callback")
-    await until(lambda: len(asked.office.released) == 2)
-    assert asked.office.released == [numbers[0], numbers[2]]
+async def test_a_callback_on_the_task_is_called_when_the_handler_has_ended(batch_caller: BatchCaller) -> None:
+    numbers = batch_caller.send("with_callback", "slow", "with_callback")
+    await until(lambda: len(batch_caller.office.released) == 2)
+    assert batch_caller.office.released == [numbers[0], numbers[2]]
 
 
-async def test_a_withdrawn_cancellation_affects_no_other_call(asked: Asked) -> None:
-    numbers = asked.send("quick", "cancelled_and_not", "slow", "quick")
-    await until(lambda: len(asked.office.begun) == 3)
-    asked.office.go.set()
-    assert await asked.peer.reply(numbers[2]) == "tests.Contract/slow"
+async def test_a_withdrawn_cancellation_affects_no_other_call(batch_caller: BatchCaller) -> None:
+    numbers = batch_caller.send("quick", "cancelled_and_not", "slow", "quick")
+    await until(lambda: len(batch_caller.office.begun) == 3)
+    batch_caller.office.go.set()
+    assert await batch_caller.peer.reply(numbers[2]) == "tests.Contract/slow"
 
 
-async def test_calls_are_answered_whose_tasks_were_cancelled_before_they_began(asked: Asked) -> None:
-    (connection,) = asked.server._connections
+async def test_calls_are_answered_whose_tasks_were_cancelled_before_they_began(
+    batch_caller: BatchCaller,
+) -> None:
+    (connection,) = batch_caller.server._connections
     connection.expect_late()  # so that all of them begin in the next turn
-    numbers = asked.send("cancelling", "slow", "quick")
-    assert (await asked.peer.refusal(numbers[1])).code == rpcfw.Code.CANCELLED
-    assert await asked.peer.reply(numbers[2]) == "tests.Contract/quick"
+    numbers = batch_caller.send("cancelling", "slow", "quick")
+    assert (await batch_caller.peer.refusal(numbers[1])).code == rpcfw.Code.CANCELLED
+    assert await batch_caller.peer.reply(numbers[2]) == "tests.Contract/quick"
 
 
-async def test_cancelling_all_tasks_still_answers_batched_calls(asked: Asked) -> None:
-    asked.office.go.set()
-    for number in asked.send("cancelling", *["quick", "cancelling"] * MANY):
-        await asked.peer.reply(number)
+async def test_cancelling_all_tasks_still_answers_batched_calls(batch_caller: BatchCaller) -> None:
+    batch_caller.office.go.set()
+    for number in batch_caller.send("cancelling", *["quick", "cancelling"] * MANY):
+        await batch_caller.peer.reply(number)
 
 
-async def test_a_task_is_named_after_its_method_unless_the_handler_renames_it(asked: Asked) -> None:
-    asked.office.go.set()
-    numbers = asked.send("quick", "renamed", "slow", "quick")
+async def test_a_task_is_named_after_its_method_unless_the_handler_renames_it(
+    batch_caller: BatchCaller,
+) -> None:
+    batch_caller.office.go.set()
+    numbers = batch_caller.send("quick", "renamed", "slow", "quick")
     quick, slow = "tests.Contract/quick", "tests.Contract/slow"
-    assert await asked.replies(numbers) == [quick, f"job {numbers[1]}", slow, quick]
+    assert await batch_caller.replies(numbers) == [quick, f"job {numbers[1]}", slow, quick]
 
 
-async def test_handlers_start_in_request_order_in_one_turn_even_if_some_wait(asked: Asked) -> None:
-    numbers = asked.send(*["slow", "quick"] * MANY)
-    await until(lambda: bool(asked.office.begun))
-    assert asked.office.begun == list(numbers)
+async def test_handlers_start_in_request_order_in_one_turn_even_if_some_wait(
+    batch_caller: BatchCaller,
+) -> None:
+    numbers = batch_caller.send(*["slow", "quick"] * MANY)
+    await until(lambda: bool(batch_caller.office.begun))
+    assert batch_caller.office.begun == list(numbers)
 
 
-async def test_work_that_outlives_a_handler_keeps_its_call_context(asked: Asked) -> None:
-    numbers = asked.send(*["leaving"] * MANY)
-    await asked.replies(numbers)
-    asked.office.go.set()
-    assert await asyncio.gather(*asked.office.left) == list(numbers)
+async def test_work_that_outlives_a_handler_keeps_its_call_context(batch_caller: BatchCaller) -> None:
+    numbers = batch_caller.send(*["leaving"] * MANY)
+    await batch_caller.replies(numbers)
+    batch_caller.office.go.set()
+    assert await asyncio.gather(*batch_caller.office.left) == list(numbers)

@@ -1,4 +1,4 @@
-"""Round robin and smooth weighted round robin: who is next, and shares that are exact."""
+"""Round robin and smooth weighted round robin: pick order and exact shares."""
 
 from __future__ import annotations
 

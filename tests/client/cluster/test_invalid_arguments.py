@@ -1,4 +1,4 @@
-"""What a new user gets wrong when making a client, a server or their policies, and what it says then."""
+"""Errors for invalid arguments to clients, servers and their policies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Weighted random, least in flight, shortest response, least loaded: shares by chance, and who is least busy."""
+"""The weighted random, least in flight, shortest response and least loaded balancers."""
 
 from __future__ import annotations
 

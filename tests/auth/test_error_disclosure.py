@@ -1,4 +1,4 @@
-"""What a request that does not fit tells its caller: why, if they may know; else only that they have to log in."""
+"""Only authorized callers learn why a request is invalid. Others are asked to authenticate."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""What a call leaves: nothing that only the garbage collector would free, however the call has ended."""
+"""A finished call is freed without the garbage collector, for every outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A server that ends each connection as soon as the client has said something."""
+"""A server that closes each connection as soon as it receives data."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which retries a client has, whatever other middleware it is given."""
+"""A client's retries in combination with other middleware."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Busy:
         return refuse
 
 
-class Seen:
+class CallCounter:
     """Client middleware that counts calls."""
 
     def __init__(self) -> None:
@@ -69,15 +69,15 @@ def patient(handler: rpcfw.Handler) -> rpcfw.Handler:
         ({}, 3),
         ({"middleware": None}, 3),
         ({"middleware": []}, 1),
-        ({"middleware": [Seen()]}, 3),
+        ({"middleware": [CallCounter()]}, 3),
         ({"middleware": [IdempotencyKeys()]}, 3),
-        ({"middleware": [Seen(), Retry(2)]}, 2),
+        ({"middleware": [CallCounter(), Retry(2)]}, 2),
         ({"middleware": [patient]}, 5),
         ({"retry": None}, 1),
-        ({"retry": None, "middleware": [Seen()]}, 1),
+        ({"retry": None, "middleware": [CallCounter()]}, 1),
         ({"retry": None, "middleware": [Retry(2)]}, 2),
         ({"retry": Retry(4)}, 4),
-        ({"retry": Retry(4), "middleware": [IdempotencyKeys(), Seen()]}, 4),
+        ({"retry": Retry(4), "middleware": [IdempotencyKeys(), CallCounter()]}, 4),
         ({"retry": Retry(4), "middleware": []}, 4),
         ({"retry": Retry(per_method={"tests.Hello": 2, "tests.Hello.bye": 5})}, 2),
         ({"retry": None, "middleware": [only_for(Hello, Retry(2))]}, 2),
@@ -94,7 +94,7 @@ async def test_adding_middleware_keeps_the_default_retries(given: dict[str, Any]
 
 @virtual_time
 async def test_middleware_sees_a_call_once_however_often_it_is_made() -> None:
-    seen = Seen()
+    seen = CallCounter()
     async with busy_server() as (busy, transports):
         async with rpcfw.connect("mem://x", transports=transports, middleware=[seen]) as client:
             with pytest.raises(RpcError, match="busy"):

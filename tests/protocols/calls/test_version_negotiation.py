@@ -1,4 +1,4 @@
-"""A client and a server of different versions exchange all that both know; what one does not, is refused by name."""
+"""Peers of different versions exchange the values that both know, and reject the others by name."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ async def stream(*items: Any) -> AsyncIterator[Any]:
         yield item
 
 
-async def test_a_server_rejects_only_the_value_that_it_does_not_know(here: Harness) -> None:
-    stub = here.connect(await here.serve(paint(Red)())).stub(paint(RedAndGreen))
+async def test_a_server_rejects_only_the_value_that_it_does_not_know(tcp_harness: Harness) -> None:
+    stub = tcp_harness.connect(await tcp_harness.serve(paint(Red)())).stub(paint(RedAndGreen))
     assert await stub.mix(RedAndGreen.RED) == "red"
     assert await stub.pour(stream(RedAndGreen.RED)) == ["red"]
     assert await stub.last("red") is RedAndGreen.RED
@@ -63,8 +63,8 @@ async def test_a_server_rejects_only_the_value_that_it_does_not_know(here: Harne
         await stub.pour(stream(RedAndGreen.RED, RedAndGreen.GREEN))
 
 
-async def test_a_client_rejects_only_the_value_that_it_does_not_know(here: Harness) -> None:
-    stub = here.connect(await here.serve(paint(RedAndGreen)())).stub(paint(Red))
+async def test_a_client_rejects_only_the_value_that_it_does_not_know(tcp_harness: Harness) -> None:
+    stub = tcp_harness.connect(await tcp_harness.serve(paint(RedAndGreen)())).stub(paint(Red))
     assert await stub.last("red") is Red.RED
     told = r"'green'.*Red: this client does not know the value 'green', which the server may send"
     with pytest.raises(RpcError, match=told) as caught:
@@ -74,18 +74,18 @@ async def test_a_client_rejects_only_the_value_that_it_does_not_know(here: Harne
         assert [one async for one in stub.all()]
 
 
-async def test_an_error_about_something_else_does_not_blame_the_versions(here: Harness) -> None:
+async def test_an_error_about_something_else_does_not_blame_the_versions(tcp_harness: Harness) -> None:
     @rpcfw.service("tests.Paint")
     class Picky:
         async def mix(self, colour: Red) -> str:
             raise RpcError(Code.INVALID_ARGUMENT, "no brush")
 
-    stub = here.connect(await here.serve(Picky())).stub(paint(RedAndGreen))
+    stub = tcp_harness.connect(await tcp_harness.serve(Picky())).stub(paint(RedAndGreen))
     with pytest.raises(RpcError, match=r"^INVALID_ARGUMENT: no brush$"):
         await stub.mix(RedAndGreen.RED)
 
 
-async def test_an_old_client_calls_a_server_whose_parameter_got_a_default(here: Harness) -> None:
+async def test_an_old_client_calls_a_server_whose_parameter_got_a_default(tcp_harness: Harness) -> None:
     @rpcfw.service("tests.F")
     class Old:
         async def f(self, a: int) -> int:
@@ -96,11 +96,11 @@ async def test_an_old_client_calls_a_server_whose_parameter_got_a_default(here: 
         async def f(self, a: int = 1) -> int:
             return a
 
-    assert await here.connect(await here.serve(New())).stub(Old).f(5) == 5
-    assert await here.connect(await here.serve(Old())).stub(New).f() == 1
+    assert await tcp_harness.connect(await tcp_harness.serve(New())).stub(Old).f(5) == 5
+    assert await tcp_harness.connect(await tcp_harness.serve(Old())).stub(New).f() == 1
 
 
-async def test_a_difference_refers_to_client_and_server_instead_of_old_and_new(here: Harness) -> None:
+async def test_a_difference_refers_to_client_and_server_instead_of_old_and_new(tcp_harness: Harness) -> None:
     @rpcfw.service("tests.Stock")
     class Wide:
         async def get(self, sku: str, region: str) -> str:
@@ -112,17 +112,17 @@ async def test_a_difference_refers_to_client_and_server_instead_of_old_and_new(h
             return 1
 
     with pytest.raises(RpcError) as caught:
-        await here.connect(await here.serve(Wide())).stub(Narrow).get("tea")
+        await tcp_harness.connect(await tcp_harness.serve(Wide())).stub(Narrow).get("tea")
     _, _, told = caught.value.message.partition("127.0.0.1:")
     assert told.partition(": ")[2] == (
         "region: the server requires a parameter that this client does not have; "
         "the result: this client expects int, and the server sends str"
     )
     with pytest.raises(RpcError, match=r": the result: this client expects str, and the server sends int$"):
-        await here.connect(await here.serve(Narrow())).stub(Wide).get("tea", "north")
+        await tcp_harness.connect(await tcp_harness.serve(Narrow())).stub(Wide).get("tea", "north")
 
 
-async def test_each_direction_is_judged_by_itself(here: Harness) -> None:
+async def test_each_direction_is_judged_by_itself(tcp_harness: Harness) -> None:
     """An int is read as a float, but not the other way round."""
 
     def declare(given: Any, got: Any) -> Any:
@@ -133,11 +133,11 @@ async def test_each_direction_is_judged_by_itself(here: Harness) -> None:
 
         return Scale
 
-    served = await here.serve(declare(float, int)())
-    assert await here.connect(served).stub(declare(int, float)).weigh(3) == 3.0
-    served = await here.serve(declare(int, float)())
+    served = await tcp_harness.serve(declare(float, int)())
+    assert await tcp_harness.connect(served).stub(declare(int, float)).weigh(3) == 3.0
+    served = await tcp_harness.serve(declare(int, float)())
     with pytest.raises(RpcError, match="weight: the server expects int, and this client sends float"):
-        await here.connect(served).stub(declare(float, int)).weigh(3.0)
+        await tcp_harness.connect(served).stub(declare(float, int)).weigh(3.0)
 
 
 class LatitudeFirst(NamedTuple):
@@ -150,7 +150,7 @@ class LongitudeFirst(NamedTuple):
     lat: float
 
 
-async def test_fields_that_changed_places_are_not_swapped_silently(here: Harness) -> None:
+async def test_fields_that_changed_places_are_not_swapped_silently(tcp_harness: Harness) -> None:
     def declare(point: Any) -> Any:
         @rpcfw.service("tests.Map")
         class Map:
@@ -159,14 +159,16 @@ async def test_fields_that_changed_places_are_not_swapped_silently(here: Harness
 
         return Map
 
-    stub = here.connect(await here.serve(declare(LongitudeFirst)())).stub(declare(LatitudeFirst))
+    stub = tcp_harness.connect(await tcp_harness.serve(declare(LongitudeFirst)())).stub(
+        declare(LatitudeFirst)
+    )
     with pytest.raises(RpcError, match=r"the server reads the fields by position, as lon, lat") as caught:
         await stub.look(LatitudeFirst(1.0, 2.0))
     assert (caught.value.code, caught.value.executed) == (Code.FAILED_PRECONDITION, False)
 
 
 async def test_equal_interfaces_skip_comparison_unless_the_server_omits_field_positions(
-    here: Harness,
+    tcp_harness: Harness,
 ) -> None:
     @rpcfw.service("tests.Map")
     class Map:
@@ -175,8 +177,8 @@ async def test_equal_interfaces_skip_comparison_unless_the_server_omits_field_po
 
     gate = Gate()
     gate.open.set()
-    server = await here.serve(Map(), middleware=[gate])
-    assert await here.connect(server).stub(Map).look(LatitudeFirst(1.0, 2.0)) == 1.0
+    server = await tcp_harness.serve(Map(), middleware=[gate])
+    assert await tcp_harness.connect(server).stub(Map).look(LatitudeFirst(1.0, 2.0)) == 1.0
     assert gate.described == 0
     hello = server._connections.table.hello
     version, methods = hello.services["tests.Map"]
@@ -184,7 +186,7 @@ async def test_equal_interfaces_skip_comparison_unless_the_server_omits_field_po
     released = {name: dataclasses.replace(entry, places="") for name, entry in methods.items()}
     hello = dataclasses.replace(hello, services={**hello.services, "tests.Map": (version, released)})
     server._connections.table = dataclasses.replace(server._connections.table, hello=hello)
-    assert await here.connect(server).stub(Map).look(LatitudeFirst(1.0, 2.0)) == 1.0
+    assert await tcp_harness.connect(server).stub(Map).look(LatitudeFirst(1.0, 2.0)) == 1.0
     assert gate.described == 1
 
 
@@ -199,7 +201,7 @@ class PaperGift:
     paper: str
 
 
-async def test_an_incompatible_optional_part_fails_only_calls_that_use_it(here: Harness) -> None:
+async def test_an_incompatible_optional_part_fails_only_calls_that_use_it(tcp_harness: Harness) -> None:
     def declare(gift: Any) -> Any:
         @rpcfw.service("tests.Shop")
         class Shop:
@@ -211,14 +213,14 @@ async def test_an_incompatible_optional_part_fails_only_calls_that_use_it(here: 
 
         return Shop
 
-    stub = here.connect(await here.serve(declare(PaperGift)())).stub(declare(PlainGift))
+    stub = tcp_harness.connect(await tcp_harness.serve(declare(PaperGift)())).stub(declare(PlainGift))
     assert await stub.buy("tea") == "tea"
     with pytest.raises(
         RpcError, match=r"PlainGift\.paper: the server requires a field that this client does not"
     ):
         await stub.buy("tea", PlainGift("for you"))
     assert await stub.gift_of("tea") is None
-    other_way = here.connect(await here.serve(declare(PlainGift)())).stub(declare(PaperGift))
+    other_way = tcp_harness.connect(await tcp_harness.serve(declare(PlainGift)())).stub(declare(PaperGift))
     with pytest.raises(RpcError, match=r"PaperGift\.paper: this client requires a field") as caught:
         await other_way.gift_of("tea")  # it could be read only where it is None
     assert caught.value.code is Code.FAILED_PRECONDITION
@@ -258,9 +260,9 @@ class Gate:
         return passed
 
 
-async def test_a_server_is_asked_once_however_many_methods_differ(here: Harness) -> None:
+async def test_a_server_is_asked_once_however_many_methods_differ(tcp_harness: Harness) -> None:
     gate = Gate()
-    stub = here.connect(await here.serve(large(Literal["a"])(), middleware=[gate])).stub(
+    stub = tcp_harness.connect(await tcp_harness.serve(large(Literal["a"])(), middleware=[gate])).stub(
         large(Literal["a", "b"])
     )
     calls = [asyncio.create_task(getattr(stub, f"call_{index}")("a")) for index in range(20)]
@@ -274,9 +276,9 @@ async def test_a_server_is_asked_once_however_many_methods_differ(here: Harness)
     assert gate.described == described
 
 
-async def test_a_call_waits_for_a_description_no_longer_than_it_may(here: Harness) -> None:
+async def test_a_call_waits_for_a_description_no_longer_than_it_may(tcp_harness: Harness) -> None:
     gate = Gate()
-    stub = here.connect(await here.serve(large(Literal["a"])(), middleware=[gate])).stub(
+    stub = tcp_harness.connect(await tcp_harness.serve(large(Literal["a"])(), middleware=[gate])).stub(
         large(Literal["a", "b"])
     )
     asks = asyncio.create_task(stub.call_0("a"))
@@ -289,16 +291,18 @@ async def test_a_call_waits_for_a_description_no_longer_than_it_may(here: Harnes
 
 
 @pytest.mark.parametrize("code", [Code.PERMISSION_DENIED, Code.UNAUTHENTICATED])
-async def test_a_server_that_does_not_describe_itself_is_called_anyway(here: Harness, code: Code) -> None:
+async def test_a_server_that_does_not_describe_itself_is_called_anyway(
+    tcp_harness: Harness, code: Code
+) -> None:
     gate = Gate(code)
     gate.open.set()
-    stub = here.connect(await here.serve(large(Literal["a"])(), middleware=[gate])).stub(
+    stub = tcp_harness.connect(await tcp_harness.serve(large(Literal["a"])(), middleware=[gate])).stub(
         large(Literal["a", "b"])
     )
     assert await stub.call_0("a") == "a"
 
 
-async def test_the_description_request_carries_the_calls_token(here: Harness) -> None:
+async def test_the_description_request_carries_the_calls_token(tcp_harness: Harness) -> None:
     def with_token(handler: Handler) -> Handler:
         async def passed(call: Call) -> Any:
             if call.metadata.get("token") != "t":
@@ -307,13 +311,13 @@ async def test_the_description_request_carries_the_calls_token(here: Harness) ->
 
         return passed
 
-    served = await here.serve(large(Literal["a"])(), middleware=[with_token])
-    stub = here.connect(served).stub(large(Literal["a", "b"]))
+    served = await tcp_harness.serve(large(Literal["a"])(), middleware=[with_token])
+    stub = tcp_harness.connect(served).stub(large(Literal["a", "b"]))
     assert await rpcfw.with_options(stub, metadata={"token": "t"}).call_0("a") == "a"
 
 
 async def test_a_call_is_retried_if_the_connection_is_lost_before_the_description_arrives(
-    here: Harness,
+    tcp_harness: Harness,
 ) -> None:
     asked: list[str] = []
 
@@ -327,7 +331,7 @@ async def test_a_call_is_retried_if_the_connection_is_lost_before_the_descriptio
 
         return passed
 
-    served = await here.serve(large(Literal["a"])(), middleware=[cut_once])
-    stub = here.connect(served).stub(large(Literal["a", "b"]))
+    served = await tcp_harness.serve(large(Literal["a"])(), middleware=[cut_once])
+    stub = tcp_harness.connect(served).stub(large(Literal["a", "b"]))
     assert await stub.call_0("a") == "a"
     assert asked == ["describe", "describe", "call_0"]

@@ -1,4 +1,4 @@
-"""What is given to routers by mistake, and what it says then."""
+"""Errors for invalid router arguments."""
 
 from __future__ import annotations
 

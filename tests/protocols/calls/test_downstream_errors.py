@@ -1,4 +1,4 @@
-"""What a caller learns when a call fails that the handler made, and nobody there saw to that."""
+"""The error that a caller receives if a handler does not catch a downstream failure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What does not fit is refused with the path of the culprit, the value found there, and a fix where there is one."""
+"""Invalid values are rejected with their path, their value and, if possible, a fix."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The end of a server, reached whoever is cancelled on the way, and the end of clients that do not leave."""
+"""Server shutdown completes despite cancellations and clients that stay connected."""
 
 from __future__ import annotations
 
@@ -62,15 +62,15 @@ async def test_a_handler_that_closes_its_server_does_not_interrupt_the_shutdown(
 
 
 async def test_shutdown_completes_despite_cancelled_drains() -> None:
-    place = Harness("tcp")
+    harness = Harness("tcp")
     service = Service()
-    server = await place.serve(service, limits=rpcfw.Limits())
-    stub = place.connect(server, middleware=[]).stub(Contract)
+    server = await harness.serve(service, limits=rpcfw.Limits())
+    stub = harness.connect(server, middleware=[]).stub(Contract)
     service.thread_gate.set()
     in_thread: Any = stub.in_thread  # a plain def; the stub is async
     await in_thread("x")
     waiting = asyncio.create_task(stub.one(Step.WAIT))
-    await service.diary.until("waiting")
+    await service.event_log.until("waiting")
     drains = [asyncio.create_task(server.drain(60)) for _ in range(3)]
     await asyncio.sleep(0)
     for drain in drains:
@@ -81,32 +81,32 @@ async def test_shutdown_completes_despite_cancelled_drains() -> None:
     assert all(drain.cancelled() for drain in drains)
     assert_ended(server)
     await asyncio.wait([waiting])
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_drain_that_another_has_cut_short_ends_without_an_error() -> None:
-    place = Harness("mem")
+    harness = Harness("mem")
     service = Service()
-    server = await place.serve(service)
-    waiting = asyncio.create_task(place.connect(server, timeout_s=None).stub(Contract).one(Step.WAIT))
-    await service.diary.until("waiting")
+    server = await harness.serve(service)
+    waiting = asyncio.create_task(harness.connect(server, timeout_s=None).stub(Contract).one(Step.WAIT))
+    await service.event_log.until("waiting")
     first, second = (asyncio.create_task(server.drain(60)) for _ in range(2))
     await asyncio.sleep(1)
     first.cancel()
     await second
     assert now() == pytest.approx(1, abs=0.1)
     await asyncio.wait([waiting])
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_closing_during_a_drain_closes_at_once() -> None:
-    place = Harness("mem")
+    harness = Harness("mem")
     service = Service()
-    server = await place.serve(service)
-    waiting = asyncio.create_task(place.connect(server, timeout_s=None).stub(Contract).one(Step.WAIT))
-    await service.diary.until("waiting")
+    server = await harness.serve(service)
+    waiting = asyncio.create_task(harness.connect(server, timeout_s=None).stub(Contract).one(Step.WAIT))
+    await service.event_log.until("waiting")
     draining = asyncio.create_task(server.drain(60))
     await asyncio.sleep(7)
     await server.close()
@@ -114,7 +114,7 @@ async def test_closing_during_a_drain_closes_at_once() -> None:
     assert now() == pytest.approx(7, abs=0.1)
     with pytest.raises(RpcError):
         await waiting
-    await place.close()
+    await harness.close()
 
 
 async def test_a_client_during_its_tls_handshake_is_not_served_once_the_server_has_ended(
@@ -151,11 +151,11 @@ async def test_a_client_during_its_tls_handshake_is_not_served_once_the_server_h
 def test_a_client_that_ignores_goaway_is_disconnected_after_its_last_call(reason: str) -> None:
     @virtual_time
     async def scenario() -> None:
-        place = Harness("mem")
+        harness = Harness("mem")
         service = Service()
         most = limits(idle_s=50) if reason == "idle" else limits(max_age_s=50)
-        server = await place.serve(service, limits=most)
-        client = place.connect(server, timeout_s=None, options=rpcfw.ConnectionOptions(idle_s=None))
+        server = await harness.serve(service, limits=most)
+        client = harness.connect(server, timeout_s=None, options=rpcfw.ConnectionOptions(idle_s=None))
         stub = client.stub(Contract)
         await stub.nothing()
         session = connection_of(client).session
@@ -171,6 +171,6 @@ def test_a_client_that_ignores_goaway_is_disconnected_after_its_last_call(reason
         await asyncio.sleep(2)
         assert server.connections == 0
         assert not server._connections.leaving
-        await place.close()
+        await harness.close()
 
     scenario()

@@ -1,9 +1,7 @@
-"""An end of a link that speaks frames by hand, reads no faster than it is told to, and knows the rules of the wire.
+"""A peer that sends frames manually, reads at a controlled pace and checks the wire protocol.
 
-It stands at the far end of a real client or server, over ``mem://``, where no buffer of the system's lies between the
-two. What it is sent against the rules of docs/reference/wire-format.md it writes down. For what a server makes of
-wrong bytes there is
-`rawpeer`.
+It connects to a real client or server over ``mem://``, so no kernel buffer is between them. It records violations of
+docs/reference/wire-format.md. To send invalid bytes to a server, use `tests.support.raw_peer`.
 """
 
 from __future__ import annotations
@@ -224,16 +222,16 @@ class Peer(asyncio.BufferedProtocol):
         self.breaches.append(f"stream {part.stream}: {name} of {len(part.body):,} bytes {what}")
 
 
-class Hands:
+class ManualPeers:
     """Servers and clients that are peers, each with a real one at the other end, over ``mem://``.
 
     Attributes:
-        place: where the real ones are.
+        harness: where the real ones are.
         peers: in the order of their links.
     """
 
     def __init__(self) -> None:
-        self.place = Harness("mem")
+        self.harness = Harness("mem")
         self.peers: list[Peer] = []
         self._complaints: list[Any] = []
         loop = asyncio.get_running_loop()
@@ -249,16 +247,16 @@ class Hands:
             for number, (name, method) in enumerate(spec.methods.items(), 1)
         }
         hello = Hello(ConnectionLimits(**settings), {spec.name: (spec.version, methods)})
-        address = Endpoint.parse(self.place.address())
-        await self.place.memory.listen(address, lambda: self._peer(hello))
+        address = Endpoint.parse(self.harness.address())
+        await self.harness.memory.listen(address, lambda: self._peer(hello))
         client = rpcfw.connect(
             address,
             timeout_s=timeout_s,
             middleware=[],
             options=options or ConnectionOptions(keepalive_s=None, idle_s=None),
-            transports=self.place.transports,
+            transports=self.harness.transports,
         )
-        self.place.clients.append(client)
+        self.harness.clients.append(client)
         stub = client.stub(Contract)
         await stub.nothing()
         return self.peers[-1], stub
@@ -266,7 +264,7 @@ class Hands:
     async def connect(self, server: rpcfw.Server, **settings: int) -> Peer:
         """A client that is a peer."""
         peer = self._peer(Hello(ConnectionLimits(**settings)))
-        await self.place.memory.connect(server.endpoint, lambda: peer)
+        await self.harness.memory.connect(server.endpoint, lambda: peer)
         await peer.message(lambda m: m.kind == HELLO)
         return peer
 
@@ -274,7 +272,7 @@ class Hands:
         """End all; the peers first, so that nobody waits for one that does not read."""
         for peer in self.peers:
             peer.link.abort()
-        await self.place.close()
+        await self.harness.close()
         assert self._complaints == []
         for peer in self.peers:
             assert peer.breaches == []

@@ -1,4 +1,4 @@
-"""What is given to middleware by mistake, and what it says then."""
+"""Errors for invalid middleware arguments."""
 
 from __future__ import annotations
 

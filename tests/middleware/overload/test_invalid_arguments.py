@@ -1,4 +1,4 @@
-"""What is given to limits by mistake, and what it says then."""
+"""Errors for invalid arguments to limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Each mistake a declaration can have is told while it is decorated, by class, method and parameter, with its fix."""
+"""Invalid declarations are reported at decoration time with the class, method, parameter and fix."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """One seed, one run: the scenario of `make sim` in two processes that hash strings differently.
 
-`python -m tests.testing.test_same` does it for 200 seeds, and counts those that differ.
+`python -m tests.testing.test_determinism` does it for 200 seeds, and counts those that differ.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.bulkhead import Bulkhead
 from rpcfw.middleware.concurrency import ConcurrencyLimit
 from rpcfw.middleware.rate import RateLimit
-from tests.middleware.overload.shop import Scene, Shop, first_of
+from tests.middleware.overload.shop import LimitedServer, Shop, first_of
 from tests.support.harness import until
 from tests.support.virtual_time import virtual_time
 
@@ -34,22 +34,22 @@ from tests.support.virtual_time import virtual_time
 def test_a_rejected_call_is_retried_on_another_server(make: Any) -> None:
     @virtual_time
     async def scenario() -> None:
-        async with Scene(make()) as scene:
+        async with LimitedServer(make()) as setup:
             other = Shop()
-            second = await scene.place.serve(other)
-            client = scene.place.connect(
-                scene.place.servers[0],
+            second = await setup.harness.serve(other)
+            client = setup.harness.connect(
+                setup.harness.servers[0],
                 second,
                 middleware=[Retry(attempts=3, max_wait_s=3.0, rng=random.Random(3))],
             )
-            tasks = await scene.fill(1)
+            tasks = await setup.fill(1)
             shop = client.stub(Shop)
             for number in range(6):
                 assert await shop.work(0.0, str(number)) == str(number)
             for _ in range(4):
                 assert await first_of(shop.count(1)) == 1
             assert len(other.began) >= 6  # round robin gave half of them to the full one first
-            scene.service.gate.set()
+            setup.service.gate.set()
             await asyncio.gather(*tasks)
 
     scenario()
@@ -58,13 +58,13 @@ def test_a_rejected_call_is_retried_on_another_server(make: Any) -> None:
 def test_an_error_that_a_handler_passes_on_does_not_count_as_a_rejection() -> None:
     @virtual_time
     async def scenario() -> None:
-        async with Scene(ConcurrencyLimit(5)) as scene:
+        async with LimitedServer(ConcurrencyLimit(5)) as setup:
             with pytest.raises(RpcError, match="the one below is full") as failed:
-                await scene.shop.downstream()
+                await setup.shop.downstream()
             assert failed.value.executed is True
-        async with Scene() as scene:
+        async with LimitedServer() as setup:
             with pytest.raises(RpcError, match="the one below is full") as failed:
-                await scene.shop.downstream()
+                await setup.shop.downstream()
             assert failed.value.executed is True
 
     scenario()
@@ -121,13 +121,13 @@ def test_a_middleware_error_is_unexecuted_only_if_it_rejects_before_the_handler(
 ) -> None:
     @virtual_time
     async def scenario() -> None:
-        async with Scene(middleware) as scene:
+        async with LimitedServer(middleware) as setup:
             with pytest.raises(RpcError) as failed:
-                await scene.shop.work(0.0)
+                await setup.shop.work(0.0)
             assert failed.value.executed is executed
             if not executed:
                 assert failed.value.details == {"realm": "shop"}
-            await until(lambda: scene.place.servers[0].running == 0)
+            await until(lambda: setup.harness.servers[0].running == 0)
 
     scenario()
 
@@ -141,8 +141,8 @@ async def test_reply_metadata_of_a_rejection_arrive() -> None:
 
         return telling
 
-    async with Scene(tell) as scene:
+    async with LimitedServer(tell) as setup:
         got: dict[str, str | bytes] = {}
         with pytest.raises(RpcError, match="full") as refused:
-            await rpcfw.with_options(scene.shop, reply_metadata=got).work(0.0)
+            await rpcfw.with_options(setup.shop, reply_metadata=got).work(0.0)
         assert (refused.value.executed, got) == (False, {"limit": "7"})

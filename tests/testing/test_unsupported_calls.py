@@ -1,4 +1,4 @@
-"""What the simulated loop refuses: a call that would leave the simulation says so by name, and what to do instead."""
+"""The simulated loop rejects calls that would leave the simulation, and suggests alternatives."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A login together with what else stands around a call: remembered results, observers, other protocols."""
+"""Authentication combined with the idempotency cache, observers and other protocols."""
 
 from __future__ import annotations
 

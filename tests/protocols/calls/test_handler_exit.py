@@ -1,4 +1,4 @@
-"""What a handler's end may and may not do to what it leaves behind."""
+"""The effect of a handler's exit on its cleanup and its remaining tasks."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ class Keeper:
 
 @virtual_time
 async def test_a_handler_is_cancelled_once_so_that_its_cleanup_is_not_cut_short() -> None:
-    place = Harness("mem")
+    harness = Harness("mem")
     keeper = Keeper()
-    client = place.connect(await place.serve(keeper))
+    client = harness.connect(await harness.serve(keeper))
     waiting = asyncio.ensure_future(client.stub(Keeper).wait())
     await asyncio.sleep(1)
     waiting.cancel()  # a reset comes, and the clean-up begins
@@ -64,19 +64,19 @@ async def test_a_handler_is_cancelled_once_so_that_its_cleanup_is_not_cut_short(
     await client.close()  # the link is lost amid it
     await asyncio.sleep(3)
     assert keeper.cleaned == ["begun", "ended"]
-    await place.close()
+    await harness.close()
 
 
 @virtual_time
 async def test_a_task_that_outlives_its_handler_does_not_inherit_the_deadline() -> None:
-    place = Harness("mem")
+    harness = Harness("mem")
     keeper = Keeper()
-    client = place.connect(await place.serve(keeper))
+    client = harness.connect(await harness.serve(keeper))
     keeper.other = client.stub(Keeper)
     await rpcfw.with_options(client.stub(Keeper), timeout_s=2).start()
     assert keeper.later is not None
     assert await keeper.later == 7
-    await place.close()
+    await harness.close()
 
 
 @pytest.mark.parametrize("new_loop", LOOPS.values(), ids=LOOPS)
@@ -86,7 +86,7 @@ async def test_a_task_that_outlives_its_handler_does_not_inherit_the_deadline() 
 def test_a_signal_during_a_handler_ends_the_process_and_not_only_the_call(
     new_loop: LoopFactory, number: signal.Signals, ended_by: type[BaseException]
 ) -> None:
-    place = Harness("tcp")
+    harness = Harness("tcp")
 
     def leave(code: int, signum: int, frame: FrameType | None) -> None:
         if signum == signal.SIGINT:
@@ -94,7 +94,7 @@ def test_a_signal_during_a_handler_ends_the_process_and_not_only_the_call(
         sys.exit(code)
 
     async def main() -> None:
-        keeper = place.connect(await place.serve(Keeper()), middleware=[]).stub(Keeper)
+        keeper = harness.connect(await harness.serve(Keeper()), middleware=[]).stub(Keeper)
         assert await keeper.number() == 7
         await asyncio.gather(keeper.end(number), return_exceptions=True)
         for _ in range(TURNS_TO_LEAVE):
@@ -107,4 +107,4 @@ def test_a_signal_during_a_handler_ends_the_process_and_not_only_the_call(
                 runner.run(main())
         finally:
             signal.signal(number, before)
-            runner.run(place.close())
+            runner.run(harness.close())
