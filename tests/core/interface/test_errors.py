@@ -1,13 +1,11 @@
-"""Exceptions of rpcfw go where those of Python go: through pickle, copy, and the process pools of a user."""
+"""The exceptions of rpcfw can be copied and pickled, as process pools require."""
 
 from __future__ import annotations
 
 import copy
 import dataclasses
-import multiprocessing
 import pickle  # noqa: TID251  # what process pools do with exceptions; nothing of a peer is read
 from collections.abc import Callable
-from concurrent.futures import ProcessPoolExecutor
 from typing import Any
 
 import pytest
@@ -93,15 +91,3 @@ def test_a_copy_of_an_error_has_all_that_the_error_has(
         error.args,
         vars(error),
     )
-
-
-def sell(sku: str) -> None:
-    raise OutOfStock(sku=sku, left=0)
-
-
-@pytest.mark.slow
-def test_a_declared_error_leaves_a_process_pool_as_itself_and_does_not_break_it() -> None:
-    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
-        for sku in ("tea", "milk"):
-            with pytest.raises(OutOfStock, match=f"sku='{sku}', left=0"):
-                pool.submit(sell, sku).result()

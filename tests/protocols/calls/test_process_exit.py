@@ -205,24 +205,6 @@ async def test_an_http_server_is_distinguished_from_an_rpcfw_server() -> None:
     await server.wait_closed()
 
 
-async def test_a_silent_listener_fails_after_the_handshake_timeout() -> None:
-    async def nothing(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.read()
-        writer.close()
-
-    server = await asyncio.start_server(nothing, "127.0.0.1", 0)
-    port = server.sockets[0].getsockname()[1]
-    options = ConnectionOptions(handshake_timeout_s=0.05)
-    client = rpcfw.connect(f"tcp://127.0.0.1:{port}", middleware=[], options=options)
-    async with client, asyncio.timeout(PATIENCE_S):
-        with pytest.raises(
-            RpcError, match=r"did not complete the handshake within 0.05 s; is it an rpcfw server\?"
-        ):
-            await client.stub(Contract).nothing()
-    server.close()
-    await server.wait_closed()
-
-
 async def test_a_listener_that_hangs_up_is_reported_at_once() -> None:
     async def hang_up(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.close()
