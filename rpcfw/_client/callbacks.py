@@ -1,4 +1,8 @@
-"""A client's side of remote references. Its resources are created when a connection first uses a reference."""
+"""A client's side of remote references. Its resources are created when a connection first uses a reference.
+
+A client can pass one of its objects to a server by reference, and the server can then call that object back. The client
+therefore needs the parts of a server that run calls: a dispatcher, middleware and executors.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from rpcfw._core.observers.client import ClientObservers
 from rpcfw._core.observers.observer import Observer
 from rpcfw._protocols.dispatcher import Dispatcher
 from rpcfw._protocols.dispatcher.gate import Gate
-from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.server.limits import Limits
 from rpcfw._protocols.native.session import Session
 from rpcfw._server.executors import Executors
@@ -34,14 +38,17 @@ class Callbacks:
 
     def __init__(
         self,
-        shared: Shared,
+        shared: ClientResources,
         timeout_s: float | None,
         middleware: Sequence[Middleware],
         callback_middleware: Sequence[Middleware],
         observers: Sequence[Observer],
     ) -> None:
-        self._options, self._budget, self._timeout_s = shared.options, shared.resources.budget, timeout_s
-        self._middleware, self._callback_middleware = tuple(middleware), tuple(callback_middleware)
+        self._options = shared.options
+        self._budget = shared.resources.budget
+        self._timeout_s = timeout_s
+        self._middleware = tuple(middleware)
+        self._callback_middleware = tuple(callback_middleware)
         self._observers = observers
         self._executors: Executors | None = None
         self.references: References | None = None
@@ -78,6 +85,7 @@ class Callbacks:
                 self._executors.close()
 
     def _wrap(self, handler: Handler, peer: str) -> Handler:
+        """Add the client's middleware and observers to the handler that sends calls on a server's objects."""
         if not self._observers:
             return chain(self._middleware, handler)
         observers = ClientObservers(self._observers)

@@ -10,35 +10,37 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.calls.keepalive import Keepalive
 from rpcfw._protocols.native.client.channel import Channel
-from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw.transport import Transport
 
-Services = dict[str, tuple[Mapping[str, str], str]]  # see `GrpcConnection`
+Services = dict[str, tuple[Mapping[str, str], str]]
+"""The registered labels and the Dubbo token of each service at a gRPC endpoint, by service name."""
 
 
 def channel_to(
     endpoint: Endpoint,
     transports: Mapping[str, Transport],
-    shared: Shared,
+    shared: ClientResources,
     on_change: Callable[[], None] | None = None,
     kind: type[Channel] = Channel,
     services: Services | None = None,
 ) -> Channel | DatagramChannel:
     """Create a client channel to an endpoint for which `has_transport` is true. See `Channel` for the arguments."""
     transport = transports.get(endpoint.transport.scheme)
-    if transport is None:
+    if transport is None:  # only datagram endpoints have no entry in `transports`
         return DatagramChannel(endpoint)
     factory = _grpc_factory(endpoint, shared, services) if endpoint.is_grpc else None
     return kind(endpoint, transport, shared, on_change, factory)
 
 
 def _grpc_factory(
-    endpoint: Endpoint, shared: Shared, services: Services | None
+    endpoint: Endpoint, shared: ClientResources, services: Services | None
 ) -> Callable[[Callable[[], None]], PooledConnection]:
     from rpcfw._protocols.grpc.client.connection import GrpcConnection
 
-    options, resources = shared.options, (shared.resources.budget, shared.resources.scratch)
+    options = shared.options
+    resources = (shared.resources.budget, shared.resources.scratch)
     try:
         keepalive = Keepalive({**endpoint.labels, **shared.keepalive})
     except ValueError as error:  # a registry's entry must not make its server unreachable

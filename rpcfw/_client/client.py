@@ -21,6 +21,7 @@ from rpcfw._client.cluster.cluster import Cluster, NodeHook
 from rpcfw._client.cluster.events import EventKind
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
+from rpcfw._client.cluster.peer import version_in
 from rpcfw._client.replicated import ReplicatedCaller
 from rpcfw._client.rules import ClientView, RuleProvider, subscribe
 from rpcfw._client.waiting_channel import MAX_BACKOFF_S, SoleChannel, WaitingChannel
@@ -43,7 +44,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw._protocols.calls.keepalive import OPTIONS, Keepalive
 from rpcfw._protocols.calls.stub import make_stub, wrong_loop
 from rpcfw._protocols.native.client.channel import Channel
-from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw._protocols.native.datagram import SCHEME, DatagramChannel, has_transport
 from rpcfw.balancer import Balancer, PowerOfTwo
@@ -102,11 +103,7 @@ class Client:
             check_object(balancer, "balancer", "pick", "RoundRobin()")
         if middleware is not None:
             check_middleware(middleware)
-        if retry is not None and retry is not UNSET:
-            example = (
-                f"Retry({retry})" if isinstance(retry, int) and retry else "Retry(), or None for no retries"
-            )
-            check_instance(retry, "retry", Retry, example)
+        _check_retry(retry)
         if options is not None:
             check_instance(options, "options", ConnectionOptions, "ConnectionOptions()")
         if transports is not None:
@@ -120,13 +117,14 @@ class Client:
         self._transports = dict(transports or default_transports())
         self._own_registry: Registry | None = None
         self._keepalive: dict[str, str] = {}
-        found = self._found(source)
+        found = self._resolve_source(source)
+        # Exactly one of these is set: `_sole` for a single endpoint that is called directly, or else `_cluster`.
         self._sole: Channel | DatagramChannel | None = None
         self._cluster: Cluster | None = None
         options = options or ConnectionOptions()
         if wait_for_ready:
             options = dataclasses.replace(options, max_backoff_s=min(options.max_backoff_s, MAX_BACKOFF_S))
-        self._shared = Shared(options, rng)
+        self._shared = ClientResources(options, rng)
         self._shared.keepalive = self._keepalive
         if isinstance(found, list) and len(found) == 1 and cluster is None:
             kind = WaitingChannel if wait_for_ready else SoleChannel
@@ -142,25 +140,7 @@ class Client:
                 wait_for_ready=wait_for_ready,
             )
             bottom = self._cluster
-        if middleware and hasattr(type(middleware[0]), "send_to_node"):
-            bottom = self._sending_with(middleware[0].send_to_node, bottom)  # type: ignore[attr-defined]
-        if retry is UNSET and middleware is None:
-            retry = Retry(rng=rng)
-        bottom = around_attempts(bottom, self)
-        observers = attached(observers, self)
-        client_observers = ClientObservers(observers) if observers else None
-        if client_observers is not None:
-            bottom = client_observers.around_attempts(
-                bottom, self._sole.endpoint.address if self._sole else ""
-            )
-        context = contextvars.copy_context()
-        context.run(attach_rules.set, None if self.rules is None else self.rules.without_timeouts)
-        self._handler = context.run(_stack, middleware or (), retry, bottom, rng)
-        if client_observers is not None:
-            self._handler = client_observers.around_calls(self._handler)
-        if self.rules is not None:
-            self.rules.view = ClientView(self._cluster, self._sole)
-            self._handler = self.rules.without_timeouts(self._handler)
+        self._handler, observers = self._build_handler(bottom, middleware, retry, observers)
         self._callbacks = Callbacks(self._shared, timeout_s, middleware or (), callback_middleware, observers)
         self._shared.resources.references = self._callbacks.table_for
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -168,7 +148,41 @@ class Client:
         self._closed = False
         self.is_callers = True
 
-    def _sending_with(self, send_to_node: Callable[..., Any], bottom: Handler) -> Handler:
+    def _build_handler(
+        self,
+        bottom: Handler,
+        middleware: Sequence[Middleware] | None,
+        retry: Retry | UnsetType | None,
+        observers: Sequence[Observer],
+    ) -> tuple[Handler, Sequence[Observer]]:
+        """Wrap `bottom`, which sends one attempt. Return the outermost handler and the attached observers.
+
+        A call passes through traffic rules, call observers, middleware, retries and attempt observers, in that order.
+        """
+        rng = self._shared.rng
+        if middleware and hasattr(type(middleware[0]), "send_to_node"):
+            bottom = self._with_node_hook(middleware[0].send_to_node, bottom)  # type: ignore[attr-defined]
+        if retry is UNSET and middleware is None:
+            retry = Retry(rng=rng)
+        bottom = around_attempts(bottom, self)  # lets a simulation inject duplicate requests
+        observers = attached(observers, self)
+        client_observers = ClientObservers(observers) if observers else None
+        if client_observers is not None:
+            peer = self._sole.endpoint.address if self._sole else ""
+            bottom = client_observers.around_attempts(bottom, peer)
+
+        # Middleware that sends calls later, such as `Failback`, reads `attach_rules` while the stack is built.
+        context = contextvars.copy_context()
+        context.run(attach_rules.set, None if self.rules is None else self.rules.without_timeouts)
+        handler = context.run(_stack, middleware or (), retry, bottom, rng)
+        if client_observers is not None:
+            handler = client_observers.around_calls(handler)
+        if self.rules is not None:
+            self.rules.view = ClientView(self._cluster, self._sole)
+            handler = self.rules.without_timeouts(handler)
+        return handler, observers
+
+    def _with_node_hook(self, send_to_node: Callable[..., Any], bottom: Handler) -> Handler:
         """Pass each attempt to a function once its server is selected, so that transactions can log that server."""
         if (cluster := self._cluster) is None:
             return functools.partial(send_to_node, bottom, self.channels[0].endpoint.address)
@@ -194,7 +208,7 @@ class Client:
             for pool in self._cluster._pools.values()
             for node in pool.nodes.values()
             if routing.excludes(
-                Registration(service, node.endpoint, version=node.peer.offered.get(service, ("",))[0])
+                Registration(service, node.endpoint, version=version_in(node.peer.offered, service))
             )
         }
 
@@ -202,7 +216,8 @@ class Client:
         loop: asyncio.AbstractEventLoop | None = getattr(self, "_loop", None)  # __init__ may have failed
         if loop is None or self._closed:
             return
-        runs = getattr(loop, "runs", None)  # simulated loops know which hosts have crashed
+        # In a simulation, a host that has crashed must not run cleanup code. Only simulated loops have `runs`.
+        runs = getattr(loop, "runs", None)
         if runs is not None and not runs(self._context):
             return
         if not loop.is_closed():
@@ -325,7 +340,7 @@ class Client:
     ) -> None:
         await self.close()
 
-    def _found(self, source: Registry | Sequence[str | Endpoint]) -> Registry | list[Endpoint]:
+    def _resolve_source(self, source: Registry | Sequence[str | Endpoint]) -> Registry | list[Endpoint]:
         """Validate the servers given to a client, and return them as a registry or a list of endpoints."""
         if isinstance(source, str | Endpoint):
             raise TypeError(
@@ -353,7 +368,7 @@ class Client:
         endpoints = [Endpoint.parse(endpoint) for endpoint in source]
         for endpoint in endpoints:
             if endpoint.is_grpc:
-                Keepalive(endpoint.labels)
+                Keepalive(endpoint.labels)  # raises ValueError for an invalid option
             if not has_transport(endpoint, self._transports):
                 known = ", ".join(f"{scheme}://" for scheme in sorted([*self._transports, SCHEME]))
                 raise ValueError(
@@ -367,7 +382,8 @@ class Client:
         base, _, query = plain_url(url).partition("?")
         if "keepalive_" not in query or base.partition(":")[0] not in (*BUILT_IN, "rpcfw"):
             return url  # a third-party registry may have its own options with these names
-        Keepalive(labels := dict(parse_qsl(query, keep_blank_values=True)))
+        labels = dict(parse_qsl(query, keep_blank_values=True))
+        Keepalive(labels)  # raises ValueError for an invalid option
         self._keepalive = {name: labels[name] for name in OPTIONS if name in labels}
         query = "&".join(option for option in query.split("&") if option.partition("=")[0] not in OPTIONS)
         return f"{base}?{query}" if query else base
@@ -387,6 +403,7 @@ def _stack(
             'configure retries per method, use retry=Retry(per_method={"shop.Orders": 5}). To disable them for the '
             "other methods, also pass retry=None"
         )
+    # A `Retry` can be nested in other middleware, so the only way to find it is to build the stack.
     with retries_in_stack() as found:
         handler = chain([*middleware, Retry(rng=rng) if retry is UNSET else retry], bottom)
     if len(found) == 1:
@@ -494,6 +511,13 @@ def connect(  # noqa: PLR0913  # mirrors the arguments of Client
         wait_for_ready=wait_for_ready,
         rules=rules,
     )
+
+
+def _check_retry(retry: object) -> None:
+    """Raise TypeError if the `retry` argument is invalid. For a number, suggest a policy with that many attempts."""
+    if retry is not None and retry is not UNSET:
+        example = f"Retry({retry})" if isinstance(retry, int) and retry else "Retry(), or None for no retries"
+        check_instance(retry, "retry", Retry, example)
 
 
 def _check_registry(source: object) -> None:

@@ -18,7 +18,9 @@ from rpcfw._protocols.calls.stub import Caller
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
 
 _ONE_ENTRY = pack_metadata({REDIRECTS: "1"})
+"""Encoded metadata that asks a follower to redirect the call to the leader."""
 _TWO_ENTRIES = b"\x82" + _ONE_ENTRY[1:]
+"""The same entry after the msgpack header for a map of two entries (0x82). The second entry must be appended."""
 
 
 class ReplicatedCaller:
@@ -49,6 +51,7 @@ class ReplicatedCaller:
         had_metadata = call.metadata_bytes
         if not call.method.idempotent:
             given, call = call, self._keys.with_key(call)
+            # An unchanged call already had a key. Mark a binary one, which the server would take for a generated key.
             if call is given and isinstance(call.metadata[KEY], bytes):
                 call = call.with_metadata({CHOSEN: "1"})
         if self._follows_leader:

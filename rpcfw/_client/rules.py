@@ -1,11 +1,14 @@
-"""The protocols through which a client follows traffic rules. `rpcfw.config` implements them."""
+"""The protocols through which a client follows traffic rules. `rpcfw.config` implements them.
+
+Traffic rules let an operator change timeouts, retries and routing while clients run.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any, NamedTuple, Protocol
 
-from rpcfw._client.cluster.peer import offered_by
+from rpcfw._client.cluster.peer import offered_by, version_in
 from rpcfw._core.call import CallRouting, Handler
 from rpcfw._core.checks.arguments import check_object
 from rpcfw.registry import Registration
@@ -19,11 +22,16 @@ class ClientView(NamedTuple):
 
     def sole_registration(self, service: str) -> Registration:
         """Describe the only server."""
-        return Registration(service, self.sole.endpoint, version=offered_by(self.sole).get(service, ("",))[0])
+        return Registration(service, self.sole.endpoint, version=version_in(offered_by(self.sole), service))
 
     def survey(self, services: Iterable[str]) -> tuple[dict[str, list[Any]], dict[str, set[str]]]:
-        """Return the nodes or registrations of each service, and the methods of those whose servers list them."""
+        """Describe the known servers, so that rules which match none of them can be reported.
+
+        Returns two mappings by service name: its nodes or registrations, and the method names from its servers'
+        handshakes. A service that servers offer but that is not in `services` has an empty list in the first one.
+        """
         instances, methods = dict[str, list[Any]](), dict[str, set[str]]()
+        # An offer is the (version, methods) pair of a service in one server's handshake.
         for name in services:
             if self.sole:
                 offers = [offered_by(self.sole).get(name, ("", {}))]

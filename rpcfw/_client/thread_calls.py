@@ -18,6 +18,13 @@ class ThreadCall(Generic[T]):
 
     `asyncio.run_coroutine_threadsafe` does the same with two chained futures, a condition variable and two more loop
     iterations, which are a large part of the CPU time of a small call. This class ignores the loop's task factory.
+
+    Args:
+        coroutine: The coroutine to run.
+        loop: The event loop of the other thread.
+        is_eager: Whether the coroutine may start as soon as its task is created, which saves a loop iteration on
+            Python 3.12 and later. Pass False if it must not overtake tasks or cancellations that were scheduled
+            earlier.
     """
 
     _task: asyncio.Task[None]

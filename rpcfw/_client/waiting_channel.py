@@ -28,7 +28,7 @@ class SoleChannel(Channel):
     """A channel whose calls can wait for a connection until their deadline, instead of failing after one attempt."""
 
     _last_failure = ""
-    _waits = False
+    _waits = False  # the client's `wait_for_ready`, which a call can override
 
     @functools.cached_property
     def _closing(self) -> Notifier:
@@ -53,15 +53,18 @@ class SoleChannel(Channel):
             except RpcError as error:
                 if error.code is not Code.UNAVAILABLE or self._closed:
                     raise
-                # The process's own server is only unavailable while it starts or shuts down.
+                # Warn once per outage, but not for this process's own server, which is only unavailable while it starts
+                # or shuts down.
                 if not self._last_failure and self.endpoint.address != LOCAL_URL:
                     logger.warning("waiting for %s: %s", self.endpoint.address, error.message)
+                # An error with `retry_after_s` only repeats the last failure during the backoff, so keep the original.
                 if not self._last_failure or "retry_after_s" not in error.details:
                     self._last_failure = error.message
             else:
                 self._last_failure = ""
                 return connection
-            if not self._waits:  # otherwise the client has limited the backoff
+            # A client with `wait_for_ready` has a short backoff already. If only this call waits, shorten it here.
+            if not self._waits:
                 self._connector.retry_at = min(self.retry_at, loop.time() + MAX_BACKOFF_S)
             await self._closing.changes_before(max(self.retry_at, loop.time() + _SHORTEST_WAIT_S))
             if self._closed:

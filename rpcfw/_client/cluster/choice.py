@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, cast
 
+import msgspec
+
 from rpcfw._client.cluster.node import Node
 from rpcfw._client.cluster.options import ClusterOptions
 from rpcfw._core.call import Call, CallRouting, RuledCall
@@ -18,15 +20,37 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.router.derived import Derived
 
 
+class _Rank(msgspec.Struct, frozen=True, order=True):
+    """How suitable a node is for a call. Ranks compare field by field, and the lowest is the best.
+
+    A reserve node is one that calls without traffic rules do not use. The later fields are only set for such nodes.
+    """
+
+    lacks_method: bool
+    is_reserve: bool = False
+    is_stalled: bool = False
+    is_ejected: bool = False
+    priority: int = 0
+
+
 class RuledNodes:
-    """The state of a service's nodes at one time. Implements `Candidates`.
+    """A snapshot of a service's nodes, from which an operator's traffic rules choose. Implements `Candidates`.
 
     Args:
         nodes: All nodes.
-        others: The registrations outside the subset.
+        others: The registrations outside the client's subset (`ClusterOptions.subset`), which have no node.
         ready: The nodes that calls without rules use.
         is_oneway: Whether the calls need no reply.
         lacking: The addresses of the nodes that do not have the called method.
+
+    Attributes:
+        known: All nodes, followed by `others`.
+        reachable: The nodes that can take a call now.
+        connecting: The nodes that are neither connected nor known to be unreachable.
+        with_connecting: `reachable`, followed by `connecting`.
+        with_others: `reachable`, followed by `others`. Empty if there are no others.
+        state: A value that is equal for two snapshots if one can be used in place of the other.
+        best: Returns those of the given nodes that have the best rank. Its results are cached.
     """
 
     def __init__(
@@ -42,20 +66,25 @@ class RuledNodes:
             node for node in nodes if node.available and (is_oneway or not node.peer.one_way)
         )
         self.connecting = [node for node in nodes if node.peer.is_connecting]
-        # `expected` and `wider` start with the reachable nodes, followed by those that could be connected.
-        self.expected = (*self.reachable, *self.connecting)
+        self.with_connecting = (*self.reachable, *self.connecting)
         self._lacking = lacking
         usual = set(ready)
-        self._ranks = {
-            node: (
-                node.address in lacking,
-                *(() if node in usual else (node.peer.stalled, node.ejected, node.registration.priority)),
-            )
-            for node in self.reachable
-        }
+        self._ranks: dict[Node, _Rank] = {}
+        for node in self.reachable:
+            if node in usual:
+                self._ranks[node] = _Rank(lacks_method=node.address in lacking)
+            else:
+                self._ranks[node] = _Rank(
+                    lacks_method=node.address in lacking,
+                    is_reserve=True,
+                    is_stalled=node.peer.stalled,
+                    is_ejected=node.ejected,
+                    priority=node.registration.priority,
+                )
+        self._suspected = {node for node, rank in self._ranks.items() if rank.is_stalled or rank.is_ejected}
         descriptions = [(node, node.registration, node.served_version) for node in nodes]
         self.state = self._ranks, descriptions, others, self.connecting
-        self.wider = (*self.reachable, *others) if others else ()
+        self.with_others = (*self.reachable, *others) if others else ()
         self.best: Callable[[Sequence[Any]], Sequence[Node]] = Derived(self._best).of
 
     def _best(self, nodes: Sequence[Any]) -> Sequence[Node]:
@@ -63,17 +92,21 @@ class RuledNodes:
         return [node for node in nodes if self._ranks[node] == lowest]
 
     def has_method(self, nodes: Sequence[Node]) -> bool:
-        """See `Candidates.has_method`."""
+        """Return whether one of `nodes` may have the called method."""
         return any(node.address not in self._lacking for node in nodes)
 
     def is_failing(self, nodes: Sequence[Node], among: Sequence[Node], call: Call) -> bool:
-        """See `Candidates.is_failing`."""
+        """Return whether a call should avoid all of `nodes`.
+
+        It avoids a node that it has already tried. It also avoids a stalled or ejected node, unless the best node in
+        `among` is stalled or ejected too.
+        """
         tried = call.route.tried if call.route else ()
-        has_better = not any(self._ranks[self.best(among)[0]][1:3])
-        return all(node.address in tried or (has_better and any(self._ranks[node][1:3])) for node in nodes)
+        has_better = self.best(among)[0] not in self._suspected
+        return all(node.address in tried or (has_better and node in self._suspected) for node in nodes)
 
 
-class Choice:
+class NodeSelector:
     """Selects the node for a call by applying the routers, the circuit breakers and then the load balancer."""
 
     __slots__ = ("_balancer", "_options", "_service")
@@ -83,7 +116,7 @@ class Choice:
         self._options = options
         self._balancer = balancer
 
-    def narrow(self, nodes: Sequence[Node], call: Call, now: float, balancer: Balancer | None = None) -> Node:
+    def select(self, nodes: Sequence[Node], call: Call, now: float, balancer: Balancer | None = None) -> Node:
         """Select the node that should receive a call. Traffic rules pass `balancer` after they filtered `nodes`.
 
         Raises:
@@ -137,22 +170,23 @@ class Choice:
         return permitted
 
     def by_rules(self, routing: CallRouting, candidates: RuledNodes, call: RuledCall, now: float) -> Node:
-        """Select the best of the nodes that the traffic rules permit. Raises RpcError like `narrow`."""
+        """Select the best of the nodes that the traffic rules permit. Raises RpcError like `select`."""
 
         def pick(permitted: Sequence[Node], balancer: Balancer) -> Node:
             best = candidates.best(permitted)
             try:
-                return self.narrow(best, call, now, balancer)
+                return self.select(best, call, now, balancer)
             except RpcError:
                 if len(best) == len(permitted):
                     raise
                 # Routers or breakers only allow the other nodes.
-                return self.narrow(permitted, call, now, balancer)
+                return self.select(permitted, call, now, balancer)
 
         node: Node = routing.choose(candidates, call, self._balancer, pick)
         return node
 
     def _all_open(self, nodes: Sequence[Node], call: Call, now: float) -> RpcError:
+        """Return the error for a call that the breakers of all nodes reject, with the time until one may allow it."""
         times = [
             breaker.retry_at(now)
             for node in nodes

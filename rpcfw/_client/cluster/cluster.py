@@ -32,7 +32,7 @@ from rpcfw._core.call_route import CallRoute
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
-from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.datagram import has_transport
 from rpcfw.balancer import Balancer
 from rpcfw.errors import Code, RpcError
@@ -43,7 +43,9 @@ logger = get_logger("rpcfw.cluster")
 
 _WATCH_AGAIN_S = 1.0
 """The delay before restarting a registry watch that raised an exception."""
-_ASK_REGISTRY_S = 1.0
+_REGISTRY_CHECK_INTERVAL_S = 1.0
+_MAX_IGNORED_ADDRESSES = 1000
+"""The maximum number of addresses with an unsupported scheme to log a warning for."""
 MAX_COUNTS = 10_000
 """The maximum number of (event kind, endpoint) pairs to count. Further pairs are ignored."""
 
@@ -65,7 +67,7 @@ class Cluster(RetryableHandler):
         source: Registry | Sequence[Endpoint],
         balancer: Balancer,
         options: ClusterOptions,
-        shared: Shared,
+        shared: ClientResources,
         transports: Mapping[str, Transport],
         *,
         wait_for_ready: bool = False,
@@ -111,6 +113,7 @@ class Cluster(RetryableHandler):
             return ", ".join(endpoint.address for endpoint in self._source)
         return repr(self._source)
 
+    # `call_at_node` takes the cluster as its first argument, so it serves as a method without a wrapper.
     attempt = handler = call_at_node  # pyright: ignore[reportAssignmentType]  # accepts any cluster
 
     def call_with_routing(self, call: Call, recover: Recover | None) -> Awaitable[Any]:
@@ -192,7 +195,10 @@ class Cluster(RetryableHandler):
         Returns None if no transport supports the endpoint's scheme.
         """
         if not self._supports(endpoint):
-            if endpoint.address not in self._ignored_addresses and len(self._ignored_addresses) < 1000:
+            if (
+                endpoint.address not in self._ignored_addresses
+                and len(self._ignored_addresses) < _MAX_IGNORED_ADDRESSES
+            ):
                 self._ignored_addresses.add(endpoint.address)
                 known = ", ".join(f"{scheme}://" for scheme in sorted(self._transports))
                 logger.warning("ignoring %s: this client only supports %s", endpoint.address, known)
@@ -285,7 +291,7 @@ class Cluster(RetryableHandler):
                 for pool in self._pools.values():
                     if pool.may_be_outdated():
                         self._resolve_now(pool.service)
-            await asyncio.sleep(_ASK_REGISTRY_S)
+            await asyncio.sleep(_REGISTRY_CHECK_INTERVAL_S)
 
     def _resolve_now(self, service: str) -> None:
         if self._resolver is None:
@@ -330,9 +336,9 @@ class Cluster(RetryableHandler):
         if self._peers.get(peer.address) is not peer:
             return
         kind = event.kind if event is not None else None
-        anew = kind is EventKind.RESTARTED or (kind is EventKind.UP and peer.was_silent)
+        has_outdated_statistics = kind is EventKind.RESTARTED or (kind is EventKind.UP and peer.was_silent)
         for pool in list(self._pools.values()):
-            if anew:
+            if has_outdated_statistics:
                 pool.forget_statistics(peer)
             pool.changed(peer)
             if pool.is_unavailable(peer):
@@ -343,7 +349,9 @@ class NodeHook(RetryableHandler):
     """A cluster's handler that passes each attempt to `hook`, with the selected node's handler and address."""
 
     def __init__(self, cluster: Cluster, hook: Callable[[Handler, str, Call], Any]) -> None:
-        self._cluster, self._hook, cluster.send_to_node = cluster, hook, self._send
+        self._cluster = cluster
+        self._hook = hook
+        cluster.send_to_node = self._send
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Any:
         """Make a call without the fast path, which would skip the hook."""
@@ -351,6 +359,7 @@ class NodeHook(RetryableHandler):
         return self._cluster.call_with_routing(routed, recover)
 
     async def _send(self, node: Node, call: Call) -> Any:
+        # `waiting` is this method's share of `in_flight`. It drops to 0 once the node counts the call itself.
         statistics, waiting = node.statistics, 1
 
         def send(call: Call) -> Any:

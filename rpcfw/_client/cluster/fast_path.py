@@ -45,7 +45,8 @@ async def call_at_node(
 
     If `counted` is given, it records the call and its outcome in the metrics.
     """
-    # The node is selected when the coroutine starts, which may be long after it was created.
+    # This is one function because it runs for every call. It is installed as a method of `Cluster`, hence `self`. The
+    # node is selected when the coroutine starts, which may be long after it was created.
     method, started = call.method, 0.0
     if counted is not None:
         started = counted.clock()
@@ -56,11 +57,13 @@ async def call_at_node(
         if fast_path is not None and call.route is None and method.kind is _UNARY:
             nodes, pick = fast_path
             node: Node = nodes[0] if pick is None else pick(nodes, call)
-            connection = node.channel.sole
+            connection = node.channel.sole  # None unless the node has exactly one connection
         if connection is None:
             result = await self.call_with_routing(call, recover)
         else:
             clock, statistics, circuit = node.now, node.statistics, node.circuit
+            # A circuit breaker gives each call a ticket, which is handed back with the outcome. A closed circuit has
+            # one shared `ticket`. Otherwise, `passed` holds a ticket from each of the node's breakers.
             began, ticket, future = clock(), 0, None
             passed: Passed | None = None
             again = None
@@ -71,18 +74,18 @@ async def call_at_node(
                 else:
                     passed = node.begins(call, began)
                 future = connection.begin(call, began)
-                if future is None:
+                if future is None:  # the request is large, must wait, or needs further checks
                     result = await connection.call_with_checks(call)
                 else:
-                    stream = connection.next_stream - 1
+                    stream = connection.next_stream - 1  # the ID that `begin` has just used
                     result = await future
                 now = clock()
-                if node.is_untimed:
+                if node.is_untimed:  # a first call or a process pause must not distort the latency
                     began = node.counted_from(began, now)
-                record_success(statistics, now, now - began)
+                record_success(statistics, now, now - began)  # also decrements `in_flight`
                 if passed is not None:
-                    for breaker, its in passed:
-                        breaker.leave(now, its, False)
+                    for breaker, breaker_ticket in passed:
+                        breaker.leave(now, breaker_ticket, False)
                 elif circuit.needs_successes:
                     circuit.leave(now, ticket, False)
             except BaseException as error:
@@ -108,10 +111,12 @@ async def call_at_node(
         raise
     if counted is not None:
         took_s = counted.clock() - started
+        # `replied` only counts fast calls. If it returns False, the duration must be recorded separately.
         if not counted.counter.replied(took_s, 0):
             counted.succeeded(took_s)
     return result
 
 
+# The C extension, if it is installed, must be able to recognize this function as a client's handler.
 if calls is not None:
     calls.set_up(call_at_node=call_at_node)

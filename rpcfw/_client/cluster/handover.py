@@ -36,6 +36,7 @@ class Handover:
         """Abort the calls that are waiting on unresponsive nodes, so that they can be resent to other nodes."""
         # A call fails with `Abandoned` if it was already sent, or with `Unsent` if it was still queued.
         # `stalled` contains the unresponsive nodes, and `nodes` contains all nodes of the service.
+        # Successful calls earn the budget. They are added up here, so that the calls themselves do no extra work.
         answered = sum(node.statistics.successes for node in nodes)
         self._budget.deposit(now, max(0, answered - self._answered))
         self._answered = answered
@@ -43,6 +44,7 @@ class Handover:
         known, reachable = tuple(nodes), [node for node in nodes if node.available]
 
         def has_target(call: Call) -> bool:
+            """Return whether the call's traffic rules, if any, allow a node that still responds."""
             if not (isinstance(call, RuledCall) and call.rules.routing):
                 return True
             return call.rules.routing.can_move(reachable, known, call)

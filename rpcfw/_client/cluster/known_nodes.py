@@ -1,6 +1,10 @@
 """Tracks the servers (nodes) that provide a service, and their availability.
 
 This state is recomputed on changes, not on each call. The `pool` module sends calls to the nodes.
+
+A connected node normally receives no calls while it is ejected (outlier detection found that too many of its calls
+fail) or stalled (it has not answered a ping). The remaining nodes with the best priority are "ready". If no router or
+circuit breaker can object to any of them, they are published as the service's fast path, which skips routing.
 """
 
 from __future__ import annotations
@@ -88,10 +92,10 @@ class KnownNodes:
         # Each service has its own pacers, so that a large one does not delay the others.
         # A server with several services is retried by the one that connected to it first.
         self._first_attempts = Pacer(lambda: FIRST_ATTEMPTS_PER_S)
-        self._retries = RetryPacers(is_urgent=lambda: bool(self._waiting) and not self._ready)
+        self._retries = RetryPacers(is_urgent=lambda: bool(self._node_changes) and not self._ready)
         self._refreshes = 0
         self._owner = owner
-        # Returns one of the nodes passed in.
+        # This is typed with `Any` because `Balancer.pick` declares a protocol, but returns one of our `Node` objects.
         self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick
         self._options = owner.options
         self._loop = asyncio.get_running_loop()
@@ -102,11 +106,11 @@ class KnownNodes:
         self._stale = True
         # For timers, which would otherwise keep a call's context alive.
         self._context: contextvars.Context | None = None
-        self._panicking = False
-        self._known = False
+        self._panicking = False  # whether so many nodes are ejected that ejections are ignored
+        self._has_listing = False  # whether the registry has answered at least once
         self._descriptions_changed = False
         self._closed = False
-        self._waiting = Notifier()
+        self._node_changes = Notifier()  # truthy while a call is waiting for a node
         self._handover = Handover(service)
         self._missing = MissingMethods()
         self._timer: asyncio.TimerHandle | None = None
@@ -124,11 +128,11 @@ class KnownNodes:
         self._ready = self._replying = ()
         self._closed = True
         self._leave_fast_path()
-        self._waiting.notify()
+        self._node_changes.notify()
 
     def update(self, registrations: Iterable[Registration]) -> None:
         """Update the service's nodes to match the entries that the service registry currently lists."""
-        self._known = True
+        self._has_listing = True
         self._change_nodes(self._membership.update(registrations))
 
     def _change_nodes(self, changes: Changes) -> None:
@@ -146,6 +150,7 @@ class KnownNodes:
         self._refresh()
 
     def _relist(self, node: Node, registration: Registration | None) -> None:
+        """Apply a node's new registry entry. None means that the registry no longer lists it."""
         self._changed_nodes[node] = None
         if registration is None:
             node.unlisted_at = self._loop.time()
@@ -159,7 +164,7 @@ class KnownNodes:
     @property
     def is_busy(self) -> bool:
         """Whether any call is in progress or is waiting for a node."""
-        return bool(self._waiting) or any(node.in_flight for node in self.nodes.values())
+        return bool(self._node_changes) or any(node.in_flight for node in self.nodes.values())
 
     def may_be_outdated(self) -> bool:
         """Return whether the node list may be outdated.
@@ -167,7 +172,7 @@ class KnownNodes:
         This is the case if the list is empty, or if a listed node is unavailable and may have been replaced.
         """
         listed = [node for node in self.nodes.values() if node.unlisted_at is None]
-        return self._known and (not listed or any(self.is_unavailable(node.peer) for node in listed))
+        return self._has_listing and (not listed or any(self.is_unavailable(node.peer) for node in listed))
 
     def is_unavailable(self, peer: Peer) -> bool:
         """Return whether `peer` is a server of this service that is down, shutting down, unresponsive or unhealthy."""
@@ -216,6 +221,7 @@ class KnownNodes:
         self._emit_event(EventKind.REMOVED, node.address, reason)
 
     def _forget_statistics_of(self, node: Node) -> None:
+        # With one node fewer, the detector may restore others, to stay within its limit on ejected nodes.
         back = self._outlier.forget(node.address) if self._outlier is not None else []
         node.reset()
         self._missing.forget(node.address)
@@ -251,7 +257,7 @@ class KnownNodes:
         usable = self._without_stalled(self._without_ejected(self._index.available()), now)
         self._set_ready(self._index.preferred(usable, patient=not self._ready))
         self._schedule_refresh(now)
-        self._waiting.notify()
+        self._node_changes.notify()
 
     def _update_index(self) -> None:
         changed, self._changed_nodes = self._changed_nodes, {}
@@ -300,6 +306,7 @@ class KnownNodes:
 
     def _set_ready(self, ready: tuple[Node, ...]) -> None:
         """Set the nodes that receive calls, and use the fast path if any of them can take any call."""
+        # Datagram nodes only take one-way calls. If there are nodes of both kinds, the choice depends on the call.
         is_mixed = 0 < len(self._index.one_way) < len(self.nodes)
         replying = without(ready, self._index.one_way) if is_mixed else ready
         # Balancers keep their state for as long as they receive the same sequence.

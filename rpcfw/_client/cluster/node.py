@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rpcfw._client.cluster.options import ClusterOptions
-from rpcfw._client.cluster.peer import Peer
+from rpcfw._client.cluster.peer import Peer, version_in
 from rpcfw._core.call import Call
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.interface import MethodSpec
@@ -37,8 +37,10 @@ _CIRCUITS = (ConsecutiveFailures, FailureRatio)
 """Circuit breaker classes whose `enter()` call can be skipped in the closed state. Subclasses are not included."""
 _NO_BREAKER = Circuit(DEFAULT_RECOVERY, None)
 _NO_BREAKER.needs_successes = False
+"""The `circuit` of a node without breakers. It is always closed."""
 _ALWAYS_CHECK = Circuit(DEFAULT_RECOVERY, None)
 _ALWAYS_CHECK.closed = False
+"""The `circuit` of a node with custom or per-method breakers. It is never closed, so each call runs `begins`."""
 
 
 class Node:
@@ -113,7 +115,7 @@ class Node:
     @property
     def served_version(self) -> str:
         """The registered version, or the one from the server's handshake if the registry has none."""
-        return self.version or self.peer.offered.get(self.registration.service, ("",))[0]
+        return self.version or version_in(self.peer.offered, self.registration.service)
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -139,6 +141,8 @@ class Node:
         """Update the node's details, such as its load balancing weight, from its latest registry entry."""
         self.registration = registration
         self.weight = float(registration.endpoint.weight)
+        # Calls to a Dubbo server need its registered token and the labels of its Triple protocol ("tri-"). The gRPC
+        # connection reads them from `peer.services`.
         token = getattr(registration, "dubbo_token", "")
         is_dubbo = token or any(name.startswith("tri-") for name in self.labels)
         if self.endpoint.is_grpc and (is_dubbo or self.peer.services):
@@ -147,6 +151,7 @@ class Node:
     def reset(self) -> None:
         """Reset the statistics and breakers, for example after the server restarted."""
         self.statistics.forget()
+        # Only calls that start at or after `_timed_from` affect the latency. It is infinite until the first reply.
         self.is_untimed, self._timed_from = True, math.inf
         make = self._options.breaker
         self.breaker = make() if make is not None else None
@@ -300,8 +305,8 @@ class Node:
             self._listen(breaker, call.method.path)
         ticket = breaker.enter(now)
         if not ticket:
-            for other, its in passed:
-                other.leave(now, its, None)
+            for other, other_ticket in passed:
+                other.leave(now, other_ticket, None)
             raise self._refused(breaker, call.method.path, now)
         return (*passed, (breaker, ticket))
 
@@ -346,9 +351,9 @@ class Node:
                 return None  # the call never reached the server, and the peer tracks reachability
             if error.code is Code.UNAVAILABLE and error.origin is Origin.CONNECTION and not self.peer.up:
                 # A lost connection counts as one failure, regardless of the number of calls in progress.
-                counted, self._losses = self._losses == self.peer.losses, self.peer.losses
-                if counted:
+                if self._losses == self.peer.losses:
                     return None
+                self._losses = self.peer.losses
         return self._options.is_failure(error)
 
     def _count_failure(self, now: float, latency_s: float) -> None:
@@ -383,7 +388,7 @@ class StreamedCall:
         self._node = node
         self._breakers = breakers
         self._begun = begun
-        self._latency_s = -1.0  # time to the first item
+        self._latency_s = -1.0  # time to the first item; negative until it arrives
 
     def began(self, failed: bool | None = False) -> None:
         """Report the call's outcome to the circuit breakers.
@@ -400,7 +405,13 @@ class StreamedCall:
     def ended(self, error: BaseException | None) -> None:
         """Record the end of the stream. A stream that the caller closed early counts as a success."""
         node = self._node
-        failed = None if isinstance(error, GeneratorExit) else error is not None and node._judge(error)
+        failed: bool | None
+        if error is None:
+            failed = False
+        elif isinstance(error, GeneratorExit):
+            failed = None
+        else:
+            failed = node._judge(error)
         if self._latency_s < 0:
             self.began(failed)
         now, statistics = node.now(), node.statistics

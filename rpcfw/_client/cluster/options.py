@@ -84,7 +84,7 @@ class ClusterOptions:
     on_event: EventListener = log_event
     redirect_to: Callable[[Endpoint], bool] | None = None
 
-    # Former names.
+    # The former names of two options. `resolve_aliases` keeps them equal to the new ones, using `alias_values`.
     misses: int = alias_field()
     linger_s: float = alias_field()
     alias_values: tuple[int | float, ...] | None = alias_field()

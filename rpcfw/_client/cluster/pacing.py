@@ -26,6 +26,7 @@ FAILED_RETRIES_PER_S = 100
 _URGENCY = 5
 """How many times faster nodes are retried while calls are waiting for one."""
 _RECENT_S = 30.0
+"""For this many seconds after it went down, a node is retried through the queue for recent failures."""
 _TICK_S = 0.05
 
 Start = Callable[[], bool]
@@ -40,7 +41,7 @@ class Pacer:
         self._attempts_per_s = attempts_per_s
         self._tokens = float(BURST)
         self._filled_at = self._loop.time()
-        self._queue: list[tuple[int, int, Start]] = []
+        self._queue: list[tuple[int, int, Start]] = []  # a heap of (rank, order of arrival, attempt)
         self._queued_at = -math.inf
         self._arrivals = itertools.count()
         self._timer: asyncio.TimerHandle | None = None

@@ -23,7 +23,7 @@ from rpcfw._core.runtime.backoff import Backoff
 from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.connection import PooledConnection
 from rpcfw._protocols.native.client.channel import Channel
-from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw._protocols.native.datagram import DatagramChannel
 from rpcfw._protocols.native.wire.liveness import SLOWER
 from rpcfw.errors import RpcError
@@ -31,7 +31,7 @@ from rpcfw.transport import Transport
 
 logger = get_logger("rpcfw.cluster")
 
-_NUMBERS = ("running", "lag_s", "uptime_s", "ping_s")
+_LOAD_METRICS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
 _MAX_NAMES = 64
 """The maximum number of unhealthy service names to read from a heartbeat."""
@@ -61,7 +61,7 @@ class Peer:
         self,
         endpoint: Endpoint,
         options: ClusterOptions,
-        shared: Shared,
+        shared: ClientResources,
         transports: Mapping[str, Transport],
         on_change: Callable[[Peer, ClusterEvent | None], None],
     ) -> None:
@@ -70,8 +70,9 @@ class Peer:
         self._options = options
         self._on_change = on_change
         self.services: Services = {}
-        self.offered: Mapping[str, Any] = {}  # from the last handshake
+        self.offered: Mapping[str, Any] = {}  # service -> (version, methods), from the last handshake
         self.channel = channel_to(endpoint, transports, shared, self._channel_changed, services=self.services)
+        # A datagram endpoint has no connection to open, so it counts as up from the start.
         self.one_way = self.up = self.attempted = isinstance(self.channel, DatagramChannel)
         self.draining = False
         self.reason = "the endpoint supports one-way calls only" if self.one_way else "not connected yet"
@@ -90,17 +91,17 @@ class Peer:
         self._failing_since: float | None = None  # the first attempt since the last connection
         self._close_reason = ""  # why the last connection closed, while reconnecting
         self._wakeup: asyncio.Future[float] | None = None
-        self._keeping: asyncio.Task[None] | None = None
+        self._connection_task: asyncio.Task[None] | None = None
 
     def start(self, retries: RetryPacers) -> bool:
         """Start a background task that keeps the peer connected until `close` or `leave` is called.
 
         Returns False if it is already running, or if the peer needs no connection.
         """
-        if self._keeping is not None or not self.uses or not isinstance(self.channel, Channel):
+        if self._connection_task is not None or not self.uses or not isinstance(self.channel, Channel):
             return False
         # Use the peer's own context, because the task outlives the first call.
-        self._keeping = asyncio.get_running_loop().create_task(
+        self._connection_task = asyncio.get_running_loop().create_task(
             self._keep_connected(self.channel, retries),
             name=f"rpcfw peer {self.address}",
             context=self.context,
@@ -165,14 +166,16 @@ class Peer:
 
     async def _stop(self) -> None:
         self.up = False
-        keeping, self._keeping = self._keeping, None
+        keeping, self._connection_task = self._connection_task, None
         if keeping is not None:
             keeping.cancel()
             await asyncio.wait([keeping])
 
     async def _keep_connected(self, channel: Channel, retries: RetryPacers) -> None:
         """Keep the server connected and exchange heartbeats, reconnecting with exponential backoff."""
-        loop, longest_s, short = asyncio.get_running_loop(), self._options.max_backoff_s, 0
+        loop = asyncio.get_running_loop()
+        longest_s = self._options.max_backoff_s
+        short_lived = 0  # the number of consecutive connections that ended soon after they opened
         while True:
             try:
                 connection = await self._connect(channel, retries)
@@ -183,6 +186,7 @@ class Peer:
                 await self._exchange_heartbeats(channel, connection)
             except RpcError as error:
                 self._went_down(error.message)
+                # The backoff can exceed its maximum by 20% of jitter.
                 wait_s = min(max(0.0, channel.retry_at - loop.time()), longest_s * 1.2)
             except Exception as error:  # raised by a transport or detector, so keep trying
                 reason, wait_s = f"{type(error).__name__}: {error}", longest_s
@@ -192,13 +196,13 @@ class Peer:
                     connection.session.abort(reason)
                 self._went_down(reason)
             else:
-                short = short + 1 if loop.time() - came_at < self._options.attempt_s else 0
-                if not short or channel.connections:
+                short_lived = short_lived + 1 if loop.time() - came_at < self._options.attempt_s else 0
+                if not short_lived or channel.connections:
                     continue
-                if self._close_reason and short > 1:
+                if self._close_reason and short_lived > 1:
                     self._went_down("the connection was closed again after reconnecting")
                 backoff = Backoff(self._first_backoff_s, longest_s, 1.6, self._rng, jitter=(0.8, 1.2))
-                wait_s = backoff.delay_s(short - 1)
+                wait_s = backoff.delay_s(short_lived - 1)
             await asyncio.sleep(wait_s)
 
     async def _connect(self, channel: Channel, retries: RetryPacers) -> PooledConnection:
@@ -220,8 +224,11 @@ class Peer:
 
     async def _exchange_heartbeats(self, channel: Channel, connection: PooledConnection) -> None:
         """Exchange heartbeats until the connection stops accepting calls. Any received data counts as a heartbeat."""
-        loop, session, detector = asyncio.get_running_loop(), connection.session, self._options.new_detector()
-        silence, is_slow = self._silence, False
+        loop = asyncio.get_running_loop()
+        session = connection.session
+        detector = self._options.new_detector()
+        silence = self._silence
+        is_slow = False  # whether the detector was replaced with one for the server's longer ping interval
         longest_s = self._options.heartbeat_s * self._options.max_missed_heartbeats
         detector.heartbeat(max(session.heard_at, self._woke_at))
 
@@ -259,6 +266,7 @@ class Peer:
 
     def _least_ping_s(self) -> float:
         """Return the minimum interval between pings that the server allows."""
+        # `SLOWER` adds a small margin, because network jitter can bring two pings closer together.
         return self.reported.get("ping_s", 0.0) * SLOWER
 
     async def _until(self, at: float, connection: PooledConnection) -> float:
@@ -274,7 +282,7 @@ class Peer:
             finally:
                 self._wakeup = None
                 timer.cancel()
-            if came == at:
+            if came == at:  # woken by the timer, not by `_channel_changed`
                 return max(loop.time(), at)
         return loop.time()
 
@@ -284,7 +292,7 @@ class Peer:
         Values of an unexpected type are ignored.
         """
         now = asyncio.get_running_loop().time()
-        numbers = {name: load[name] for name in _NUMBERS if isinstance(load.get(name), int | float)}
+        numbers = {name: load[name] for name in _LOAD_METRICS if isinstance(load.get(name), int | float)}
         self.reported = numbers
         instance, before = load.get("instance", ""), self.instance
         self.instance = (instance[:64] if isinstance(instance, str) else "") or before
@@ -316,7 +324,7 @@ class Peer:
         channel = self.channel
         assert isinstance(channel, Channel)
         if channel.connections:
-            if self._keeping is not None:
+            if self._connection_task is not None:
                 self._came_up()
         elif self.up and channel.is_lost:
             self._went_down(channel.last_end or "the connection was lost")
@@ -332,6 +340,7 @@ class Peer:
         if not self.up and not self.draining:
             close_reason, self._close_reason = self._close_reason, ""
             self.up, self.reason, self.offered = True, "", offered_by(self.channel)
+            # A graceful close emitted no DOWN event, so reconnecting after one emits no UP event.
             if close_reason:
                 self._on_change(self, None)
             else:
@@ -341,11 +350,15 @@ class Peer:
     def _went_down(self, reason: str) -> None:
         close_reason, self._close_reason = self._close_reason, ""
         reason = f"{close_reason}; {reason}" if close_reason else reason
-        was, self.up, self.draining, self.reason = self.up or bool(close_reason), False, False, reason
+        was_up = self.up or bool(close_reason)  # a graceful close has not been reported as a loss yet
+        is_first_attempt = not self.attempted
+        self.up = self.draining = False
+        self.reason = reason
         self._silence = Silence()
-        tried, self.attempted = self.attempted, True
-        self.losses += was
-        if was or not tried:
+        self.attempted = True
+        if was_up:
+            self.losses += 1
+        if was_up or is_first_attempt:
             self._emit_event(EventKind.DOWN, reason)
 
     def _emit_event(self, kind: EventKind, reason: str) -> None:
@@ -357,6 +370,13 @@ def offered_by(channel: object) -> Mapping[str, Any]:
     """Return the version and the methods of each service in a native server's handshake."""
     hellos = (getattr(each, "hello", None) for each in getattr(channel, "connections", ()))
     return next((hello.services for hello in hellos if hello), {})
+
+
+def version_in(offered: Mapping[str, Any], service: str) -> str:
+    """Return a service's version from the result of `offered_by`, or an empty string if it is not listed."""
+    version: str
+    version, _methods = offered.get(service, ("", None))
+    return version
 
 
 def _wake(future: asyncio.Future[float], at: float) -> None:

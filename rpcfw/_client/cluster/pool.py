@@ -1,4 +1,14 @@
-"""Sends each call to one of the servers (nodes) that provide the requested service."""
+"""Sends each call to one of the servers (nodes) that provide the requested service.
+
+A call often finds no suitable node at first, because the client is still connecting or the servers are restarting. It
+then waits, and chooses again after each change to the nodes. The wait lasts for `ClusterOptions.wait_s`, or until the
+call's deadline if `wait_for_ready` is set. In this module, `may_wait` means that this time has not run out. Once it
+has, the call settles for a less suitable node, or fails.
+
+A pinned call must go to one address, such as the target of a redirect. A `RuledCall` carries an operator's traffic
+rules. For a list of nodes, the rules report a penalty, which grows with each rule that none of those nodes satisfies.
+Such a rule is ignored, unless the operator has marked it as forced.
+"""
 
 # Most calls use `fast_path`. `call_with_routing` handles calls that are retried, routed or traced, and all calls while
 # a breaker is not closed. `known_nodes` tracks the nodes.
@@ -14,7 +24,7 @@ from typing import Any
 
 import msgspec
 
-from rpcfw._client.cluster.choice import Choice, RuledNodes, unavailable
+from rpcfw._client.cluster.choice import NodeSelector, RuledNodes, unavailable
 from rpcfw._client.cluster.handover import moved
 from rpcfw._client.cluster.known_nodes import KnownNodes, PoolOwner
 from rpcfw._client.cluster.missing_methods import Reroute
@@ -26,7 +36,7 @@ from rpcfw._core.items import Items
 from rpcfw._core.runtime.deadlines import LATE_S
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent
 from rpcfw.balancer import ClockAware
-from rpcfw.detector import EjectionDecision
+from rpcfw.detector import EjectionDecision, Outlier
 from rpcfw.errors import Code, RpcError
 from rpcfw.middleware.repeated_streams import RepeatedReply, with_source
 
@@ -35,7 +45,7 @@ _MAX_LISTED_NODES = 5
 _MAX_URGENT_NODES = 10
 """How many nodes connect without waiting for their turn, if a traffic rule needs them."""
 _NO_CANARY = 100.0
-"""A call goes to a canary if its draw is below the canary's percentage, which this value never is."""
+"""A `RuledCall.draw` that never selects a canary, which requires a random draw below the canary's percentage."""
 
 
 class Pool(KnownNodes):
@@ -45,10 +55,11 @@ class Pool(KnownNodes):
         super().__init__(service, owner)
         if isinstance(owner.balancer, ClockAware):
             owner.balancer.use_clock(self._loop.time)
-        self._choice = Choice(service, owner.options, owner.balancer)
+        self._selector = NodeSelector(service, owner.options, owner.balancer)
+        # (Is one-way, addresses that lack the method) -> (value of `_refreshes` when stored, candidates).
         self._ruled: dict[tuple[bool, frozenset[str]], tuple[int, RuledNodes]] = {}
 
-    def _waits(self, call: Call) -> bool:
+    def _has_wait_for_ready(self, call: Call) -> bool:
         return self._owner.wait_for_ready if call.wait_for_ready is None else call.wait_for_ready
 
     async def ready(self, count: int) -> None:
@@ -56,7 +67,7 @@ class Pool(KnownNodes):
         while len(self._ready) < count:
             if self._closed:
                 raise unavailable("this client was closed", {"waited_s": 0.0})
-            await self._waiting.next_change()
+            await self._node_changes.next_change()
 
     # Routing
 
@@ -82,6 +93,7 @@ class Pool(KnownNodes):
     async def _call_at_one(self, call: Call) -> Any:
         """Send a call to one node, and to another if that node lacks the method."""
         kind, source = call.method.kind, None
+        # `source` records whether the request stream has been read, after which the call cannot be resent.
         if kind.streams_in:
             call, source = with_source(call)
         while True:
@@ -92,7 +104,7 @@ class Pool(KnownNodes):
             try:
                 result = await self._owner.send_to_node(node, call)
             except RpcError as error:
-                if reroute.wait_s(error) is None:
+                if reroute.wait_s(error) is None:  # the error is not one that another node would fix
                     raise
                 continue
             if kind.streams_out and node.endpoint.is_grpc:  # the rejection arrives in place of the first item
@@ -102,18 +114,20 @@ class Pool(KnownNodes):
 
     async def _call_every(self, call: Call) -> Outcomes:
         """Broadcast a call, and return each node's address with its result or exception."""
-        await self._try_all(call, call.deadline)
+        await self._wait_until_all_tried(call, call.deadline)
         nodes = active_priority(self.nodes.values())
         if not call.method.oneway:
             nodes = [node for node in nodes if not node.peer.one_way] or nodes
-        if not nodes or (self._waits(call) and not any(node.peer.up for node in nodes)):
+        if not nodes or (self._has_wait_for_ready(call) and not any(node.peer.up for node in nodes)):
             raise self._no_node_error(call)
-        outcomes = await asyncio.gather(*(self._at(node, call) for node in nodes), return_exceptions=True)
+        outcomes = await asyncio.gather(
+            *(self._broadcast_to(node, call) for node in nodes), return_exceptions=True
+        )
         return Outcomes((node.address, outcome) for node, outcome in zip(nodes, outcomes, strict=True))
 
     async def servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
         """Return whether each address is up, and those that the routers prefer. Raises RpcError if none is up."""
-        await self._try_all(call, self._loop.time() + self._options.wait_s)
+        await self._wait_until_all_tried(call, self._loop.time() + self._options.wait_s)
         servers = {node.address: node.peer.up for node in self.nodes.values() if not node.peer.one_way}
         if not any(servers.values()):
             raise self._no_node_error(call)
@@ -123,30 +137,33 @@ class Pool(KnownNodes):
                 nodes = nodes and router.route(nodes, call)
         return servers, {node.address for node in nodes}
 
-    async def _try_all(self, call: Call, deadline: float) -> None:
-        wait = self._wait_for(call, deadline)
+    async def _wait_until_all_tried(self, call: Call, deadline: float) -> None:
+        """Wait until each node is connected or has failed to connect, or until the time runs out."""
+        timeout = self._new_timeout(call, deadline)
         while not self._all_tried(call) and not self._closed:
-            if wait.is_over() and not self._extend(wait):
+            if timeout.is_over() and not self._extend(timeout):
                 return
-            await self._waiting.changes_before(wait.ends_at)
+            await self._node_changes.changes_before(timeout.ends_at)
 
-    def _wait_for(self, call: Call, deadline: float) -> Wait:
-        return Wait(self._loop, math.inf if self._waits(call) else self._options.wait_s, deadline)
+    def _new_timeout(self, call: Call, deadline: float) -> _NodeTimeout:
+        return _NodeTimeout(
+            self._loop, math.inf if self._has_wait_for_ready(call) else self._options.wait_s, deadline
+        )
 
-    def _extend(self, wait: Wait) -> bool:
+    def _extend(self, timeout: _NodeTimeout) -> bool:
         """Restart a wait if the client has not yet tried all nodes. Return whether any time is left."""
-        return self._has_untried_nodes() and wait.restart()
+        return self._has_untried_nodes() and timeout.restart()
 
     def _has_untried_nodes(self) -> bool:
         """Return whether first connection attempts are queued, or were queued and may still be in progress."""
         return self._first_attempts.had_queue(self._options.attempt_s) and bool(self._index.connecting())
 
     def _all_tried(self, call: Call) -> bool:
-        if self._waits(call) and not any(node.peer.up for node in self.nodes.values()):
+        if self._has_wait_for_ready(call) and not any(node.peer.up for node in self.nodes.values()):
             return False
         return bool(self.nodes) and all(node.peer.up or node.peer.attempted for node in self.nodes.values())
 
-    async def _at(self, node: Node, call: Call) -> Any:
+    async def _broadcast_to(self, node: Node, call: Call) -> Any:
         if not node.peer.up:
             raise unavailable(f"{node.address} cannot be reached: {node.peer.reason}", {})
         try:
@@ -156,27 +173,28 @@ class Pool(KnownNodes):
 
     async def _choose(self, call: Call) -> Node:
         """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
-        wait = self._wait_for(call, call.deadline)
-        in_time = not wait.is_over()
+        timeout = self._new_timeout(call, call.deadline)
+        may_wait = not timeout.is_over()
+        # A call waits for a canary for at most half of its time, which leaves the rest for another node.
         halfway = (self._loop.time() + call.deadline) / 2
         is_noted = False
         while True:
             now = self._loop.time()
             if now >= halfway:
                 call = _without_canary(call)
-            if (node := self._choose_now(call, now, may_wait=in_time)) is not None:
+            if (node := self._choose_now(call, now, may_wait=may_wait)) is not None:
                 return node
-            in_time = in_time or self._extend(wait)
-            self._check_may_wait(call, in_time=in_time)
+            may_wait = may_wait or self._extend(timeout)
+            self._check_may_wait(call, may_wait=may_wait)
             if call.route is not None and not is_noted:
                 is_noted = True
                 call.route.note(
                     now, "cluster", f"waiting for a node: {call.route.pinned or self._no_node_reason()}"
                 )
-            ends_at = wait.ends_at
+            ends_at = timeout.ends_at
             if now < halfway and isinstance(call, RuledCall):
                 ends_at = min(halfway, ends_at)
-            in_time = await self._waiting.changes_before(ends_at) or not wait.is_over()
+            may_wait = await self._node_changes.changes_before(ends_at) or not timeout.is_over()
 
     def _choose_now(self, call: Call, now: float, *, may_wait: bool) -> Node | None:
         """Return the node for a call, or None if the call should wait."""
@@ -190,7 +208,7 @@ class Pool(KnownNodes):
             return self._best_of(nodes, call, now, may_wait=may_wait)
         except RpcError:
             if self._has_untried_nodes() and may_wait:
-                return None  # the routers may accept one of those
+                return None  # the routers may accept a node that is still connecting
             raise
 
     def _pinned_node(self, address: str, call: Call, now: float) -> Node | None:
@@ -199,11 +217,13 @@ class Pool(KnownNodes):
         if node is None:
             return None
         if not node.peer.up:
-            node.peer.start(self._retries)  # without waiting for its turn
+            node.peer.start(self._retries)  # connect now, ahead of the rate-limited queue
             return None
-        return node if type(call.route) is ExactRoute else self._choice.narrow([node], call, now)
+        # An `ExactRoute` bypasses routers and breakers here, because only its node has the data for the call.
+        return node if type(call.route) is ExactRoute else self._selector.select([node], call, now)
 
     def _best_of(self, nodes: Sequence[Node], call: Call, now: float, *, may_wait: bool) -> Node | None:
+        """Select one of the ready nodes, or return None to wait for a more suitable node that is connecting."""
         if isinstance(call, RuledCall) and call.rules.routing is not None:
             return self._by_rules(nodes, call, now, may_wait=may_wait)
         if self._missing and call.method.path in self._missing:
@@ -211,17 +231,17 @@ class Pool(KnownNodes):
                 return node
             if may_wait and self._index.connecting():
                 return None
-        return nodes[0] if type(call.route) is ExactRoute else self._choice.narrow(nodes, call, now)
+        return nodes[0] if type(call.route) is ExactRoute else self._selector.select(nodes, call, now)
 
-    def _check_may_wait(self, call: Call, *, in_time: bool) -> None:
+    def _check_may_wait(self, call: Call, *, may_wait: bool) -> None:
         """Raise `RpcError` unless a call without a node should keep waiting."""
         route = call.route
         if self._closed:
             raise unavailable("this client was closed", {"waited_s": 0.0})
         if route is not None and route.pinned is not None:
-            if not in_time or (route.redirects and self._is_target_unreachable(route)):
+            if not may_wait or (route.redirects and self._is_target_unreachable(route)):
                 raise self._pinned_node_error(call, route)
-        elif not in_time:
+        elif not may_wait:
             raise self._no_node_error(call)
 
     def _by_rules(self, ready: Sequence[Node], call: RuledCall, now: float, *, may_wait: bool) -> Node | None:
@@ -233,14 +253,18 @@ class Pool(KnownNodes):
             is_better_coming = self._seek_better_nodes(routing, nodes, call)
             if is_better_coming and may_wait:
                 return None
-        node = self._choice.by_rules(routing, nodes, call, now)
+        node = self._selector.by_rules(routing, nodes, call, now)
         if self._outlier is not None and self._outlier.out and not routing.excludes(node):
-            for each in self.nodes.values():  # excluded nodes must not count toward `max_ejected`
-                if each.ejected and routing.excludes(each, always=True):
-                    returned = EjectionDecision(each.address, False, now, "a traffic rule excludes it")
-                    self._apply([returned, *self._outlier.forget(each.address)])
-                    self._refresh_soon()
+            self._restore_excluded(self._outlier, routing, now)
         return node
+
+    def _restore_excluded(self, outlier: Outlier, routing: CallRouting, now: float) -> None:
+        """End the ejection of nodes that traffic rules exclude anyway, so they do not count toward `max_ejected`."""
+        for node in self.nodes.values():
+            if node.ejected and routing.excludes(node, always=True):
+                returned = EjectionDecision(node.address, False, now, "a traffic rule excludes it")
+                self._apply([returned, *outlier.forget(node.address)])
+                self._refresh_soon()
 
     def _ruled_nodes(self, ready: Sequence[Node], call: Call) -> RuledNodes:
         """Return the candidates for a call. They are cached until the next refresh."""
@@ -256,6 +280,7 @@ class Pool(KnownNodes):
         nodes = RuledNodes(self.nodes.values(), others, ready, *key)
         if cached is not None and cached.state == nodes.state:
             nodes = cached  # balancers keep their position for as long as they receive the same list
+        # Drop the entries that no call has used since the previous refresh.
         self._ruled = {each: entry for each, entry in self._ruled.items() if entry[0] >= self._refreshes - 1}
         self._ruled[key] = self._refreshes, nodes
         return nodes
@@ -271,8 +296,9 @@ class Pool(KnownNodes):
                 return True
         if penalty and self._connect_for_rules(routing, nodes, call, penalty):
             return True
-        # A call keeps its rules, so it must not wait forever for a rule that the operator may remove.
-        if not is_forced or (call.deadline == math.inf and self._waits(call)):
+        # A forced rule is worth waiting for if an unreachable node satisfies it. A call without any time limit does not
+        # wait, because it keeps the rules that it started with, even if the operator removes them.
+        if not is_forced or (call.deadline == math.inf and self._has_wait_for_ready(call)):
             return False
         _, _, matches_no_known_node = routing.permitted(nodes.known, nodes.known, call)
         return not matches_no_known_node
@@ -283,11 +309,13 @@ class Pool(KnownNodes):
         """Connect to nodes that may satisfy a call's unmet rules. Return whether there are any."""
         if nodes.connecting and not self._first_attempts.had_queue(self._options.attempt_s):
             return True  # all attempts have started, so they end soon
-        if better := _better_among(nodes.expected, routing, nodes, call, penalty):
+        if better := _better_among(nodes.with_connecting, routing, nodes, call, penalty):
             for node in better[:_MAX_URGENT_NODES]:
                 node.peer.start(self._retries)
             return True
-        if self._options.subset and (entries := _better_among(nodes.wider, routing, nodes, call, penalty)):
+        if self._options.subset and (
+            entries := _better_among(nodes.with_others, routing, nodes, call, penalty)
+        ):
             self._change_nodes(self._membership.extend(entries))
             self._refresh_soon()  # another service may already have connected to them
             return True
@@ -301,7 +329,7 @@ class Pool(KnownNodes):
             node for node in others if node.address not in lacking
         )
         try:
-            return self._choice.narrow(nodes, call, now) if nodes else None
+            return self._selector.select(nodes, call, now) if nodes else None
         except RpcError as error:
             if "retry_after_s" in error.details:  # the circuit breakers are open
                 raise
@@ -311,7 +339,7 @@ class Pool(KnownNodes):
 
     def _no_node_reason(self) -> str:
         problem = self._owner.problem()
-        if not self._known:
+        if not self._has_listing:
             return f"the registry has not answered yet{': ' + problem if problem else ''}"
         if not self.nodes:
             return f"the registry lists no servers for {self.service}{'; ' + problem if problem else ''}"
@@ -324,7 +352,7 @@ class Pool(KnownNodes):
 
     def _no_node_error(self, call: Call) -> RpcError:
         message = f"no server is reachable for {self.service}: {self._no_node_reason()}"
-        if self._waits(call) and not self._closed:
+        if self._has_wait_for_ready(call) and not self._closed:
             return _waited_until_deadline(message)
         return unavailable(message, {"waited_s": self._options.wait_s})
 
@@ -342,7 +370,7 @@ class Pool(KnownNodes):
                 f"redirect target {route.pinned} is not one of this client's nodes: {known}", {}
             )
         message = f"the call is pinned to {route.pinned}, which cannot be reached"
-        if self._waits(call) and not route.redirects:
+        if self._has_wait_for_ready(call) and not route.redirects:
             return _waited_until_deadline(f"{message}: {self._no_node_reason()}")
         return unavailable(message, {})
 
@@ -373,7 +401,8 @@ def _better_among(
         return [each for each in found if not (isinstance(each, Node) and each.available)]
     if not routing.uses_versions:
         return []
-    # Only a native connection reveals a version that the registry lacks.
+    # If the registry lists no version for a server, the handshake may show that it has the required one. A gRPC server
+    # sends no such handshake.
     return [each for each in unconnected if not each.version and not each.endpoint.is_grpc]
 
 
@@ -384,7 +413,7 @@ def _waited_until_deadline(reason: str) -> RpcError:
     return error
 
 
-class Wait:
+class _NodeTimeout:
     """A timeout for a call that is waiting for an available node.
 
     The timeout restarts by itself, once, if this process was paused during the wait.
@@ -393,20 +422,20 @@ class Wait:
         ends_at: the time at which the wait ends.
     """
 
-    __slots__ = ("_again", "_deadline", "_loop", "_wait_s", "ends_at")
+    __slots__ = ("_deadline", "_loop", "_may_restart_after_pause", "_wait_s", "ends_at")
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wait_s: float, deadline: float) -> None:
         self._loop = loop
         self._wait_s = wait_s
         self._deadline = deadline
-        self._again = True
+        self._may_restart_after_pause = True
         self.ends_at = min(deadline, loop.time() + wait_s)
 
     def is_over(self) -> bool:
         """Return whether the wait has timed out."""
         now = self._loop.time()
-        if self._again and now - self.ends_at > LATE_S:
-            self._again = False
+        if self._may_restart_after_pause and now - self.ends_at > LATE_S:
+            self._may_restart_after_pause = False
             self.restart()
         return now >= self.ends_at
 

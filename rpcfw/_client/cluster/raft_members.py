@@ -48,6 +48,7 @@ class RaftMembers:
             if len(self._trusted) < quorum or any(target == known.address for known in self.endpoints):
                 return
             deadline = min(call.deadline, asyncio.get_running_loop().time() + _TIMEOUT_S)
+            # Reuse the call's metadata for authentication, but remove its idempotency key.
             credentials = add_metadata(call.metadata_bytes, {KEY: None})
             question = Call(spec_of(_Members).methods["members"], (), deadline, credentials)
             answers = await asyncio.gather(

@@ -14,7 +14,7 @@ from rpcfw._client.cluster.choice import unavailable
 from rpcfw._core.call import Call, Recover
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._protocols.native.client.channel import Channel
-from rpcfw._protocols.native.client.connector import Shared
+from rpcfw._protocols.native.client.connector import ClientResources
 from rpcfw.errors import RpcError
 from rpcfw.transport import Transport
 
@@ -32,7 +32,10 @@ class RedirectTargets:
     """
 
     def __init__(
-        self, permits: Callable[[Endpoint], bool], shared: Shared, transports: Mapping[str, Transport]
+        self,
+        permits: Callable[[Endpoint], bool],
+        shared: ClientResources,
+        transports: Mapping[str, Transport],
     ) -> None:
         self._permits = permits
         self._shared = shared

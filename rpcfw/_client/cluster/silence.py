@@ -75,14 +75,15 @@ class Silence:
             has_calls: whether the peer has calls in progress.
         """
         self.heard(heard_at)
+        # Nothing could be read while this process was paused, so that time does not count against the server.
         if late_s and heard_at <= now - late_s:
             self._excused += late_s
             self._asked_at += late_s
-        if heard_at >= self._asked_at:
+        if heard_at >= self._asked_at:  # the ping was answered
             took_s = heard_at - self._asked_at
             self._slowest_s = max(took_s if took_s > CHECK_INTERVAL_S else 0.0, self._slowest_s * _DECAY)
             self._asked_at = math.inf
-        if self._asked_at == math.inf:
+        if self._asked_at == math.inf:  # no ping is outstanding
             self.stalled = False
             return has_calls and now - heard_at - self._excused >= PING_AFTER_S
         timeout_s = min(_MAX_PING_TIMEOUT_S, max(PING_TIMEOUT_S, 2 * self._slowest_s))

@@ -45,6 +45,7 @@ def next_attempt(
     """
     if not isinstance(error, RpcError):
         return None
+    # An error from this client can contain server addresses, which a server must not pass on to its own callers.
     error.names_nodes = error.origin is not Origin.REMOTE
     if above is not None and isinstance(error, Unsent | Abandoned):
         return above.call_again(call, recover, error)
@@ -65,7 +66,11 @@ def deadline_passed(call: Call) -> RpcError:
 
 
 def source_error(error: Exception) -> Exception:
-    """Return an upload's error for an exception from its iterator, whose `executed` describes another call."""
+    """Return the error of a call whose request stream has raised an exception.
+
+    The stream may have failed in an RPC of its own. `executed=False` then describes that RPC, and would wrongly mark
+    this call as safe to retry, so it is changed to unknown.
+    """
     if isinstance(error, RpcError) and error.executed is False:
         error.executed = None
     return error
@@ -73,7 +78,10 @@ def source_error(error: Exception) -> Exception:
 
 _KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
 _needs_check = re.compile(_MEMORY_ON_THE_WIRE + b"|" + _KEY_ON_THE_WIRE + b"(?!\\xc4\\x10)").search
-"""Matches all metadata with a cache ID or a supplied key. Generated keys are binary, and 16 bytes long."""
+"""Searches encoded metadata for a cache ID (`MEMORY`), or for an idempotency key that the caller has supplied.
+
+The lookahead skips generated keys, which start with the msgpack header for 16 binary bytes (C4 10).
+"""
 
 
 def has_key(metadata: bytes) -> bool:

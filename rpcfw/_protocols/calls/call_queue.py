@@ -29,7 +29,7 @@ class CallQueue:
         self._calls = calls
         self._most = most
         self._waiting: OrderedDict[asyncio.Future[bool], Call] = OrderedDict()
-        self._called = 0  # calls that were admitted but have not started yet
+        self._woken = 0  # calls that were admitted but have not started yet
         self.limit = 0
 
     def __len__(self) -> int:
@@ -38,7 +38,7 @@ class CallQueue:
     @property
     def free(self) -> int:
         """The number of calls that can start without waiting."""
-        return 0 if self._waiting else max(0, self._left())
+        return 0 if self._waiting else max(0, self._free_slots())
 
     async def turn(self, call: Call) -> bool:
         """Wait in the queue until the connection can accept another call.
@@ -62,35 +62,37 @@ class CallQueue:
             what = "the deadline passed while this call was queued"
             raise self._error(Code.DEADLINE_EXCEEDED, call, what) from None
         finally:
-            self._called -= place.done() and not place.cancelled()
+            if place.done() and not place.cancelled():
+                self._woken -= 1
             self._waiting.pop(place, None)
             if self._waiting:
                 self._loop.call_soon(self.admit)  # this call may still fail before it starts
 
     def admit(self) -> None:
         """Wake as many queued calls as the connection's limit on concurrent calls allows."""
-        while self._waiting and self._left() > 0:
+        while self._waiting and self._free_slots() > 0:
             place, _ = self._waiting.popitem(last=False)
-            self._call(place, may_begin=True)
+            self._wake(place, may_begin=True)
 
     def turn_away(self, which: Callable[[Call], bool]) -> None:
         """Remove the queued calls that match the predicate `which`, so that they can be sent on another connection."""
         for place in [place for place, call in self._waiting.items() if which(call)]:
             del self._waiting[place]
-            self._call(place, may_begin=False)
+            self._wake(place, may_begin=False)
 
     def dismiss(self) -> None:
         """Wake all queued calls, because the connection no longer accepts calls."""
+        # Remove the limit. Each call that wakes up then sees that the connection is closing, and is resent.
         self.limit = 1 << 62
         self.admit()
 
-    def _call(self, place: asyncio.Future[bool], *, may_begin: bool) -> None:
+    def _wake(self, place: asyncio.Future[bool], *, may_begin: bool) -> None:
         if not place.done():
             place.set_result(may_begin)
-            self._called += 1
+            self._woken += 1
 
-    def _left(self) -> int:
-        return self.limit - len(self._calls) - self._called
+    def _free_slots(self) -> int:
+        return self.limit - len(self._calls) - self._woken
 
     def _error(self, code: Code, call: Call, what: str) -> RpcError:
         message = (

@@ -118,13 +118,16 @@ class PooledConnection:
                     counted.failed(clock() - began, error)
                 raise
         else:
+            # `replied` only counts fast calls. If it returns False, the duration must be recorded separately.
             if counted is not None and not counted.counter.replied(clock() - began, 0):
                 counted.succeeded(clock() - began)
             return result
+        # The attempt has failed, and `result` is the awaitable of the next one.
         return await (result if counted is None else counted.outcome_of(result, began))
 
     async def opened(self, timeout_s: float) -> None:
         """Wait for the handshake. On failure or timeout, close the connection and raise RpcError UNAVAILABLE."""
+        # If the timeout fired late, this process was paused and the handshake may be unread, so wait once more.
         for is_last in (False, True):
             timeout = asyncio.timeout(timeout_s)
             try:

@@ -55,7 +55,7 @@ class _Reply:
     The state is a separate object so that tasks and tracebacks do not keep the `ReplyStream` alive.
     """
 
-    cancel_safe = True
+    cancel_safe = True  # a cancelled read loses no items; see `is_cancel_safe`
 
     def __init__(self, path: str, call: Callable[[], Awaitable[Any]]) -> None:
         self._path = path
@@ -71,8 +71,8 @@ class _Reply:
         self._readers = Notifier()
         self._start = StreamStart()
         self._asked: asyncio.Future[None] | None = None  # awaited by the task between batches
-        self._maker = _current_task()
-        self._watches_maker = self._interrupted = False
+        self._creator = _current_task()
+        self._watches_creator = self._interrupted = False
 
     def __aiter__(self) -> Self:
         return self
@@ -122,14 +122,14 @@ class _Reply:
         # The stream remains readable. If the task that created the stream then exits, the call is closed, so that a
         # leftover reference to that task cannot keep the stream open.
         self._interrupted = True
-        maker = self._maker()
-        if maker is not None and not self._watches_maker:
-            self._watches_maker = True
-            maker.add_done_callback(self._maker_ended)
+        creator = self._creator()
+        if creator is not None and not self._watches_creator:
+            self._watches_creator = True
+            creator.add_done_callback(self._creator_ended)
 
-    def _maker_ended(self, maker: asyncio.Task[Any]) -> None:
-        self._watches_maker = False
-        if maker.cancelled() and self._interrupted:
+    def _creator_ended(self, creator: asyncio.Task[Any]) -> None:
+        self._watches_creator = False
+        if creator.cancelled() and self._interrupted:
             self._leave()
 
     def let_go(self, *, over: bool) -> None:
@@ -144,9 +144,9 @@ class _Reply:
             loop.call_soon_threadsafe(self._leave, context=self._context)
 
     def _leave(self) -> None:
-        maker = self._maker()
-        if maker is not None and self._watches_maker:
-            maker.remove_done_callback(self._maker_ended)
+        creator = self._creator()
+        if creator is not None and self._watches_creator:
+            creator.remove_done_callback(self._creator_ended)
         if self._over:
             self._given = None  # an unretrieved error whose traceback references this object
         elif self._loop is not None:
@@ -155,6 +155,7 @@ class _Reply:
     # Reading through the task
 
     async def _relayed(self) -> Batch:
+        """Ask the task for the next batch, starting the task if necessary, and return the batch or raise its error."""
         asked = False
         while self._given is None:
             if self._batches is not None:  # another reader took the first batch
@@ -188,6 +189,7 @@ class _Reply:
             self._items = await self._call()
             batches = batches_of(self._items)
             async for batch in batches:
+                # Once the stream survives a cancelled read, readers use it directly and this task ends.
                 if is_cancel_safe(batches):
                     self._batches = batches
                 self._give(batch)
@@ -205,7 +207,7 @@ class _Reply:
                     await self._close_items()
                 finally:
                     self._give(outcome)
-            del outcome
+            del outcome  # its traceback references this frame, which would form a cycle
 
     def _give(self, what: Batch | BaseException) -> None:
         self._given = what

@@ -75,7 +75,7 @@ def caller_for(service: object, client: Caller) -> Caller:
 
 
 class _WithWaiting(Struct, frozen=True):
-    """A handler that sets `Call.wait_for_ready`, so that other stubs have no overhead."""
+    """A handler that sets `Call.wait_for_ready`, which saves stubs without that option a check on each call."""
 
     handler: Handler
     waits: bool
@@ -85,7 +85,11 @@ class _WithWaiting(Struct, frozen=True):
 
 
 class _Naming(Struct):
-    """The number of named calls of a stub and its copies, and their loop once calls are no longer named."""
+    """The state of `Stub._call_by_name`, which a stub shares with its copies.
+
+    `calls` counts the calls whose coroutine was named after its method. `loop` and `thread` stay unset until there have
+    been `_NAMED_CALLS` of them. From then on, they let a new copy use the fast path at once.
+    """
 
     calls: int = 0
     loop: AbstractEventLoop | RunningLoopCheck | None = None
@@ -178,7 +182,7 @@ class Stub(core.Stub):
         if timeout_s is not None:
             check_timeout(timeout_s, "with_options", may_have_passed=True)
             stub._timeout_s = timeout_s if timeout_s > 0 else _PASSED_S
-            stub._handler = self._client.handler
+            stub._handler = self._client.handler  # bypass the timeouts of traffic rules
         if metadata is not None:
             stub._metadata = add_metadata(self._metadata, metadata)
         if reply_metadata is not None:
@@ -192,6 +196,8 @@ class Stub(core.Stub):
 
     def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[T]:  # pyright: ignore[reportInvalidTypeVarUse]
         """Call a remote method that returns a single value, and return an awaitable for the result."""
+        # The fast path requires that the stub's loop is the running one. On Python 3.11, `get_running_loop` makes a
+        # system call (`ASKS_SYSTEM`), so test a lock that only the loop's thread owns instead.
         loop: Any = self._loop
         if not (
             self._thread._is_owned() and loop.is_running() if ASKS_SYSTEM else get_running_loop() is loop
@@ -201,6 +207,7 @@ class Stub(core.Stub):
         if timeout_s is None and method.kind is _UNARY:
             timeout_s = self._default_timeout_s
         deadline = _FOREVER if timeout_s is None else loop.time() + timeout_s
+        # A call that a handler makes inherits the deadline of the call that is being served.
         origin = serving()
         if origin is not None and origin.deadline < deadline and not origin.is_over:
             deadline = origin.deadline
@@ -224,7 +231,7 @@ class Stub(core.Stub):
         naming = self._naming
         naming.calls += 1
         if naming.calls < _NAMED_CALLS or loop.get_debug():
-            self._loop, self._thread = None, NO_THREAD
+            self._loop, self._thread = None, NO_THREAD  # sends the next call here too
         naming.loop, naming.thread = self._loop, self._thread
         awaitable: Awaitable[Any] = call
         return awaitable
@@ -234,6 +241,7 @@ class Stub(core.Stub):
         return ReplyStream(method.path, functools.partial(self._call, method, arguments))
 
 
+# Use the C implementation of `_call` if the extension is available.
 if choice.calls is not None:
     Stub._call = choice.calls.Stub._call  # type: ignore[method-assign]
 
@@ -309,11 +317,12 @@ def stub_class(interface: type) -> type[Stub]:
 
 
 def _method(method: MethodSpec) -> Callable[..., Any]:
-    as_given = -1 if any(p.keyword_only for p in method.parameters) else len(method.parameters)
+    # A call with exactly this many positional arguments needs no binding. No call matches -1.
+    positional_count = -1 if any(p.keyword_only for p in method.parameters) else len(method.parameters)
     make = Stub._stream if method.kind.streams_out else Stub._call
 
     def call(self: Stub, *arguments: Any, **named: Any) -> Any:
-        if named or len(arguments) != as_given:
+        if named or len(arguments) != positional_count:
             arguments = bind_arguments(method, arguments, named)
         return make(self, method, arguments)
 

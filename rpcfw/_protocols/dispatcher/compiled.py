@@ -71,7 +71,8 @@ class CompiledDispatch:
         """Notify the server's observers, such as tracing, that a call has started."""
         context: Any = call.server_context
         context.observation = self._observers.running(call, self._observers.clock(), context.peer, size)
-        Observation.begin(context.observation)  # the subclass would count the call again
+        # The core counts the call in the metrics itself. Call the base class, because the override would count it too.
+        Observation.begin(context.observation)
 
     def notify_replied(self, call: Call, size: int) -> None:
         """Notify the observers that the core has sent and counted a result."""
@@ -111,7 +112,7 @@ class CompiledDispatch:
                 if self._dispatcher.failed(context, method, problem):
                     HandlerTask(_reraise(problem), name=method.path)
             result = body = None  # a slow client must not keep them in memory
-            if context.held:
+            if context.held:  # a large message holds part of the memory budget until the reply is sent
                 if context.observation is not None and not context._duration_includes_sending:
                     context.observation.replied()
                 await _cancellable(context, context.until_sent())

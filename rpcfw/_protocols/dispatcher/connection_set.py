@@ -16,7 +16,7 @@ _BLOCKED_S = 1.0
 _BUFFER_BYTES = 64 * 1024
 
 
-class Connection(Protocol):
+class TrackedConnection(Protocol):
     """The interface that `ConnectionSet` requires of a connection."""
 
     def check_timeouts(self, now: float) -> None:
@@ -41,7 +41,7 @@ class ConnectionSet:
     """
 
     def __init__(self) -> None:
-        self._open: dict[Connection, None] = {}
+        self._open: dict[TrackedConnection, None] = {}
         self._changed = Notifier()
         self._timer: asyncio.TimerHandle | None = None
         self.closed = self._skipped = False
@@ -55,7 +55,7 @@ class ConnectionSet:
         """The read buffer that all connections share. A connection must copy the data before it returns."""
         return memoryview(bytearray(_BUFFER_BYTES))
 
-    def add(self, connection: Connection) -> bool:
+    def add(self, connection: TrackedConnection) -> bool:
         """Track a new connection. Return False if the server has stopped and the connection must be closed."""
         if self.closed:
             return False
@@ -66,7 +66,7 @@ class ConnectionSet:
             connection.shut_down()
         return True
 
-    def discard(self, connection: Connection) -> None:
+    def discard(self, connection: TrackedConnection) -> None:
         """Stop tracking a connection."""
         self._open.pop(connection, None)
         if not self._open:
@@ -109,7 +109,8 @@ class ConnectionSet:
         if self._open:
             self._schedule()
         now = asyncio.get_running_loop().time()
-        # After the event loop was blocked, first read the data that has arrived in the meantime.
+        # After the event loop was blocked, skip one check, so that the data that has arrived in the meantime is read
+        # first. Never skip two in a row, or an overloaded server would enforce no timeouts.
         self._skipped = now - due > _BLOCKED_S and not self._skipped
         if self._skipped:
             return

@@ -1,4 +1,8 @@
-"""Finds the methods whose requests are decoded after authentication, and rejects those that turn out to be invalid."""
+"""Finds the methods whose requests are decoded after authentication, and rejects those that turn out to be invalid.
+
+Decoding costs CPU time and runs validators, which an unauthenticated caller should not be able to trigger. Such a
+request therefore enters the middleware as an `UndecodedCall`, and a decoding error is raised inside the middleware.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +23,9 @@ def recognizer_of(middleware: Sequence[Any], method: MethodSpec) -> Recognizer |
     """Return the recognizer of the first `Login` that requires authentication for a method, if there is one."""
     for wrap in middleware:
         found: Recognizer | None = None
-        if hasattr(type(wrap), "scoped_at"):
+        if hasattr(type(wrap), "scoped_at"):  # the result of `only_for`
             found = recognizer_of(wrap.scoped_at(method), method)
-        elif hasattr(type(wrap), "_recognizer"):
+        elif hasattr(type(wrap), "_recognizer"):  # a `Login`
             found = wrap._recognizer(method)
         if found is not None:
             return found

@@ -173,7 +173,7 @@ class Host:
         def select(first: bytes) -> asyncio.BufferedProtocol:
             if only_grpc is not None:
                 return only_grpc._accept_only_grpc(endpoint)
-            if first[2:4] != b"\0\0":
+            if first[2:4] != b"\0\0":  # not a native handshake
                 for protocol in self.protocols:
                     if (selected := protocol.accept(first, endpoint)) is not None:
                         return selected
@@ -203,7 +203,7 @@ class ProtocolDetector(asyncio.BufferedProtocol):
         if (
             not self._host.connections.add(self)
             or is_full
-            or (sock is not None and is_among_last(sock.fileno()))
+            or (sock is not None and is_among_last(sock.fileno()))  # few file descriptors are left
         ):
             self.close()
 
@@ -227,6 +227,7 @@ class ProtocolDetector(asyncio.BufferedProtocol):
         if hasattr(selected, "set_handshake_deadline"):  # the time for detection counts against its timeout
             selected.set_handshake_deadline(self._expires_at)  # pyright: ignore[reportAttributeAccessIssue]
         selected.connection_made(self._link)
+        # Replay the bytes that were read for the detection.
         while data and not self._link.is_closing():
             buffer = memoryview(selected.get_buffer(len(data)))
             size = min(len(buffer), len(data))

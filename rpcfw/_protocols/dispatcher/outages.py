@@ -1,4 +1,8 @@
-"""The error detail with which a saga's provider reports whether a step failed because of an outage."""
+"""The error detail with which a saga's provider reports whether a step failed because of an outage.
+
+A saga is a distributed transaction whose steps are calls to other services, its providers. An outage is a timeout or a
+failed connection inside such a step, as opposed to a bug.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Declared errors are sent unchanged. Any other exception becomes an `RpcError`, and its message and traceback are only
 sent in dev mode. The protocol decides how errors are encoded.
+
+An error can have a `PublicView`: a less revealing message for "the public", meaning callers that are not rpcfw clients.
 """
 
 from __future__ import annotations
@@ -92,10 +94,11 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
             return unsendable(codec, error, problem)
     if isinstance(error, asyncio.CancelledError):
         return RpcError(Code.CANCELLED, f"{codec.path}: the handler was cancelled")
-    tell_host(error)
+    tell_host(error)  # reports the exception to the simulator, if one is running
     counting_repeats(logger, codec.path, error).error(
         "%s failed: %s: %s%s", codec.path, type(error).__name__, error, how_to_declare(error), exc_info=error
     )
+    # The caller of a saga step needs to know whether the failure was a timeout or a lost connection.
     is_step = any(hasattr(marker, "_reports_outages") for marker in codec.spec.markers)
     details = outage_details(error) if is_step else {}
     if not dev:
@@ -187,7 +190,7 @@ def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
     This prevents fields that were added by a subclass from being sent to the caller, also in the error's message.
     """
     cls = declared.error
-    if declared.plan is not None:
+    if declared.plan is not None:  # the error has typed fields, rather than only `args`
         has_own_text = cls.__str__ not in (ServiceError.__str__, Exception.__str__)
         is_exact = type(error) is cls and (has_own_text or is_sent_as_it_is(node_of(cls), error))
         narrowed: Exception = error if is_exact else instance_maker(node_of(cls))(error)

@@ -31,6 +31,7 @@ class HandlerTask(asyncio.Task[T]):
         return True
 
     def _context_to_wait_in(self) -> Context | None:
+        """Return the context for a deferred cancellation, or None for the current one. Subclasses override this."""
         return None
 
 

@@ -26,7 +26,7 @@ _SAMPLES = 32
 _FEWEST_SAMPLES = 8
 _MAX_TIME_RATIO = 0.8
 """Busy polling is only used if the wait time with polling is less than this fraction of the time without it."""
-_MOST_WORK = 1.3
+_MAX_CPU_RATIO = 1.3
 """The maximum CPU time per frame with polling, as a multiple of the time without it."""
 _COMPARED_EVERY = 16_384
 """The number of frames after which latency is measured again with and without busy polling."""
@@ -34,9 +34,9 @@ _FIRST_PAUSE, _LONGEST_PAUSE = 64, 65_536
 """The initial and maximum number of writes between busy polling attempts. The interval doubles after each failure."""
 _LONG_YIELD_S = 10e-6
 """If `os.sched_yield` takes longer than this, another process is using the CPU. It normally takes 1 microsecond."""
-_LARGE_FOLD = 4
+_LARGE_FACTOR = 4
 _LARGE_WRITES = 8
-"""Polling lasts `_LARGE_FOLD` times longer during large messages, and for `_LARGE_WRITES` writes after them."""
+"""Polling lasts `_LARGE_FACTOR` times longer during large messages, and for `_LARGE_WRITES` writes after them."""
 _MAX_LONG_YIELDS, _FORGOTTEN_EVERY = 3, 32
 """The number of slow `os.sched_yield` calls that stop polling, and the number of frames between resets of that count.
 
@@ -51,7 +51,7 @@ def _no_yield() -> None:
 _yield_core: Callable[[], None] = getattr(os, "sched_yield", _no_yield)
 
 
-class _Record:
+class _Measurements:
     """Latency and CPU measurements, used to decide whether busy polling is faster than letting the event loop sleep."""
 
     # pause: the number of writes before polling starts again.
@@ -87,14 +87,14 @@ class _Record:
             return True
         self.patience_s = max(self.asleep)
         work_s = (thread_time() - self.work_from) / len(self.awake)
-        is_cheap = work_s <= _MOST_WORK * self.work_asleep_s / len(self.asleep)
+        is_cheap = work_s <= _MAX_CPU_RATIO * self.work_asleep_s / len(self.asleep)
         return is_cheap and _median(self.awake) < _MAX_TIME_RATIO * _median(self.asleep)
 
-    def pay(self) -> None:
+    def reset_backoff(self) -> None:
         """Reset the delay between busy polling attempts to its initial value, because polling reduced latency."""
         self.longer = _FIRST_PAUSE
 
-    def wait(self) -> None:
+    def back_off(self) -> None:
         """Double the delay before the next busy polling attempt, because polling did not reduce latency."""
         self.longer = min(2 * self.longer, _LONGEST_PAUSE)
         self.pause = self.longer
@@ -124,30 +124,47 @@ class BusyPoller(PollPause):
     # another process needs the core. If polling did not help, it backs off exponentially. While large messages are
     # transferred, polling lasts four times as long and is measured separately.
 
-    __slots__ = ("_active", "_charged", "_context", "_fresh", "_heard", "_large", "_large_left", "_left",
-                 "_limit", "_long_yields", "_loop", "_over", "_quiet_from", "_record", "_small", "_turns",
-                 "_written_at")  # fmt: skip
+    __slots__ = (
+        "_active",
+        "_context",
+        "_fresh",
+        "_heard",
+        "_large",
+        "_large_left",
+        "_limit",
+        "_long_yields",
+        "_loop",
+        "_period_record",
+        "_quiet_from",
+        "_record",
+        "_should_stop",
+        "_small",
+        "_turns",
+        "_turns_left",
+        "_written_at",
+    )
 
     def __init__(self, turns: int) -> None:
         if turns < 0:
             raise ValueError(f"busy_poll_turns must be non-negative, got {turns}; use 0 to disable polling")
         self._turns = turns
+        # `left` is the number of writes to ignore. It is in the base class, so that C code can count it down.
         self.left = 0 if turns else sys.maxsize
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context = contextvars.Context()  # avoids keeping a call's context alive
         self._active = False
         self._fresh = False
-        self._left = 0
+        self._turns_left = 0
         self._limit = turns + 1
-        self._large_left = 0
+        self._large_left = 0  # the number of further writes that count as part of a large transfer
         self._heard = 0
         self._written_at = 0.0
         self._long_yields = 0
-        self._over = False
+        self._should_stop = False
         self._quiet_from = 0.0
-        self._small, self._large = _Record(), _Record()
+        self._small, self._large = _Measurements(), _Measurements()
         self._record = self._small  # the record for the current message size
-        self._charged = self._small  # the record of the current polling period
+        self._period_record = self._small  # the record of the current polling period
 
     def expect(self) -> None:
         """Record that data was written to a socket, and start busy polling for the response if that reduces latency."""
@@ -159,11 +176,12 @@ class BusyPoller(PollPause):
             if not self._large_left:
                 self._record, self._limit = self._small, self._turns + 1
         if self._active:
-            self._left = self._limit
+            self._turns_left = self._limit
             self._fresh = True
-            if self._charged.awake is not None:
+            if self._period_record.awake is not None:
                 self._written_at = perf_counter()
         elif self._record.pause > _SAMPLES and not self._large_left:
+            # Ignore most of the pause. Only its last `_SAMPLES` writes are timed, as the baseline without polling.
             self.left, self._record.pause = self._record.pause - _SAMPLES - 1, _SAMPLES
             self._written_at = 0.0
         elif self._record.pause:
@@ -177,11 +195,12 @@ class BusyPoller(PollPause):
                 self._loop = asyncio.get_running_loop()
             except RuntimeError:
                 return  # a stream was dropped while the loop was not running
-            self._active, self._left, self._heard, self._long_yields = True, self._limit, 0, 0
+            # The pause is over, so a polling period starts.
+            self._active, self._turns_left, self._heard, self._long_yields = True, self._limit, 0, 0
             self._fresh = True
-            self._charged = self._record
-            self._charged.begin()
-            if self._charged.awake is not None:
+            self._period_record = self._record
+            self._period_record.begin()
+            if self._period_record.awake is not None:
                 self._written_at = perf_counter()
             self._loop.call_soon(self._turn, context=self._context)
 
@@ -191,45 +210,46 @@ class BusyPoller(PollPause):
             return
         self._record.pause += self.left
         self.left = 0
-        self._record, self._limit = self._large, _LARGE_FOLD * self._turns + 1
+        self._record, self._limit = self._large, _LARGE_FACTOR * self._turns + 1
         self._large_left = _LARGE_WRITES
-        self._left = self._limit
+        self._turns_left = self._limit
 
     def heard(self) -> None:
         """Record that data was received from the peer, and measure the time since the last write."""
         if self._written_at:
             self._time_wait()
         if self._active:
-            self._left = self._limit
+            self._turns_left = self._limit
             self._fresh = True
             self._heard += 1
             if self._heard % _FORGOTTEN_EVERY == 0:
                 self._long_yields = 0
                 if self._heard >= _COMPARED_EVERY:
-                    self._charged.pause = _SAMPLES
-                    self._charged.compare()
-                    self._over = True
+                    self._period_record.pause = _SAMPLES
+                    self._period_record.compare()
+                    self._should_stop = True
 
     def _time_wait(self) -> None:
         took_s, self._written_at = perf_counter() - self._written_at, 0.0
         record = self._record
         if not self._active:
             record.asleep.append(took_s)
-        elif record is self._charged and record.awake is not None:
+        elif record is self._period_record and record.awake is not None:
             record.awake.append(took_s)
             if len(record.awake) == _SAMPLES:
                 if record.is_worth_it():
                     record.awake = None
                 else:
-                    record.wait()
-                    self._over = True
+                    record.back_off()
+                    self._should_stop = True
 
     def _turn(self) -> None:
+        """Poll once. While this callback reschedules itself, the event loop checks its sockets without sleeping."""
         assert self._loop is not None
-        if self._over:
-            self._active = self._over = False
+        if self._should_stop:
+            self._active = self._should_stop = False
             return
-        left = self._left = self._left - 1
+        left = self._turns_left = self._turns_left - 1
         if self._fresh:  # data was received or written in the last iteration
             self._fresh = False
             self._quiet_from = 0.0
@@ -239,7 +259,7 @@ class BusyPoller(PollPause):
             _yield_core()
             if perf_counter() - started > _LONG_YIELD_S:
                 self._long_yields += 1
-            is_over = left <= 0 or started - self._quiet_from > self._charged.patience_s
+            is_over = left <= 0 or started - self._quiet_from > self._period_record.patience_s
             if is_over or self._long_yields == _MAX_LONG_YIELDS:
                 self._end()
                 return
@@ -247,8 +267,8 @@ class BusyPoller(PollPause):
 
     def _end(self) -> None:
         self._active = False
-        record = self._charged
+        record = self._period_record
         if self._long_yields == _MAX_LONG_YIELDS or self._heard < _MIN_FRAMES:
-            record.wait()
+            record.back_off()
         else:
-            record.pay()
+            record.reset_backoff()

@@ -40,6 +40,7 @@ from rpcfw.transport import Link, vectored_write
 
 WRITE_HIGH_BYTES = 256 * 1024
 _MAX_JOINED = 64
+"""The maximum number of frames per write if the `WritePacer` prefers one write per loop iteration."""
 _SIMILAR = 4
 """The maximum ratio between sent and received frames for unary calls. A higher ratio indicates streaming traffic."""
 COPIED_BYTES = 16 * 1024
@@ -59,21 +60,34 @@ _SKIPPED_BYTES = 1024 * 1024
 _pack = HEADER.pack
 
 _Header = tuple[int, int, int, int, int]
+"""A frame header without the length: frame type, flags, method ID, stream ID and extra field."""
 
 
 def _always(stream: int) -> bool:
     return True
 
 
-class _Bulk:
+class _ChunkedMessage:
     """A large outgoing message that is written in chunks: its header, its unsent data, and a future for completion."""
 
     # Chunks are compressed once `size` has dropped to `compress_at`, which is 0 if the rest is sent uncompressed.
 
-    __slots__ = ("compress_at", "done", "header", "is_borrowed", "parts", "size", "started", "total")
+    __slots__ = (
+        "compress_at",
+        "done",
+        "header",
+        "is_borrowed",
+        "kind",
+        "parts",
+        "size",
+        "started",
+        "stream",
+        "total",
+    )
 
     def __init__(self, header: _Header, parts: list[Buffer], total: int) -> None:
         self.header = header
+        self.kind, _, _, self.stream, _ = header
         self.parts = deque(memoryview(part) for part in parts)
         self.total = self.size = total
         self.started = self.is_borrowed = False
@@ -95,7 +109,7 @@ class _Bulk:
 
     def take_compressed(self, limit: int) -> list[Buffer]:
         """Remove the next chunk of at most `limit` bytes, and return its frame, compressed if it shrinks."""
-        stream, kind = self.header[3], CHUNK
+        stream, kind = self.stream, CHUNK
         if self.size > self.compress_at:
             count = min(limit, self.size - self.compress_at)
             return [_pack(count, kind, 0, 0, stream, self.total), *self.take(count)]
@@ -155,11 +169,13 @@ class FrameWriter(WriteBatcher):
         self.queue: list[Buffer] = []
         self._sent = 0
         self.batch = PARTS
+        # The queue is flushed when it has `batch` buffers (`PARTS` per frame), or by a callback if one is `scheduled`.
         self.scheduled = False
         self._vectored = False
-        self._bulk: deque[_Bulk] = deque()
-        self._bulk_of: dict[int, _Bulk] = {}
-        self._held: _Bulk | None = None  # its final frame waits until the transport's buffer is empty
+        self._bulk: deque[_ChunkedMessage] = deque()
+        self._bulk_of: dict[int, _ChunkedMessage] = {}
+        # The borrowed request whose final frame waits until the transport's buffer is empty.
+        self._held: _ChunkedMessage | None = None
         self.is_pending: Callable[[int], bool] = _always
         self._burst = 1
         self._pumping = False
@@ -201,6 +217,7 @@ class FrameWriter(WriteBatcher):
         elif joins and frames <= _SIMILAR * sent:
             wanted = min(_MAX_JOINED, most)
         else:
+            # Write before all frames are ready, so that the peer can work while this side prepares the rest.
             wanted = max(1, min(MAX_BATCH, most * 2 // 3))
         self.batch = wanted * PARTS
 
@@ -245,7 +262,7 @@ class FrameWriter(WriteBatcher):
         """Call `callback` when the large message being sent on a stream has been written or dropped."""
         self._end_of(self._bulk_of[stream]).add_done_callback(lambda _: callback())
 
-    def _end_of(self, bulk: _Bulk) -> asyncio.Future[bool]:
+    def _end_of(self, bulk: _ChunkedMessage) -> asyncio.Future[bool]:
         done = bulk.done
         if done is None:
             done = bulk.done = self._loop.create_future()
@@ -278,7 +295,7 @@ class FrameWriter(WriteBatcher):
 
     def _unsent(self) -> frozenset[int]:
         """Return the stream IDs of the queued requests that have not started to be sent."""
-        streams = {bulk.header[3] for bulk in self._bulk if bulk.header[0] == REQUEST and not bulk.started}
+        streams = {bulk.stream for bulk in self._bulk if bulk.kind == REQUEST and not bulk.started}
         more = 0  # bytes remaining in the current frame
         for part in [part for part in self.queue if part]:
             if not more:
@@ -301,21 +318,21 @@ class FrameWriter(WriteBatcher):
     def _queue_large(self, header: _Header, body: Encoded) -> None:
         parts: list[Buffer] = body if isinstance(body, list) else [body]
         total = sum(len(part) for part in parts)
-        flags = header[1]
-        is_borrowed = header[0] == REQUEST and memoryview in map(type, parts)
+        kind, flags, _, _, _ = header
+        is_borrowed = kind == REQUEST and memoryview in map(type, parts)
         compress = self.compresses and total >= LARGE_BYTES and not flags & ERROR
         if not compress and total <= min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES):
             self.queue.append(HEADER.pack(total, *header))
             self.queue += map(bytes, parts) if is_borrowed else parts
             self._vectored = True
             return
-        bulk = _Bulk(header, parts, total)
+        bulk = _ChunkedMessage(header, parts, total)
         bulk.is_borrowed = is_borrowed
         if compress:
             # Metadata holds credentials, which the compressed size could reveal (CRIME, CVE-2012-4929).
             bulk.compress_at = total - (metadata_end(parts[0]) if flags & METADATA else 0)
         self._bulk.append(bulk)
-        self._bulk_of[header[3]] = bulk
+        self._bulk_of[bulk.stream] = bulk
         self._schedule_pump()
 
     def _schedule_pump(self) -> None:
@@ -340,9 +357,9 @@ class FrameWriter(WriteBatcher):
             self._write_chunks(count)
         self._schedule_pump()
 
-    def _may_continue(self, bulk: _Bulk) -> bool:
+    def _may_continue(self, bulk: _ChunkedMessage) -> bool:
         """Return whether a borrowed request has a chunk to write. Otherwise, drop it or prepare its final frame."""
-        if not self.is_pending(stream := bulk.header[3]):
+        if not self.is_pending(stream := bulk.stream):
             if self.drop(stream):
                 self.send(RESET, 0, 0, stream, int(Code.CANCELLED))
         elif not self._ends_next(bulk):
@@ -355,13 +372,13 @@ class FrameWriter(WriteBatcher):
                 self._copy_final_frame(bulk)
         return False
 
-    def _ends_next(self, bulk: _Bulk) -> bool:
+    def _ends_next(self, bulk: _ChunkedMessage) -> bool:
         return bulk.size <= min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES)
 
-    def _copy_final_frame(self, bulk: _Bulk) -> None:
+    def _copy_final_frame(self, bulk: _ChunkedMessage) -> None:
         self._held = None
         self._link.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
-        if self.is_pending(bulk.header[3]):
+        if self.is_pending(bulk.stream):
             bulk.parts, bulk.is_borrowed = deque([memoryview(b"".join(bulk.parts))]), False
 
     def _write_chunks(self, count: int) -> None:
@@ -369,16 +386,18 @@ class FrameWriter(WriteBatcher):
         # The chunks are taken from the same message if possible, so that it completes sooner. The number of chunks per
         # write doubles each time the transport accepts all of them, and drops back to one when it does not.
         parts: list[Buffer] = []
-        finished: list[_Bulk] = []
+        finished: list[_ChunkedMessage] = []
+        # A borrowed request can only come first, because `_pump` has checked just that one with `_may_continue`.
         while count and self._bulk and not (parts and self._bulk[0].is_borrowed):
             bulk, whole = self._bulk.popleft(), False
             while count and not whole:
                 whole = self._take_chunk(bulk, parts)
                 count = 0 if bulk.is_borrowed and self._ends_next(bulk) else count - 1
             if whole:
-                del self._bulk_of[bulk.header[3]]
+                del self._bulk_of[bulk.stream]
                 finished.append(bulk)
             else:
+                # Take turns, but only among as many messages as the peer can reassemble at once.
                 self._bulk.insert(min(self.limits.max_assemblies - 1, len(self._bulk)), bulk)
         self._poller.large()
         self._poller.expect()
@@ -390,7 +409,7 @@ class FrameWriter(WriteBatcher):
         for bulk in finished:
             self._finish(bulk, whole=True)
 
-    def _take_chunk(self, bulk: _Bulk, parts: list[Buffer]) -> bool:
+    def _take_chunk(self, bulk: _ChunkedMessage, parts: list[Buffer]) -> bool:
         """Append the next chunk of a message to `parts`, and return whether the message is complete."""
         kind, flags, method, stream, extra = bulk.header
         limit = min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES)
@@ -413,6 +432,6 @@ class FrameWriter(WriteBatcher):
                 waiter.set_result(None)
 
     @staticmethod
-    def _finish(bulk: _Bulk, *, whole: bool) -> None:
+    def _finish(bulk: _ChunkedMessage, *, whole: bool) -> None:
         if bulk.done is not None and not bulk.done.done():
             bulk.done.set_result(whole)

@@ -1,5 +1,8 @@
 """Sends and receives messages that contain references, and the REFERENCE frames that keep track of them.
 
+A reference lets its holder call an object that stays with its owner, at the other end of the connection. The owner
+keeps the object until the holder releases it, so a reference in a message that is never decoded would leak.
+
 The receiver decodes such a message as soon as it arrives, or never. After the message, the sender lists its references
 in a SETTLE frame. The receiver releases the ones that it has not seen, such as those in the reply to a cancelled call.
 """
@@ -34,11 +37,11 @@ _IDS_PER_FRAME: Final = COPIED_BYTES // _ID.size - 1
 class Action(enum.IntEnum):
     """The meaning of a REFERENCE frame, which is in its flags."""
 
-    SETTLE = 0
-    RELEASE = 1
-    TO_OWNER = 2
-    TO_HOLDER = 3
-    ENDING = 4
+    SETTLE = 0  # the owner lists the IDs that it has created for earlier messages
+    RELEASE = 1  # the holder lists the IDs that it no longer needs
+    TO_OWNER = 2  # bytes of a tunnel, which is the nested connection that carries calls on references
+    TO_HOLDER = 3  # bytes of a tunnel, in the other direction
+    ENDING = 4  # the server is shutting down
 
 
 class ReferenceTable(Protocol):
@@ -129,6 +132,7 @@ class _Encoding:
             self._failure = None  # its traceback refers to this object
 
     def export(self, target: Any, interface: type) -> str:
+        # A token that ends with "!" is the placeholder for an object whose export has already failed.
         if self._failure is not None and (token := f"{id(target)}!") in self._objects:
             return token
         try:
@@ -165,7 +169,13 @@ class LinkedCodecs:
     def keep_last_after(self, reply: asyncio.Future[Any], delay_s: Callable[[Any], float]) -> None:
         """Keep the objects in the arguments that were just encoded for `delay_s(error)` after a stream has ended."""
         keep = functools.partial(self._table.keep, self._last_exported)
-        reply.add_done_callback(lambda done: done.cancelled() or keep()(delay_s(done.exception())))
+
+        def on_end(done: asyncio.Future[Any]) -> None:
+            if not done.cancelled():
+                release_after = keep()
+                release_after(delay_s(done.exception()))
+
+        reply.add_done_callback(on_end)
 
     def skip_arguments(self) -> None:
         """Call this before `keep_received` in place of decoding arguments that have no references."""
@@ -176,7 +186,8 @@ class LinkedCodecs:
 
         Return the plan that decodes the stream, and a function to call when the call has ended.
         """
-        kept = {0: self._table.keep(())}  # also keeps the connection, since the result may have references
+        # No object has the ID 0. That entry keeps the connection open, since the result may have references.
+        kept = {0: self._table.keep(())}
         self._table.keep_returned(kept)
 
         def decode(plan: Plan, data: Any) -> Any:
@@ -255,6 +266,7 @@ class LinkedCodecs:
                 return
         send_ids(self._writer, Action.SETTLE, [number for number, _ in sent if number])
         for number, target in sent:
+            # 0 marks a proxy that was sent back to its owner.
             if not number:
                 self._table.sent_back(target)
 

@@ -108,7 +108,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "peer_name",
         "references",
         "settings",
-    )  # fmt: skip
+    )
 
     writer: FrameWriter
     _reader: FrameReader
@@ -178,7 +178,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Set the handler for each frame type. The session handles PING and PONG frames itself."""
         own: dict[int, OnFrame] = {PING: self._ping, PONG: self._pong}
         known = [own.get(kind, handler) for kind, handler in enumerate(handlers)]
-        self._handlers = known + [_unknown] * (256 - len(known))
+        self._handlers = known + [_unknown] * (256 - len(known))  # the frame type is one byte
         self._handlers[REFERENCE] = self._reference
 
     def replace_handler(self, kind: int, handler: OnFrame) -> None:
@@ -322,6 +322,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self._until_gone.set()
 
     def _look_after_read(self) -> None:
+        """Handle errors and backpressure. The base class calls this if a read had no frames or writes are congested."""
         reader = self._reader
         if reader.is_in_large_message:
             self._poller.large()

@@ -27,6 +27,7 @@ HELD_BYTES = 64 * 1024
 """The minimum size of a message that counts against the memory budget."""
 _BATCH_ITEMS = 64
 _ENOUGH_BYTES = 8 * 1024
+"""A batch of `_BATCH_ITEMS` items is sent if it has this size. Otherwise, it can grow to `_MOST_ITEMS`."""
 _MOST_ITEMS = 256
 """The maximum number of very small stream items per batch. For larger items, the maximum is `_BATCH_ITEMS`.
 
@@ -81,6 +82,7 @@ class ItemSender:
         Exceptions from the iterator propagate. Raises MessageError if an item cannot be serialized. If items can hold
         references, `through(encode, item)` encodes them.
         """
+        # This is one function because the loop runs for every item, where further Python calls are measurable.
         window, writer, batch, encode = self._window, self._writer, self._batch, self._plan.encode
         if self._plan.open_stream is not None:
             encode, self._on_sent = self._plan.open_stream()
@@ -88,7 +90,9 @@ class ItemSender:
         iterator, clock = aiter(items), self._clock
         size, most = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
         try:
-            async for item in iterator if hasattr(iterator, "__aiter__") else items:  # a mock's has none
+            # The iterator of a mock has no `__aiter__` of its own, which `async for` requires.
+            source = iterator if hasattr(iterator, "__aiter__") else items
+            async for item in source:
                 try:
                     # This is always bytes, since items are never sent in parts.
                     data: Any = item.data if type(item) is EncodedItem else encode(item)
@@ -129,7 +133,7 @@ class ItemSender:
         finally:
             batch.clear()
             if self._on_sent is not None:
-                self._on_sent(None)
+                self._on_sent(None)  # settles the references in all items that were not sent
             close = getattr(iterator, "aclose", None)
             if close is not None:
                 await close()
@@ -139,7 +143,7 @@ class ItemSender:
         if not self._is_announced and self._due_at == -math.inf:
             self._is_announced = True
             self._window.credit -= cost_of(1, 0)
-            self._writer.send(ITEMS, 0, 0, self._stream, 0, b"\x90")
+            self._writer.send(ITEMS, 0, 0, self._stream, 0, b"\x90")  # an empty msgpack array
 
     def grant(self, credit: int) -> None:
         """Add flow control credit from the receiver, so that more items can be sent.
@@ -182,6 +186,7 @@ class ItemSender:
             await self._granted
 
     def _turn(self) -> None:
+        """Send an incomplete batch. This callback runs once the producer has yielded to the event loop."""
         if self._writer.is_sending(self._stream):
             self._writer.when_sent(self._stream, self._turn)
             return
@@ -196,6 +201,7 @@ class ItemSender:
         if self._over:
             batch.clear()
             return
+        # The items are already encoded, so only a msgpack array header is needed: "fixarray" or "array 16".
         head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
         body = head + b"".join(batch)
         self._due_at = self._clock() + _BATCH_S
@@ -246,8 +252,9 @@ class ItemReceiver:
         self._budget = budget
         self._grant = grant
         self._abandon = abandon
+        # Each entry is (batch, its flow control cost, the bytes that it holds of the memory budget).
         self._batches: deque[tuple[Batch | bytes | memoryview, int, int]] = deque()
-        self._taken = 0
+        self._taken = 0  # the cost of the batch that the consumer is reading
         self.arrived = 0
         self.start: StreamStart | None = None
         self.traffic: Traffic | None = None
@@ -289,7 +296,7 @@ class ItemReceiver:
                 self._budget.give(held)
                 if fitting := fitting_items(self._plan, body):
                     self._batches.append((fitting, cost, 0))
-                return self._misfit(error, body)
+                return self._invalid_item_error(error, body)
         length = _length_of(body) if batch is body else len(batch)
         if length != count:
             self._budget.give(held)
@@ -325,7 +332,7 @@ class ItemReceiver:
 
     def items(self) -> Items:
         """Return an async iterator over the items."""
-        return Items(_Received(self))
+        return Items(_ReceivedBatches(self))
 
     async def next_batch(self) -> Batch | None:
         """Return the next batch of items, or None if the stream has ended.
@@ -374,16 +381,17 @@ class ItemReceiver:
             items: list[Any] = self._plan.decode(body)
         except Exception as error:
             if may_split and isinstance(error, LimitError) and (halves := halves_of(body)):
-                self._batches.appendleft((halves[1], 0, 0))  # the limits apply to each item
+                # The decoding limits apply to each item, but a batch can exceed them as a whole. Retry with halves.
+                self._batches.appendleft((halves[1], 0, 0))
                 return self._decoded(halves[0], may_split=True)
-            problem = self._misfit(error, body)
+            problem = self._invalid_item_error(error, body)
             self._ended = True
             self._discard()
             self._error = self._abandon(problem) or problem
             return fitting_items(self._plan, body) or None
         return items
 
-    def _misfit(self, error: Exception, body: bytes | memoryview) -> RpcError:
+    def _invalid_item_error(self, error: Exception, body: bytes | memoryview) -> RpcError:
         if isinstance(error, TooManyReferences):
             return RpcError(error.code, f"{self._path}: {error.message}")
         problem = self._plan.decoding_error(error, body)
@@ -397,7 +405,7 @@ class ItemReceiver:
         self._batches.clear()
 
 
-class _Received:
+class _ReceivedBatches:
     """An async iterator over a receiver's batches."""
 
     __slots__ = ("_receiver",)
@@ -422,7 +430,7 @@ class _Received:
 def _length_of(body: bytes | memoryview) -> int:
     """Return the length of the msgpack array in `body`, or 0 if it is not an array."""
     head = body[0] if len(body) else 0
-    if head & 0xF0 == 0x90:
+    if head & 0xF0 == 0x90:  # a "fixarray", whose length is in the low four bits
         return head & 0x0F
     width = _LENGTH_BYTES.get(head, 0)
     return int.from_bytes(body[1 : 1 + width], "big")

@@ -63,6 +63,7 @@ class Tunnel:
         return self._outer.closed
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        # Hide the socket, because only the outer session may poll it.
         return default if name == "socket" else self._outer.link.get_extra_info(name, default)
 
     def get_write_buffer_size(self) -> int:

@@ -37,22 +37,33 @@ class WritePacer:
     # is_timing: whether a comparison is in progress, in which case every reply must be reported.
     # read_number: the sequence number of the last read. A connection uses it to detect reads by other connections.
 
-    __slots__ = ("_clock", "_frames", "_is_joining", "_kept", "_longer", "_pause", "_reads", "_since",
-                 "_timings", "is_timing", "read_number")  # fmt: skip
+    __slots__ = (
+        "_clock",
+        "_frames",
+        "_is_joining",
+        "_pause_length",
+        "_reads",
+        "_replies_until_timing",
+        "_since",
+        "_timings",
+        "_was_joining_faster",
+        "is_timing",
+        "read_number",
+    )
 
     def __init__(self, clock: Callable[[], float] = perf_counter) -> None:
         self._clock = clock
-        self._is_joining = self._kept = self.is_timing = False
-        self._pause = self._longer = _FIRST_PAUSE
+        self._is_joining = self._was_joining_faster = self.is_timing = False
+        self._replies_until_timing = self._pause_length = _FIRST_PAUSE
         self._reads = self._frames = self.read_number = 0
         self._since = 0.0
         self._timings: tuple[list[float], list[float]] = ([], [])  # early writes, batched writes
 
     def joins(self, frames: int) -> bool:
         """Record that replies were received, and return whether the next requests should be sent in a single write."""
-        if self._pause > 0:
-            self._pause -= frames
-            self.is_timing = self._pause <= 0
+        if self._replies_until_timing > 0:
+            self._replies_until_timing -= frames
+            self.is_timing = self._replies_until_timing <= 0
             return self._is_joining
         self._reads += 1
         if self._reads == _SETTLING_READS:
@@ -64,15 +75,18 @@ class WritePacer:
         return self._is_joining
 
     def _note_timing(self) -> None:
+        """Record one sample and switch strategies. Once both have enough samples, keep the faster one."""
         early, joined = self._timings
         timings = joined if self._is_joining else early
         timings.append((self._clock() - self._since) / max(self._frames, 1))
         self._reads, self._is_joining = 0, not self._is_joining
         if min(len(early), len(joined)) == _TIMINGS:
             self._is_joining = median(joined) < _MAX_TIME_RATIO * median(early)
-            is_new = self._is_joining != self._kept
-            self._kept = self._is_joining
-            self._pause = self._longer = _FIRST_PAUSE if is_new else min(4 * self._longer, _LONGEST_PAUSE)
+            is_new = self._is_joining != self._was_joining_faster
+            self._was_joining_faster = self._is_joining
+            self._replies_until_timing = self._pause_length = (
+                _FIRST_PAUSE if is_new else min(4 * self._pause_length, _LONGEST_PAUSE)
+            )
             self.is_timing = False
             early.clear()
             joined.clear()

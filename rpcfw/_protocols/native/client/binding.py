@@ -72,6 +72,8 @@ class Binder:
                 incompatible. The message lists the available methods or the differences.
         """
         entry = self._entry(spec, hello)
+        # `places` is a second fingerprint, of the fields that are encoded by position. `DESCRIBE` is the method that
+        # fetches schemas, so it cannot be checked with one.
         if (entry.fingerprint, entry.places) == (spec.fingerprint, spec.places) or spec is DESCRIBE:
             return entry.id, codec_of(spec)
         now = asyncio.get_running_loop().time()

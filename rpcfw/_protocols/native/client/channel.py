@@ -18,14 +18,14 @@ from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.speedups import Pool
 from rpcfw._protocols.calls.attempts import Abandoned, Unsent, deadline_passed
 from rpcfw._protocols.calls.connection import PooledConnection
-from rpcfw._protocols.native.client.connector import ConnectionFactory, Connector, Shared
+from rpcfw._protocols.native.client.connector import ClientResources, ConnectionFactory, Connector
 from rpcfw._protocols.native.client.requests import ClientRequests
 from rpcfw._protocols.native.session import Session
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import Transport
 
 _AGE_CHECK_S = 1.0
-_LEFT_S = 1.0
+_ABANDONED_IDLE_S = 1.0
 """How long idle connections stay open after their client was garbage collected without being closed."""
 _SPREAD_S = 0.25
 """The default time, in seconds, that a call waits for a new pooled connection if all open connections are busy."""
@@ -47,7 +47,7 @@ class Channel(Pool, RetryableHandler):
         self,
         endpoint: Endpoint,
         transport: Transport,
-        shared: Shared,
+        shared: ClientResources,
         on_change: Callable[[], None] | None = None,
         factory: ConnectionFactory | None = None,
     ) -> None:
@@ -134,6 +134,7 @@ class Channel(Pool, RetryableHandler):
         is_first = not self._ready
         try:
             connection = await self._connected_in_time(call)
+            # Fill the pool, unless this call has just opened the first connection and is alone on it.
             if len(self._ready) < self._pool_size and not (is_first and not connection.pending):
                 connection = await self._spread(call, connection)
         except RpcError as error:
@@ -269,7 +270,7 @@ class Channel(Pool, RetryableHandler):
 
     def let_go(self) -> None:
         """Close each connection soon after its last call ends. Used when the client is garbage collected."""
-        self._shared.options = dataclasses.replace(self._shared.options, idle_s=_LEFT_S)
+        self._shared.options = dataclasses.replace(self._shared.options, idle_s=_ABANDONED_IDLE_S)
         if self._reaper is not None:
             self._reaper.cancel()
         self._reap()

@@ -47,18 +47,19 @@ class ClientConnection(ClientRequests):
         session.on_references_unused = self._ended
         session.has_calls = lambda: bool(self._pending)
         unexpected = self._unexpected
+        # The list is indexed by frame type.
         session.handle(
             [
                 self._hello,
-                unexpected,
+                unexpected,  # REQUEST
                 self._take_reply,
                 self._streams.take_items,
                 self._streams.take_credit,
                 self._reset,
-                unexpected,
-                unexpected,
+                unexpected,  # PING, which the session handles itself
+                unexpected,  # PONG, likewise
                 self._goaway,
-                unexpected,
+                unexpected,  # CHUNK, which the reader handles itself
             ]
         )
 
@@ -68,20 +69,24 @@ class ClientConnection(ClientRequests):
 
     def drain(self) -> None:
         """Stop accepting calls, and close the connection after the last call has finished."""
-        self.draining, self._look_at = True, 0
+        self.draining = True
+        self._require_checks()
         self._queue.dismiss()
         if not self._pending and not self.session.has_references:
             self.session.close(f"the connection to {self.peer} was closed by the client")
 
     def _greet(self) -> None:
-        pending = self._pending  # a cancelled call stays here until its task runs again
+        # Each entry starts with the call's future. Check that too, because a cancelled call keeps its entry until its
+        # task runs again.
+        pending = self._pending
         self.session.writer.is_pending = lambda stream: stream in pending and not pending[stream][0].done()
         self.session.link.write(
             Hello(self.session.settings, compression=self.session.allows_compression).pack()
         )
 
     def _lost(self, reason: str, error: BaseException | None) -> None:
-        self.draining, self._look_at = True, 0
+        self.draining = True
+        self._require_checks()
         if self.farewell and self.farewell not in reason:
             reason = f"{reason} (server message: {self.farewell})"
         if not self._opened.done():

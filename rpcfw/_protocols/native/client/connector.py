@@ -28,7 +28,7 @@ ConnectionFactory = Callable[[Callable[[], None]], PooledConnection]
 """Creates a connection. It receives the function to call when that connection closes or stops accepting calls."""
 
 
-class Shared:
+class ClientResources:
     """The connection options, buffers and random number generator that a client uses for all of its endpoints."""
 
     def __init__(self, options: ConnectionOptions, rng: random.Random) -> None:
@@ -53,7 +53,7 @@ class Connector:
         self,
         endpoint: Endpoint,
         transport: Transport,
-        shared: Shared,
+        shared: ClientResources,
         on_open: Callable[[PooledConnection], None],
         on_closed: Callable[[PooledConnection], None],
         factory: ConnectionFactory | None = None,

@@ -24,7 +24,7 @@ class DriftedCodec(MethodCodec):
     def __init__(self, codec: MethodCodec, agreement: Agreement) -> None:
         for name in MethodCodec.__slots__:
             setattr(self, name, getattr(codec, name))
-        self._observed = None
+        self._observed = None  # a cached variant of the original codec, which lacks the plans below
         self._refused_by_server = agreement.refused_by_server
         self.result = _DriftedPlan.of(codec.result, agreement.refused_by_client)
         if codec.items_out is not None:
@@ -33,15 +33,19 @@ class DriftedCodec(MethodCodec):
     def explained(self, error: Exception) -> Exception:
         """Add the schema differences between client and server to an error about an argument or stream item."""
         if isinstance(error, RpcError) and error.code is Code.INVALID_ARGUMENT:
-            is_of_reading = not error.executed or error.message.startswith(
+            # The server failed to decode either the arguments, before the handler ran, or a stream item.
+            is_decoding_error = not error.executed or error.message.startswith(
                 f"{self.path}: an item does not fit"
             )
-            error.message += _differences(self._refused_by_server, error.message) if is_of_reading else ""
+            if is_decoding_error:
+                error.message += _differences(self._refused_by_server, error.message)
         return error
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class _DriftedPlan(Plan):
+    """The encoder and decoder of one type, with the values that the server may send but this client rejects."""
+
     refused: Sequence[Refusal] = ()
 
     @classmethod

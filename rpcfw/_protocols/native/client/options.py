@@ -60,7 +60,7 @@ class ConnectionOptions:
     busy_poll_turns: int = DEFAULT_TURNS
     max_waiting: int = 65_536
 
-    # Former names.
+    # `spin_turns` is the former name of `busy_poll_turns`. `resolve_aliases` keeps them equal, using `alias_values`.
     spin_turns: int = alias_field()
     alias_values: tuple[int | float, ...] | None = alias_field()
 

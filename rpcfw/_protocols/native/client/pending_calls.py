@@ -76,7 +76,7 @@ class PendingCalls(Caller, PooledConnection):
         """
         self._loop = asyncio.get_running_loop()
         self._create_future = self._loop.create_future
-        # Only simulated loops have `start_task`.
+        # Use the C extension's faster futures, except on a simulated loop, which is recognized by `start_task`.
         if futures is not None and not hasattr(self._loop, "start_task"):
             self._create_future = futures.Futures(self._loop).create
         self.clock = clock_of(self._loop)
@@ -88,7 +88,8 @@ class PendingCalls(Caller, PooledConnection):
         self._on_closed = on_closed
         self._pending: dict[int, Pending] = {}
         self.next_stream = 1
-        self._look_at = 0  # calls from this stream ID on need extra checks
+        # Calls from this stream ID on take the slow path, which checks the connection's state. 0 means all calls.
+        self._look_at = 0
         self._encoded: Encoded | None = None  # a body that `begin` encoded but did not send
         self._queue = CallQueue(peer, self._pending, max_waiting)
         self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
@@ -148,7 +149,7 @@ class PendingCalls(Caller, PooledConnection):
         # `max_metadata_bytes`, it is not decoded and the call fails.
         future, codec, call = pending
         session = self.session
-        if flags & UNKEPT:
+        if flags & UNKEPT:  # the reader has discarded the body
             what = _NO_MEMORY if body == UNALLOCATED else "increase max_memory_bytes on the client"
             message = f"{codec.path}: not enough memory for the reply: {what}"
             future.set_exception(RpcError(Code.RESOURCE_EXHAUSTED, message, executed=True))
@@ -164,6 +165,7 @@ class PendingCalls(Caller, PooledConnection):
                     RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)
                 )
                 return
+        # A PARTED reply was received in two buffers: `session.head`, and a large binary value in `body`.
         if call.traffic is not None:
             head = len(session.head) if flags & PARTED else 0
             call.traffic.reply(self.peer, 0 if flags & ERROR else head + len(body))
@@ -246,8 +248,10 @@ class PendingCalls(Caller, PooledConnection):
     def _fail_all(self, message: str) -> None:
         """Fail all pending calls after the connection was lost."""
         self._deadlines.close()
-        pending, unsent = dict(self._pending), self.session.writer.unsent if self._pending else ()
+        pending = dict(self._pending)
+        unsent = self.session.writer.unsent if pending else ()
         self._pending.clear()
+        # `memory` is the ID of the server's idempotency cache. With it, `Retry` can resend a call that may have run.
         memory = self.hello.memory if self.hello is not None else ""
         for stream, (future, codec, _) in pending.items():
             if future.done():

@@ -61,13 +61,13 @@ class ClientRequests(PendingCalls):
         """Initialize the connection's state. See `PendingCalls` for the arguments."""
         super().__init__(peer, session, on_closed, max_waiting)
         self._quiet_s = QUIET_S
-        self._small_bytes = 0  # until the handshake has told the server's limit
+        self._small_bytes = 0  # the largest body that `begin` sends; set by the handshake
         self.pool: Sequence[Any] = ()  # the channel's open connections, oldest first
         self._binder = Binder(peer)
         self._methods: dict[MethodSpec, Bound] = {}
         self._heads: dict[bytes, bytes] = {}  # the encoded prefix for the most recent metadata
 
-    if compiled is None:
+    if compiled is None:  # otherwise, the base class from the C extension provides `begin`
 
         def begin(self, call: Call, now: float) -> asyncio.Future[Any] | None:
             """Send a small unary request without waiting, and return the future for its reply.
@@ -75,6 +75,7 @@ class ClientRequests(PendingCalls):
             Returns None if the request must be sent with `call_with_checks` instead.
             """
             found, stream, session = self._methods.get(call.method), self.next_stream, self.session
+            # From the stream ID `_look_at` on, the connection may be full, congested or closing.
             if found is None or stream >= self._look_at:
                 return None
             if now - session.heard_at > QUIET_S and is_hung_up(session.link):
@@ -82,6 +83,7 @@ class ClientRequests(PendingCalls):
             method, codec = found
             if not codec.is_plain or call.traffic is not None:
                 return None
+            # The header's `extra` field holds the timeout in ticks, or 0 for none.
             flags, extra, head, deadline = END, 0, None, call.deadline
             if deadline - now <= MAX_TIMEOUT_S:
                 extra = floor((deadline - now) * TICKS_PER_S)
@@ -96,7 +98,7 @@ class ClientRequests(PendingCalls):
             except Exception:
                 return None  # `call_with_checks` encodes it again, and explains the error
             if type(body) is not bytes or len(body) + (len(head) if head else 0) > self._small_bytes:
-                self._encoded = body
+                self._encoded = body  # saves `call_with_checks` from encoding it again
                 return None
             self.next_stream = stream + 1
             future = self._create_future()
@@ -184,7 +186,7 @@ class ClientRequests(PendingCalls):
             self.give_up(stream, Code.CANCELLED)
             raise
         finally:
-            del future  # break the reference cycle, as in `call`
+            del future  # break the cycle: future -> error -> traceback -> this frame
 
     async def _send_references(
         self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded
@@ -220,7 +222,7 @@ class ClientRequests(PendingCalls):
             self.give_up(stream, Code.CANCELLED)
             raise
         finally:
-            del future  # break the reference cycle, as in `call`
+            del future  # break the cycle: future -> error -> traceback -> this frame
         self._pending.pop(stream, None)
         self._ended()
 
@@ -311,5 +313,6 @@ def _resolve(future: asyncio.Future[Any]) -> None:
         future.set_result(None)
 
 
+# The C extension, if it is installed, needs a reference to the method that sends a call.
 if calls is not None:
     calls.set_up(call_connection=ClientRequests.call)

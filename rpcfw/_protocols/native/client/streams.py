@@ -91,7 +91,7 @@ class ClientStreams:
             pump = self._loop.create_task(self._send_items(stream, sender, source))
             future.add_done_callback(lambda _: _stop(pump))
         if receiver is not None:
-            return Items(_Received(self, stream, receiver, pump))
+            return Items(_ReplyBatches(self, stream, receiver, pump))
         try:
             return await future
         except asyncio.CancelledError:
@@ -176,11 +176,11 @@ class ClientStreams:
             self._senders.pop(stream, None)
 
 
-class _Received:
+class _ReplyBatches:
     """Iterates over the item batches of a streamed reply. Closing or discarding it early cancels the call."""
 
     __slots__ = ("_over", "_pump", "_receiver", "_stream", "_streams")
-    cancel_safe = True
+    cancel_safe = True  # a cancelled read loses no items
 
     def __init__(
         self, streams: ClientStreams, stream: int, receiver: ItemReceiver, pump: _Pump | None

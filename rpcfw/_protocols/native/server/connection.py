@@ -57,18 +57,19 @@ class ServerConnection(ServerRequests):
         self._sent_away = False
         unexpected = self._unexpected
         self._compiled = compiled_requests(self)
+        # The list is indexed by frame type.
         session.handle(
             [
                 self._hello,
                 self._compiled or self._request,
-                unexpected,
+                unexpected,  # REPLY
                 self._take_items,
                 self._take_credit,
                 self._reset,
-                unexpected,
-                unexpected,
+                unexpected,  # PING, which the session handles itself
+                unexpected,  # PONG, likewise
                 self._goaway,
-                unexpected,
+                unexpected,  # CHUNK, which the reader handles itself
             ]
         )
 
@@ -99,9 +100,11 @@ class ServerConnection(ServerRequests):
         self.session.writer.limits = offer.settings
         if offer.compression and self.session.allows_compression:
             answer = dataclasses.replace(answer, compression=True)
+            # With authentication, requests stay compressed until the caller is accepted, which bounds their memory.
             has_login = any(method.recognizes for method in self.dispatcher.methods.values())
             self.session.start_compression(keeps_compressed=has_login)
         self.session.link.write(answer.pack())
+        # Calls on references (tunnels) and the server's calls to itself keep working during a graceful shutdown.
         if self.dispatcher.draining and not (self.session.is_tunnel or self.is_local):
             self.send_away("the server is shutting down")
 

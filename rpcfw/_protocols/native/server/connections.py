@@ -59,7 +59,7 @@ class ServerConnections:
         self._others = others
         self._listeners: list[Listener] = []
         self.endpoints: tuple[Endpoint, ...] = ()  # with their actual ports
-        self._open: dict[ServerConnection, float] = {}
+        self._open: dict[ServerConnection, float] = {}  # with the time at which each was opened
         self.leaving: dict[ServerConnection, float] = {}
         self._emptied = asyncio.Event()
         self._sweeper: asyncio.TimerHandle | None = None
@@ -93,7 +93,7 @@ class ServerConnections:
 
     async def drain_local(self) -> None:
         """Wait until the server's calls to itself have ended."""
-        while any(connection.running for connection in self._local or ()):  # noqa: ASYNC110  # there is no event
+        while any(connection.running for connection in self._local or ()):  # noqa: ASYNC110  # nothing signals this
             await asyncio.sleep(0.01)
 
     def close_local(self) -> list[ServerConnection]:

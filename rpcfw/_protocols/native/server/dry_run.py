@@ -1,4 +1,9 @@
-"""Finds out what a client would receive, without sending anything: the remote objects in a result, and its errors."""
+"""Finds out what a client would receive, without sending anything: the remote objects in a result, and its errors.
+
+Encoding a result for real gives the client access to its remote objects, and some invalid fields are only noticed when
+the client decodes them. A server needs to know both earlier, for example before it commits a transaction. In this
+module, a `Node` describes a declared type, and `Found` is a list of (object, interface) pairs.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +23,7 @@ from rpcfw._core.tree import Anything, Node, Record, node_of, per_node
 from rpcfw._protocols.dispatcher.result_error import result_error
 
 _Message = dict[Any, msgspec.Raw] | list[msgspec.Raw]
+"""Any encoded message: a map or an array, whose fields are not decoded."""
 
 
 class DryRunScope:
@@ -30,22 +36,26 @@ class DryRunScope:
         for method in spec_of(interface).methods.values():
             if not hasattr(target, method.attribute):
                 raise MessageError(f"{type(target).__name__} does not implement {method.path}")
-        self.found[token := str(id(target))] = target, interface
+        token = str(id(target))
+        self.found[token] = target, interface
         return token
 
     def resolve(self, token: str, interface: type) -> Any:
+        # The decoded value is discarded, so any object will do for a token from another scope.
         return self.found[token][0] if token in self.found else self
 
 
 def remote_objects(codec: MethodCodec, found: Found, result: Any) -> Found:
     """Return the objects that a result or item passes by reference, out of those that implement an interface."""
     node = node_of(codec.spec.result)
-    found = [each for each in found if isinstance(each[1], type)]
-    certain = [each for each in found if not _may_be_value(each[0], node)]
+    # An ORM row has a marker in place of an interface.
+    found = [(target, interface) for target, interface in found if isinstance(interface, type)]
+    certain = [(target, interface) for target, interface in found if not _may_be_value(target, node)]
     if len(certain) == len(found) or is_serialized(node) or not needs_decoding(node):
         return certain
-    scope = current_scope.set(dry_run := DryRunScope())
-    with contextlib.suppress(Exception):  # the reply reports it
+    dry_run = DryRunScope()
+    scope = current_scope.set(dry_run)
+    with contextlib.suppress(Exception):  # the same error is raised when the real reply is encoded
         (codec.items_out or codec.result).encode(result)
     current_scope.reset(scope)
     return [*certain, *dry_run.found.values()]
@@ -71,7 +81,10 @@ def _required_attributes(node: Node) -> list[set[str]]:
 
 @per_node
 def _outline(node: Node) -> Any:
-    """Return a type that only requires a message in each place of a list or dict of them, or else `Any`."""
+    """For a list or dict of messages, return a type that checks that each item is a message, but not its fields.
+
+    Decoding that type runs none of the user's validators. For all other types, return `Any`, which checks nothing.
+    """
     if node.wrapped or node.cls not in (list, dict):
         return Any
     match node.children[-1]:
@@ -84,11 +97,14 @@ def _outline(node: Node) -> Any:
 def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
     """Raise RpcError if the client would reject a result or item. The encoder only checks the classes of messages."""
     node = node_of(codec.spec.result)
+    # Decode the whole value if that can find errors without running the user's code. Otherwise, check its outline.
     is_whole = needs_decoding(node) or (codec.items_out and codec.spec.result is bytes)
     if not is_whole and _outline(node) is Any:
         return
-    plan, data = codec.items_out or codec.result, body if isinstance(body, bytes) else b"".join(body)
-    data = data if codec.items_out is None else b"\x91" + data  # items are decoded in batches
+    plan = codec.items_out or codec.result
+    data = body if isinstance(body, bytes) else b"".join(body)
+    if codec.items_out is not None:
+        data = b"\x91" + data  # items are decoded in batches, so add the msgpack header for an array of one
     scope = current_scope.set(DryRunScope())
     try:
         if is_whole:

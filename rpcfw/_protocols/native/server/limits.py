@@ -64,7 +64,7 @@ class Limits:
     busy_poll_turns: int = DEFAULT_TURNS
     connection: ConnectionLimits = dataclasses.field(default_factory=ConnectionLimits)
 
-    # Former names.
+    # `spin_turns` is the former name of `busy_poll_turns`. `resolve_aliases` keeps them equal, using `alias_values`.
     spin_turns: int = alias_field()
     alias_values: tuple[int | float, ...] | None = alias_field()
 

@@ -74,7 +74,7 @@ class Assemblies:
             stream: the stream ID.
             total: the size of the message.
             first: the bytes received so far.
-            may_part: whether the message may be received in parts.
+            may_part: whether the message may be split into a prefix and a trailing binary value; see `LargeBody`.
 
         Raises:
             ProtocolError: the message is too large, or too many are in progress.
@@ -112,6 +112,7 @@ class Assemblies:
         """
         assembly = self.by_stream[stream]
         left = assembly.total - assembly.filled
+        # A CHUNK must leave at least one byte for the message's final frame, which must fill it exactly.
         if (length >= left) if kind == CHUNK else (length != left):
             name = FRAME_NAMES[kind] if kind < len(FRAME_NAMES) else str(kind)
             raise ProtocolError(
@@ -120,7 +121,8 @@ class Assemblies:
             )
         body = assembly.body
         if body is None or not (body.taken or self._hold(assembly, length)):
-            return lazy_buffer(length), 0
+            return lazy_buffer(length), 0  # the message is discarded, so read into a throwaway buffer
+        # The first bytes of the message may be stored in `body.head`, in which case `body.view` starts after them.
         start = assembly.filled - len(body.head)
         skipped = max(0, -start)
         return body.view[start + skipped : start + length], skipped

@@ -10,16 +10,21 @@ import functools
 import io
 import mmap
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgpack
 
 from rpcfw._core.budget import LARGE_BYTES, keep_freed_memory
 
 _BINARY = 0xC6
+"""The msgpack type "bin 32", which is followed by a 4-byte length."""
 _BINARY_HEAD_BYTES = 5
 _MAX_HEAD_BYTES = 4096
 _ARRAY_KEY = b"\xa4_pad"
-"""Precedes a large array. Such a message is allocated like `bytes`, because mapping new pages halves the rate."""
+"""The encoded map key "_pad", which precedes the data of a large NumPy array.
+
+Such a message never gets a `lazy_buffer`, because mapping new pages for it would halve the throughput.
+"""
 
 
 class LargeBody:
@@ -55,10 +60,12 @@ class LargeBody:
             self.head = bytes(first[:start])
             # BytesIO adopts these bytes without copying, because nothing else references them, and returns the same
             # object in the end. For large sizes, the system allocates each page on first write.
-            self._store = _Store(_allocators()[0](size - start))
+            new_bytes, _ = _allocators()
+            self._store = _Store(new_bytes(size - start))
             self.view = self._store.getbuffer()
         elif taken or _ARRAY_KEY in bytes(first[:_MAX_HEAD_BYTES]):
-            self.view = memoryview(_allocators()[1](size))
+            _, new_bytearray = _allocators()
+            self.view = memoryview(new_bytearray(size))
         else:
             self.view = lazy_buffer(size)
 
@@ -84,7 +91,9 @@ class _Store(io.BytesIO):
             super().close()
 
 
-_Allocators = tuple[Callable[[int], bytes], Callable[[int], bytearray]]
+class _Allocators(NamedTuple):
+    new_bytes: Callable[[int], bytes]
+    new_bytearray: Callable[[int], bytearray]
 
 
 @functools.cache
@@ -94,7 +103,7 @@ def _allocators() -> _Allocators:
     The buffers may be uninitialized, so fill them completely before use.
     """
     keep_freed_memory()
-    return _unfilled() or (bytes, bytearray)
+    return _unfilled() or _Allocators(bytes, bytearray)
 
 
 def _unfilled() -> _Allocators | None:
@@ -111,7 +120,7 @@ def _unfilled() -> _Allocators | None:
         new_bytearray = prototype(("PyByteArray_FromStringAndSize", ctypes.pythonapi))
     except Exception:  # the exception depends on the platform
         return None
-    return functools.partial(new_bytes, None), functools.partial(new_bytearray, None)
+    return _Allocators(functools.partial(new_bytes, None), functools.partial(new_bytearray, None))
 
 
 def lazy_buffer(size: int) -> memoryview:
@@ -139,6 +148,7 @@ def binary_start(first: bytes, size: int) -> int:
         start = at + _BINARY_HEAD_BYTES
         if start <= len(first) and int.from_bytes(first[at + 1 : start], "big") == size - start:
             try:
+                # The match could be a coincidence. Replace it with nil (0xC0), and check that nil is the last value.
                 value = msgpack.unpackb(first[:at] + b"\xc0", object_pairs_hook=_Map)
             except (ValueError, RecursionError, msgpack.UnpackException):
                 return 0

@@ -98,8 +98,8 @@ class FrameReader(Splitter):
         self._rest = b""
         self._body: memoryview | None = None
         self._body_filled = 0
-        self._direct_end = 0
-        self._ahead = False
+        self._direct_end = 0  # the offset in `_body` up to which the socket is read directly into it
+        self._ahead = False  # whether `_body` includes room for the next frame's header
         self._after_large = False
         self._large: LargeBody | None = None
         self._header: Header = (0, 0, 0, 0, 0, 0)
@@ -107,6 +107,7 @@ class FrameReader(Splitter):
         self._is_server = max_hello_bytes is not None
         self.max_frame_bytes = max_frame_bytes
         self.budget = budget
+        # Limits the memory that is allocated before its data arrives. A peer earns more with each complete message.
         self._early = EarlyMemory(budget)
         self._messages = Assemblies(
             max_message_bytes,
@@ -175,7 +176,7 @@ class FrameReader(Splitter):
         return frames
 
     def keep_compressed(self) -> None:
-        """Leave the chunks that expand most to the handler of their message, which then has the PACKED flag."""
+        """Stop decompressing highly compressed chunks. Their message gets the PACKED flag, and its handler does it."""
         self._keeps_compressed = True
         self.parts = False  # the parts could only be joined after decompression
 
@@ -273,9 +274,10 @@ class FrameReader(Splitter):
         filled = self._body_filled = len(first) - skipped
         body[:filled] = first[skipped:]
         self._body, self._direct_end, self._ahead = body, len(body), False
-        if header[1] == CHUNK:
-            self._reach_ahead(header[4], len(body))
-        elif self._is_parted(header[4]):
+        _, kind, _, _, stream, _ = header
+        if kind == CHUNK:
+            self._reach_ahead(stream, len(body))
+        elif self._is_parted(stream):
             self._direct_end = max(0, len(body) - _TAIL_BYTES)
 
     def _is_parted(self, stream: int) -> bool:
@@ -321,14 +323,14 @@ class FrameReader(Splitter):
 
     def _finish_direct(self, handlers: OnFrames) -> int:
         header = self._header
-        _, kind, _, _, stream, _ = header
+        length, kind, _, _, stream, _ = header
         if kind == CHUNK or (stream in self._assemblies and kind in _MESSAGE_FRAMES):
             return self._complete(header, handlers)
         if kind == RESET:
             self.drop(stream)
         large = self._end_large()
         assert large is not None
-        self._after_large = self._early.earn(header[0])
+        self._after_large = self._early.earn(length)
         self._deliver(header, large, handlers)
         return 1
 
@@ -358,6 +360,7 @@ class FrameReader(Splitter):
         return large.view, len(large.head)
 
     def _complete(self, header: Header, handlers: OnFrames) -> int:
+        """Count a received part of a chunked message. Deliver the message and return 1 if it is complete, or else 0."""
         length, kind, flags, method, stream, extra = header
         assembly = self._assemblies.get(stream)
         if assembly is None:
