@@ -33,4 +33,4 @@ __all__ = [
     "by_metadata",
 ]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # keeps these modules loaded even if `mock.patch.dict(sys.modules)` removes them

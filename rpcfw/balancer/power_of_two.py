@@ -83,7 +83,9 @@ class PowerOfTwo:
         """Return the less loaded of two random nodes."""
         pairs = self._pairs if nodes is self._nodes else self._pairs_of(nodes)
         bits = self._bits  # calling an instance attribute is faster through a local
+        # Multiplying and shifting scales the random bits to an index below `len(pairs)`.
         pair = pairs[bits(_BITS) * len(pairs) >> _BITS] if pairs else pair_of(nodes, bits(_PAIR_BITS))
+        # `better_of` decides the common case without reading the clock, and returns None for all others.
         better: Node | None = better_of(pair, _SAME_S)
         return self._compare(nodes, call, pair[0], pair[1]) if better is None else better
 

@@ -44,6 +44,7 @@ class RoundRobin:
         if nodes is turns.nodes:
             position = turns.position
             node = turns.order[position]
+            # The position is a negative index, so it reaches 0 at the end of a round.
             turns.position = position + 1 or turns.begin_round()
             if node.available and node.weight > 0:
                 return node
@@ -92,9 +93,11 @@ class _Rotation:
         """Scan all nodes and return the available node that has been picked least often."""
         self._settle()
         counts = self._counts
-        had = [counts.get(node, -1) for node in nodes]
+        had = [counts.get(node, -1) for node in nodes]  # -1 marks a new node
         most, fewest = max(had), min(had)
         if fewest < most - _MAX_MISSED_TURNS or fewest < 0:
+            # Avoid a burst of calls: a new node starts level with the most used one, and others are at most
+            # `_MAX_MISSED_TURNS` behind.
             had = [max(turns, most - _MAX_MISSED_TURNS) if turns >= 0 else max(most, 0) for turns in had]
             counts.update(zip(nodes, had, strict=True))
             fewest = min(had)
@@ -118,5 +121,6 @@ class _Rotation:
         if self.order:
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):
+                # The nodes before the current position have had one more turn, in the unfinished round.
                 self._counts[node] = full + (index < self.position + len(self.order))
             self.nodes, self.order, self.position, self.rounds, self._times = (), [], 0, 0, 0

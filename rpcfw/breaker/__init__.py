@@ -35,4 +35,4 @@ __all__ = [
     "is_failure_or_overload",
 ]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # keeps these modules loaded even if `mock.patch.dict(sys.modules)` removes them

@@ -119,11 +119,9 @@ class AdaptiveThrottle:
         after = State.HALF_OPEN if share else State.CLOSED
         if after is self._notified_state or now < self._notify_after:
             return
-        before, self._notified_state, self._notify_after = (
-            self._notified_state,
-            after,
-            now + self._notify_interval_s,
-        )
+        before = self._notified_state
+        self._notified_state = after
+        self._notify_after = now + self._notify_interval_s
         if self._listener is not None:
             requests, refused = self._window.count(now)
             why = f"{requests - refused} of {requests} recent calls were accepted; rejecting {share:.0%} of calls"

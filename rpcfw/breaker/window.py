@@ -42,10 +42,12 @@ class SecondsWindow:
 
     def clear(self) -> None:
         """Remove all recorded calls from the sliding window."""
-        self._calls_before, self._failed_before = mark = self._calls, self._failed
+        mark = (self._calls, self._failed)
+        self._calls_before, self._failed_before = mark
         self._marks = [mark] * BUCKETS
 
     def _move(self, number: int) -> None:
+        """Advance to the bucket `number`. `_marks` is a ring, so the next entry belongs to the oldest bucket."""
         marks, mark = self._marks, (self._calls, self._failed)
         for begun in range(max(self._number, number - BUCKETS) + 1, number + 1):
             marks[begun % BUCKETS] = mark

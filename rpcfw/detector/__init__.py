@@ -20,4 +20,4 @@ __all__ = [
     "PhiAccrual",
 ]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # keeps these modules loaded even if `mock.patch.dict(sys.modules)` removes them

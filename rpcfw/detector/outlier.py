@@ -122,8 +122,8 @@ class NodeRecord:
     __slots__ = ("bad", "good", "streak", "times", "total_s")
 
     def __init__(self) -> None:
-        self.times = 0
-        self.streak = 0
+        self.times = 0  # recent ejections, which lengthen the next one
+        self.streak = 0  # consecutive failures
         self.clear()
 
     def clear(self) -> None:

@@ -79,7 +79,7 @@ class PhiAccrual:
                 f"acceptable_pause_s must be a finite, non-negative number, got {acceptable_pause_s!r}"
             )
         self._threshold = threshold
-        self._max_y = -NormalDist().inv_cdf(10.0**-threshold)
+        self._max_y = -NormalDist().inv_cdf(10.0**-threshold)  # the threshold in standard deviations
         self._least_s = min_std_s
         self._pause_s = acceptable_pause_s
         self._expected_s = interval_s
@@ -122,7 +122,7 @@ class PhiAccrual:
         """
         if self._deadline == math.inf or now <= self._heard_at:
             return 0.0
-        return _nines((now - self._heard_at - self._mean_s - self._pause_s) / self._std_s)
+        return _phi_of((now - self._heard_at - self._mean_s - self._pause_s) / self._std_s)
 
     def _learn(self, interval_s: float) -> None:
         intervals = self._intervals
@@ -155,10 +155,10 @@ class PhiAccrual:
         self._std_s = max(self._least_s, math.sqrt(max(0.0, self._squares / count - mean * mean)))
 
 
-def _nines(y: float) -> float:
+def _phi_of(y: float) -> float:
     """Return -log10 of the normal distribution's tail probability beyond `y` standard deviations."""
     if y < _FAR:
-        return 0.0 - math.log10(math.erfc(y / math.sqrt(2)) / 2)
+        return 0.0 - math.log10(math.erfc(y / math.sqrt(2)) / 2)  # a unary minus could give -0.0
     z = 1.0 / (y * y)
     # Use the asymptotic series, which is accurate this far into the tail.
     return (

@@ -24,4 +24,4 @@ __all__ = [
     "priority_of",
 ]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # keeps these modules loaded even if `mock.patch.dict(sys.modules)` removes them

@@ -116,7 +116,7 @@ class Concurrency:
         """
         if priority is _CRITICAL and not self._has_critical:
             self._has_critical = True
-            self.limit = self._limit
+            self.limit = self._limit  # the setter recomputes the limit of each priority
         if self.running >= self._ceilings[priority]:
             return False
         self.running += 1

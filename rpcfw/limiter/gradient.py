@@ -4,6 +4,8 @@ The formula is `Gradient2` from Netflix's concurrency-limits: the limit is multi
 current latency, plus headroom for a short queue. Netflix uses a long-term average as the no-load latency, which drifts
 upwards under sustained overload. This module measures it by briefly lowering the limit, like brpc's auto limiter and
 TCP BBR. Latency is tracked per method.
+
+The no-load latency is also called the baseline or floor, and the period with a lowered limit is a probe.
 """
 
 from __future__ import annotations
@@ -121,7 +123,7 @@ class Gradient:
         self._probe_at = -math.inf  # probe immediately, in case the server starts under load
         self._probing = False
         self._probed_at = self._settled_at = self._probe_until = self._give_up_at = 0.0
-        self._limit_before = self._reference = self._limit
+        self._limit_before = self._limit_after_probe = self._limit
 
     @property
     def limit(self) -> int:
@@ -200,12 +202,15 @@ class Gradient:
         seen = [known for known in seen if known.floor_s]
         spent_s = sum(known.total_s for known in seen)
         unloaded_s = sum(known.floor_s * known.count for known in seen)
-        binds = self._peak * 2 >= self.limit
-        self._limit = self._next_limit(spent_s / unloaded_s if unloaded_s else 0.0, binds=binds)
+        is_near_limit = self._peak * 2 >= self.limit
+        self._limit = self._next_limit(
+            spent_s / unloaded_s if unloaded_s else 0.0, is_near_limit=is_near_limit
+        )
         due_at = self._probe_at
-        if self._limit <= self._reference * _CHANGED:  # latency may have risen permanently
+        if self._limit <= self._limit_after_probe * _CHANGED:  # latency may have risen permanently
             due_at -= self._probe_s * (1.0 - _SOONEST)
-        if binds and unloaded_s and now >= due_at:
+        if is_near_limit and unloaded_s and now >= due_at:
+            # By Little's law, `unloaded_s / age_s` is the concurrency that this traffic needs without queueing.
             self._begin_probe(now, unloaded_s / age_s, mean_s)
         self._forget_window()
 
@@ -229,17 +234,18 @@ class Gradient:
             known.floor_s += 0.1 * (mean_s - known.floor_s)
         known.batch, known.batch_s = 0, 0.0
 
-    def _next_limit(self, stretch: float, *, binds: bool) -> float:
+    def _next_limit(self, latency_ratio: float, *, is_near_limit: bool) -> float:
+        """Return the new limit. `latency_ratio` is the latency divided by the baseline, or 0 if that is unknown."""
         limit = self._limit
         gradient, room = 1.0, 0.0
-        if stretch:
-            gradient, room = min(1.0, self._tolerance / stretch), math.sqrt(limit)
+        if latency_ratio:
+            gradient, room = min(1.0, self._tolerance / latency_ratio), math.sqrt(limit)
         if self._lag_s > self._target_lag_s:
             gradient, room = min(gradient, self._target_lag_s / self._lag_s), 0.0
         if self._dropped:
             gradient, room = min(gradient, _DROPPED_GRADIENT), 0.0
         target = limit * max(gradient, _LEAST_GRADIENT) + room
-        if target > limit and not binds:
+        if target > limit and not is_near_limit:
             return limit  # calls do not reach the limit, so it need not grow
         limit += _SMOOTHING * (target - limit)
         return max(float(self.min_limit), min(float(self.max_limit), limit))
@@ -274,7 +280,9 @@ class Gradient:
         too_many = same_throughput or after < before * _IMPROVED
         self._probing = False
         enough = self._limit + math.sqrt(self._limit)  # any additional calls were just queueing
-        self._limit = self._reference = min(self._limit_before, enough) if too_many else self._limit_before
+        self._limit = self._limit_after_probe = (
+            min(self._limit_before, enough) if too_many else self._limit_before
+        )
         pause_s = max(self._probe_s, _PAUSE * (self._probe_until - self._probed_at))
         self._probe_at = now if too_many else now + pause_s
         self._forget_window()

@@ -9,6 +9,7 @@ from rpcfw._core.call import Call
 from rpcfw.errors import Code, RpcError
 
 _EARLY = 0.05
+"""A call counts as timed out once it is within this fraction of its timeout from the deadline."""
 
 
 def refusal(call: Call, why: str, retry_after_s: float = math.nan) -> RpcError:
@@ -29,4 +30,5 @@ def has_run_out(call: Call, began_at: float, now: float) -> bool:
     Because of network latency, the deadline expires slightly earlier on the client than on the server. The client may
     therefore cancel the call with a RESET frame just before the server's deadline.
     """
-    return now >= call.deadline - (call.deadline - began_at) * _EARLY  # NaN without a deadline
+    # Without a deadline, the right side is inf - inf, which is NaN, so the result is False.
+    return now >= call.deadline - (call.deadline - began_at) * _EARLY

@@ -67,4 +67,5 @@ class TokenBucket:
         if n > self.burst:
             return math.inf
         missing = n - self.level(now)
+        # Round up slightly, so that the tokens are available at `now + wait_s` despite floating-point error.
         return missing / self.rate_per_s + 2 * math.ulp(now) if missing > 0 else 0.0

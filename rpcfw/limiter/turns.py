@@ -15,6 +15,7 @@ import contextvars
 _SHARE = 0.1
 """Weight of the newest sample in the moving average of the processing time per call."""
 _SHORT = 0.5
+"""An iteration that takes at most this fraction of `target_s` ends the overload."""
 _PAUSE_S = 0.001
 """The event loop is no longer considered overloaded if no call arrives for this many seconds."""
 _LEAST_CALLS = 2
@@ -31,13 +32,13 @@ class Turns:
 
     __slots__ = (
         "_began_at",
-        "_begun",
+        "_busy_since",
         "_call_s",
+        "_calls_started",
         "_context",
         "_interval_s",
         "_loop",
         "_pause",
-        "_short_at",
         "_target_s",
     )
 
@@ -48,8 +49,8 @@ class Turns:
         self._pause: asyncio.TimerHandle | None = None  # set after an iteration without calls
         self._context = contextvars.Context()  # empty, to avoid keeping a call's context alive
         self._began_at = 0.0
-        self._short_at = 0.0
-        self._begun = 0
+        self._busy_since = 0.0
+        self._calls_started = 0
         self._call_s = 0.0
 
     def enter(self, loop: asyncio.AbstractEventLoop, now: float, tolerance: float = 1.0) -> bool:
@@ -61,18 +62,18 @@ class Turns:
             tolerance: A factor applied to `target_s` and `interval_s` for this call.
         """
         if loop is not self._loop:
-            self._loop, self._short_at, self._pause = loop, now, None
+            self._loop, self._busy_since, self._pause = loop, now, None
             self._begin(now)
         elif self._pause is not None:
             self._pause.cancel()
             self._pause = None
             self._begin(now)
-        elif self._began_at - self._short_at > self._interval_s * tolerance:
+        elif self._began_at - self._busy_since > self._interval_s * tolerance:
             # Exclude the current iteration. It may be the first after a pause and contain just one slow call.
             late_s = now - self._began_at
             if late_s > self._target_s * tolerance and late_s > _LEAST_CALLS * self._call_s:
                 return False
-        self._begun += 1
+        self._calls_started += 1
         return True
 
     def late_s(self, now: float) -> float:
@@ -81,7 +82,7 @@ class Turns:
 
     def _begin(self, now: float) -> None:
         assert self._loop is not None
-        self._began_at, self._begun = now, 0
+        self._began_at, self._calls_started = now, 0
         self._loop.call_soon(self._turn, context=self._context)
 
     def _turn(self) -> None:
@@ -93,12 +94,13 @@ class Turns:
         assert loop is not None
         now = loop.time()
         length_s = now - self._began_at
-        if not self._begun:  # the callers may not have run yet
+        # An iteration without calls does not end the overload at once, because more calls may be about to arrive.
+        if not self._calls_started:
             self._pause = loop.call_later(_PAUSE_S, self._reset, context=self._context)
         elif length_s <= self._target_s * _SHORT:
             self._reset()
         else:
-            call_s, known_s = length_s / self._begun, self._call_s
+            call_s, known_s = length_s / self._calls_started, self._call_s
             self._call_s = known_s + _SHARE * (call_s - known_s) if known_s else call_s
             self._begin(now)
 

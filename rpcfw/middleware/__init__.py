@@ -1,6 +1,7 @@
 """Built-in client and server middleware. For authentication, see `rpcfw.auth`."""
 
-import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
+# Import this package before any of its submodules. Two threads that import them in different orders can deadlock.
+import rpcfw._core.codec  # noqa: F401
 from rpcfw._imports import _keeper
 from rpcfw.middleware.adaptive import AdaptiveLimit
 from rpcfw.middleware.broadcast import Broadcast
@@ -63,4 +64,4 @@ __all__ = [
     "per_service",
 ]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # keeps these modules loaded even if `mock.patch.dict(sys.modules)` removes them

@@ -62,7 +62,7 @@ class AdaptiveLimit:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(
         self,

@@ -81,9 +81,24 @@ class Attempts:
         source: The request stream, if the call has one.
     """
 
-    __slots__ = ("_began", "_call", "_failed_at", "_first_began", "_is_replicated", "_last", "_loop", "_may_have_run",
-                 "_memory", "_number", "_paid", "_redirect_hint_s", "_route", "_rules", "_source",
-                 "_unreachable")  # fmt: skip
+    __slots__ = (
+        "_began",
+        "_call",
+        "_failed_at",
+        "_first_began",
+        "_is_replicated",
+        "_loop",
+        "_max_attempts",
+        "_may_have_run",
+        "_number",
+        "_paid",
+        "_redirect_hint_s",
+        "_route",
+        "_rules",
+        "_source",
+        "_store_id",
+        "_unreachable",
+    )
 
     def __init__(self, rules: RetryRules, call: Call, began: float, source: RepeatableSource | None) -> None:
         self._loop = asyncio.get_running_loop()
@@ -92,7 +107,7 @@ class Attempts:
         self._source = source
         self._number = 1
         by_rule = call.rules.attempts(call) if isinstance(call, RuledCall) else None
-        self._last = by_rule or rules.attempts_at(call.method)
+        self._max_attempts = by_rule or rules.attempts_at(call.method)
         self._began = began  # start time of the latest attempt
         self._first_began = began
         self._failed_at = self._loop.time()
@@ -101,7 +116,8 @@ class Attempts:
         )
         self._paid = False
         self._may_have_run = False
-        self._memory = ""
+        # The idempotency store that knows the outcome, once retries are tied to its server.
+        self._store_id = ""
         self._route: CallRoute | None = None  # an internal route that is not visible to the caller
         self._redirect_hint_s = 0.0  # how soon the redirecting server may have a new target
         self._unreachable: dict[str, str] = {}  # unreachable redirect target -> error message
@@ -133,7 +149,11 @@ class Attempts:
             return None
         self._number += 1
         when = f"in {wait_s:.2f} s" if wait_s else "immediately"
-        of = f" of {self._last}" if self._number <= self._last else " (retrying until the deadline)"
+        of = (
+            f" of {self._max_attempts}"
+            if self._number <= self._max_attempts
+            else " (retrying until the deadline)"
+        )
         self._note(now, f"attempt {self._number}{of} {when}, after {error.code.name}: {error.message}")
         self._prefer_another_node(error)
         return wait_s
@@ -142,6 +162,7 @@ class Attempts:
         """Record the start time of the next retry, and return the `Call` to send."""
         self._began = self._loop.time()
         if self._is_replicated and self._number > 1:  # let any member forward the retry to the leader
+            # `AGE` is the time since the first attempt, rounded up to milliseconds. None removes a metadata entry.
             age = f"{self._began - self._first_began + 0.001:.3f}" if self._may_have_run else None
             return self._call.with_metadata({REDIRECTS: None, AGE: age})
         return self._call
@@ -149,7 +170,7 @@ class Attempts:
     def _delay_s(self, error: RpcError, least_s: float) -> float:
         """Return the delay before the next attempt. `least_s` is the delay that a server has requested."""
         wait_s = least_s
-        if self._number >= self._last:
+        if self._number >= self._max_attempts:
             wait_s += _MIN_DEADLINE_RETRY_S
         if self._number > 1 or error.code is Code.RESOURCE_EXHAUSTED or least_s:
             wait_s += self._rules.backoff_s(self._number)
@@ -157,7 +178,7 @@ class Attempts:
 
     def _why_too_late(self, wait_s: float, least_s: float, now: float) -> str:
         """Return the reason why the call cannot wait for its next attempt, or an empty string."""
-        is_pinned = self._memory and self._call.deadline != math.inf  # no other server knows the outcome
+        is_pinned = self._store_id and self._call.deadline != math.inf  # no other server knows the outcome
         if least_s > self._rules.max_wait_s and not is_pinned:
             return f"the required delay of {least_s:.1f} s exceeds max_wait_s"
         if self._call.deadline - now <= wait_s:
@@ -197,8 +218,12 @@ class Attempts:
         method = self._call.method
         if error.code not in _RETRIED:
             return f"{error.code.name} is not retryable"
-        if self._number >= self._last and not self._retries_until_deadline(error):
-            return f"this was the last of {self._last} attempts" if self._last > 1 else "retries are disabled"
+        if self._number >= self._max_attempts and not self._retries_until_deadline(error):
+            return (
+                f"this was the last of {self._max_attempts} attempts"
+                if self._max_attempts > 1
+                else "retries are disabled"
+            )
         if self._source is not None and self._source.begun:
             return _STREAM_CONSUMED
         if _WAITED in error.details:
@@ -231,13 +256,13 @@ class Attempts:
         Calls of replicated services are retried in the same way, to outlast an election.
         """
         call = self._call
-        if self._last == 1:
+        if self._max_attempts == 1:
             return False
         if call.deadline == math.inf:
             return self._is_failover(error) and self._loop.time() - self._failed_at < _FAILOVER_S
         if self._is_replicated or call.method.idempotent:
             return self._is_replicated
-        return bool(self._memory) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
+        return bool(self._store_id) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
 
     def _is_deduplicated(self, error: RpcError) -> bool:
         """Return whether the server deduplicates retries of this call by its idempotency key.
@@ -247,12 +272,14 @@ class Attempts:
         call = self._call
         if error.executed is not None or call.method.kind is not CallKind.UNARY:
             return False
-        if self._memory:
+        if self._store_id:
             return True
         memory = error.details.get(_MEMORY_OF_PEER)
         if not isinstance(memory, str) or not memory or KEY not in call.metadata:
             return False
-        self._memory = memory
+        self._store_id = memory
+        # With the store's ID and the time from this attempt to the deadline, the server can tell whether it may have
+        # lost the outcome. It then rejects the retry instead of running the call twice.
         marks = {MEMORY: memory}
         if call.deadline != math.inf:
             marks[SPAN] = f"{call.deadline - self._began:.3f}"
@@ -268,7 +295,7 @@ class Attempts:
         """Try to follow a redirect by sending the next attempt to the given address. Return `True` on success."""
         route = self._call.route
         redirects = 0 if route is None else route.redirects
-        is_bound = self._memory or (route is not None and route.pinned is not None and not redirects)
+        is_bound = self._store_id or (route is not None and route.pinned is not None and not redirects)
         if is_bound or error.executed is not False or self._call.deadline <= now:
             return False
         address, why_not = to, ""
@@ -294,7 +321,7 @@ class Attempts:
 
     def _prefer_another_node(self, error: RpcError) -> None:
         route = self._call.route
-        if route is None or (route.redirects and not self._memory):
+        if route is None or (route.redirects and not self._store_id):
             self._use_route(CallRoute(), 0 if route is None else route.redirects)
         self._mark_tried(error)
 

@@ -40,7 +40,7 @@ class Broadcast:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(self, *methods: str, result: Literal["first", "all"] = "first") -> None:
         for name in methods:
@@ -99,13 +99,17 @@ def _error(call: Call, outcomes: Outcomes, failures: list[tuple[str, BaseExcepti
         (first.code, first.origin) if isinstance(first, RpcError) else (Code.UNKNOWN, Origin.REMOTE)
     )
     unsent = all(isinstance(error, RpcError) and error.executed is False for _, error in failures)
-    executed = True if len(failures) < len(outcomes) else (False if unsent else None)
+    executed: bool | None = None
+    if len(failures) < len(outcomes):
+        executed = True
+    elif unsent:
+        executed = False
     summaries = {
         address: _text(outcome) if isinstance(outcome, BaseException) else "ok"
         for address, outcome in outcomes
     }
     error = RpcError(code, message, {"outcomes": summaries}, origin=origin, executed=executed)
-    error.names_nodes = True
+    error.names_nodes = True  # a server must not pass these addresses on to its own callers
     return error
 
 

@@ -38,7 +38,7 @@ class Bulkhead:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(
         self,
@@ -92,6 +92,7 @@ class Bulkhead:
             except BaseException:
                 slots.leave()
                 raise
+            # A health watch stays open indefinitely, so it only keeps its slot if its service has an explicit share.
             if call.method.kind.streams_out and (call.method.path != WATCH or service in self._shares):
                 return through(result, lambda items: WatchedItems(items, lambda _: slots.leave()))
             slots.leave()

@@ -44,7 +44,7 @@ class ConcurrencyLimit:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(self, max_running: int, *, queue: int = 0, max_wait_s: float = 1.0) -> None:
         check_number(max_running, "max_running")
@@ -74,7 +74,7 @@ class ConcurrencyLimit:
         async def limited(call: Call) -> Any:
             priority = priority_of(call) if call.metadata_bytes else _NORMAL
             if not slots.enter(priority):
-                if call.method.service == HEALTH:
+                if call.method.service == HEALTH:  # a busy server must still pass its health checks
                     return await handler(call)
                 await self._wait(call, priority)
             try:

@@ -39,7 +39,7 @@ class ErrorCodes:
             type, and other callers only the code.
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(self, codes: Mapping[Any, Code], *, expose: Collection[type[Exception]] = ()) -> None:
         _check(codes, expose)
@@ -70,6 +70,7 @@ class ErrorCodes:
         if not isinstance(cause, Exception) or isinstance(cause, (RpcError, *call.method.raises)):
             return
         kind = next((cls for cls in type(cause).__mro__ if cls in self._codes), None)
+        # `translated` converts exceptions that have a status of their own, such as an ``HTTPException``.
         if kind is None or (kind is Exception and translated(cause) is not cause):
             return
         code, summary = self._codes[kind], f"{call.method.path} failed with {type(cause).__name__}"

@@ -61,7 +61,7 @@ class Failback:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(
         self,
@@ -127,13 +127,16 @@ class Failback:
             try:
                 return await handler(call)
             except RpcError as error:
-                if not self._may_queue(call, error) or "saga-step" in call.metadata:  # its saga must abort
+                # A step of a saga is never queued, because the saga must see the failure in order to abort.
+                if not self._may_queue(call, error) or "saga-step" in call.metadata:
                     raise
                 self._note(call, error)
             self._queue(later, call, timeout_s)
             return None
 
-        later = (attach_rules.get() or (lambda inner: inner))(handler)
+        # A queued call is sent with the traffic rules that apply at that time, if the client has any.
+        with_current_rules = attach_rules.get()
+        later = with_current_rules(handler) if with_current_rules else handler
         return fail_back
 
     def _may_queue(self, call: Call, error: RpcError) -> bool:
@@ -146,7 +149,8 @@ class Failback:
 
     def _queue(self, handler: Handler, call: Call, timeout_s: float) -> None:
         arguments = tuple(map(_copy, call.arguments, (each.type for each in call.method.parameters)))
-        fields = msgspec.structs.astuple(call)[: len(Call.__struct_fields__)]  # without its traffic rules
+        # Keep only the fields of a plain `Call`. This drops the traffic rules that a subclass carries.
+        fields = msgspec.structs.astuple(call)[: len(Call.__struct_fields__)]
         call = msgspec.structs.replace(Call(*fields), arguments=arguments, route=None, reply_metadata=None)
         task = asyncio.get_running_loop().create_task(
             self._deliver(handler, call, timeout_s), name=f"rpcfw failback {call.method.path}"
@@ -176,7 +180,7 @@ class Failback:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._queued.pop(task, None)
         if not task.cancelled():
-            task.exception()
+            task.exception()  # mark it as retrieved, so that asyncio does not log it
 
     def _note(self, call: Call, error: RpcError) -> None:
         if call.route is not None:
@@ -190,6 +194,7 @@ def _copy(value: Any, declared: Any) -> Any:
     value = snapshot(value, declared, found)
     if any(kind is ROW for _, kind in found):
         with contextlib.suppress(Exception):  # the delivery reports an invalid argument
+            # Convert the rows to the declared type, without masking secrets.
             return snapshot(revealing(instance_maker(node_of(declared)))(value), declared)
     return value
 

@@ -35,7 +35,7 @@ class Failsafe:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(self, result: Any | Callable[[Call, RpcError], Any] = None) -> None:
         self._result = result
@@ -50,7 +50,7 @@ class Failsafe:
             except RpcError as error:
                 _log(call, error)
                 if streams_out:
-                    return _nothing()
+                    return _empty_stream()
                 return self._result(call, error) if callable(self._result) else _own(self._result)
             if streams_out:
                 return through(result, lambda items: WatchedItems(items, functools.partial(self._end, call)))
@@ -78,6 +78,6 @@ def _own(result: Any) -> Any:
     return result
 
 
-async def _nothing() -> AsyncIterator[Any]:
+async def _empty_stream() -> AsyncIterator[Any]:
     for item in list[Any]():
         yield item

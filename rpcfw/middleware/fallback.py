@@ -41,7 +41,7 @@ class Fallback:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(
         self,

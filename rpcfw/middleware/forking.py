@@ -32,7 +32,7 @@ class Forking:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(self, forks: int = 2, *, only_idempotent: bool = True) -> None:
         check_number(forks, "forks")
@@ -52,6 +52,7 @@ class Forking:
             routed = with_route(call)
             if routed is None:
                 return await handler(call)
+            # No error ends the race early. The first attempt is made by `race.run()`.
             race = Race(handler, routed, lambda error: False, self._ending)
             try:
                 for _ in range(self._forks - 1):

@@ -68,7 +68,7 @@ class Hedge:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(
         self,

@@ -40,7 +40,7 @@ class Propagate:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(self, *names: str) -> None:
         if not names:
@@ -77,24 +77,26 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
         names: The metadata names to copy.
         default: Values to use if there is no incoming call or it lacks one of the names.
     """
-    # The results for the last call are cached, since most calls have the same metadata.
-    served, handed_on = b"", pack_metadata(default)
-    own, merged = b"", handed_on
+    # The results for the last call are cached, since most calls have the same metadata. `propagated` is selected from
+    # the incoming metadata `served`, and `merged` combines it with the outgoing call's `own` metadata.
+    served, propagated = b"", pack_metadata(default)
+    own, merged = b"", propagated
 
     def propagate(call: Call) -> Awaitable[Any]:
-        nonlocal served, handed_on, own, merged
+        nonlocal served, propagated, own, merged
         origin = serving()
         if origin is None and not default:
             return handler(call)
         data = b"" if origin is None else origin.metadata_bytes
-        if data != served or b", " in handed_on:  # joined values may have been separate headers
-            handed_on = pack_metadata({**default, **_chosen(data, names)})
-            served, own, merged = data, b"", handed_on
-        if not handed_on:
+        # Repeated headers are joined with ", ", so equal bytes can stand for different headers. Do not cache those.
+        if data != served or b", " in propagated:
+            propagated = pack_metadata({**default, **_chosen(data, names)})
+            served, own, merged = data, b"", propagated
+        if not propagated:
             return handler(call)
         if call.metadata_bytes != own:
             own = call.metadata_bytes
-            merged = pack_metadata({**unpack_metadata(handed_on), **call.metadata}) if own else handed_on
+            merged = pack_metadata({**unpack_metadata(propagated), **call.metadata}) if own else propagated
         return handler(msgspec.structs.replace(call, metadata_bytes=merged))
 
     return propagate

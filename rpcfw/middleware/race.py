@@ -34,8 +34,21 @@ class Race:
         won: The additional attempt that won the race, if any.
     """
 
-    __slots__ = ("_answer", "_before", "_caller", "_context", "_ending", "_interrupted", "_is_answer", "_metadata",
-                 "_waiter", "call", "handler", "running", "won")  # fmt: skip
+    __slots__ = (
+        "_answer",
+        "_caller",
+        "_context",
+        "_earlier_cancellations",
+        "_ending",
+        "_interrupted",
+        "_is_answer",
+        "_metadata",
+        "_waiter",
+        "call",
+        "handler",
+        "running",
+        "won",
+    )
 
     def __init__(
         self, handler: Handler, call: Call, is_answer: Callable[[BaseException], bool], ending: set[Task]
@@ -50,7 +63,7 @@ class Race:
         self._ending = ending
         self._caller = caller
         self._context = contextvars.copy_context()  # the shared timer runs outside the caller's context
-        self._before = caller.cancelling()
+        self._earlier_cancellations = caller.cancelling()
         self._answer: Task | None = None  # an attempt whose declared error did not end the race
         self._waiter: asyncio.Future[None] | None = None
         self._interrupted = False
@@ -75,8 +88,13 @@ class Race:
         except BaseException as error:
             is_answer = isinstance(error, Exception) and self._is_answer(error)
             if self._interrupted:
-                also_another = self._caller.uncancel() > self._before
-                if also_another or is_answer or not isinstance(error, asyncio.CancelledError | Exception):
+                # Another attempt has won and cancelled this task. Undo that, but keep any other cancellation.
+                is_cancelled_by_others = self._caller.uncancel() > self._earlier_cancellations
+                if (
+                    is_cancelled_by_others
+                    or is_answer
+                    or not isinstance(error, asyncio.CancelledError | Exception)
+                ):
                     raise
             elif is_answer or not isinstance(error, Exception) or not await self._wait_for_others(error):
                 raise

@@ -38,7 +38,7 @@ class RateLimit:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(
         self,
@@ -107,13 +107,14 @@ def _user_key(key: Callable[[Call], Hashable] | None, call: Call) -> Hashable:
         raise ValueError("RateLimit(per_user=True) is server middleware; on a client, pass key=... instead")
     user = call.principal
     caller = f"user {user.name}" if user else f"anonymous {per_caller(call)}"
-    caller += f" of {user.claims['iss']}" if "iss" in user.claims else ""  # a subject is unique per issuer
+    if "iss" in user.claims:  # a user's name is only unique for one token issuer
+        caller += f" of {user.claims['iss']}"
     return caller if key is None else (caller, key(call))
 
 
 def per_caller(call: Call) -> str:
     """Return the caller's certificate subject, or its host if it has no certificate, as a `RateLimit` key."""
-    peer = call.peer
+    peer = call.peer  # "host:port", or "host:port (certificate subject)"
     if peer.endswith(")") and " (" in peer:
         return peer[peer.index(" (") + 2 : -1]
     return peer.rpartition(":")[0] or peer

@@ -53,6 +53,7 @@ class RepeatedReply:
                     self._batches = batches_of(self._items)
                 batch = await self._batches.__anext__()
             except RpcError as error:
+                # Do not retry once `wait_started` has returned, because the caller could then miss events.
                 if (start := stream_start.get()) is not None and not start.withdraw():
                     raise
                 wait_s = self._attempts.wait_s(error)

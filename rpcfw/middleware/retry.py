@@ -79,7 +79,7 @@ class Retry:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(
         self,
@@ -124,13 +124,14 @@ class Retry:
         def retry(call: Call, recover: Recover = recover) -> Awaitable[Any]:
             if call.method.kind is not _UNARY:
                 return self._call_with_streams(handler, call)
-            budget.untold += 1
+            budget.untold += 1  # calls that have not been deposited yet
             if budget.untold >= _DEPOSIT_BATCH:
                 budget.deposit(asyncio.get_running_loop().time(), 0)
             return attempt(call, recover)
 
         if calls is None or not isinstance(budget, RetryBudget):
             return retry
+        # The C extension has a faster equivalent of `retry`.
         quick: Handler = calls.Retrying(attempt, recover, retry, budget, _DEPOSIT_BATCH)
         return quick
 

@@ -11,4 +11,4 @@ from rpcfw.router.zone import PreferZone
 
 __all__ = ["ByTag", "ByVersion", "Canary", "PreferZone", "Router", "Sticky", "Subset", "ToLeader", "subset"]
 
-_keeper.keep(__name__)
+_keeper.keep(__name__)  # keeps these modules loaded even if `mock.patch.dict(sys.modules)` removes them

@@ -74,4 +74,5 @@ class Sticky:
 
 
 def _each_alone(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
+    """Map each address to a sequence of only its node. Balancers cache by sequence, so these are reused."""
     return {node.endpoint.address: (node,) for node in nodes}

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rpcfw.detector import PhiAccrual
-from rpcfw.detector.phi_accrual import _nines
+from rpcfw.detector.phi_accrual import _phi_of
 
 EIGHT = 5.6120
 """So many deviations above the mean phi is 8."""
@@ -60,9 +60,9 @@ def test_phi_is_the_negative_log_of_the_normal_tail(deviations: float, phi: floa
 
 
 def test_phi_has_no_step_where_the_tail_is_computed_otherwise() -> None:
-    below, above = _nines(math.nextafter(35.0, 0.0)), _nines(35.0)
+    below, above = _phi_of(math.nextafter(35.0, 0.0)), _phi_of(35.0)
     assert 0.0 <= above - below < 1e-9
-    steps = [_nines(34.9 + step / 1000) for step in range(200)]
+    steps = [_phi_of(34.9 + step / 1000) for step in range(200)]
     assert all(earlier < later for earlier, later in itertools.pairwise(steps))
 
 

@@ -333,4 +333,4 @@ def _check_at_rest(caller: Caller, names: list[str]) -> None:
     assert caller.client is not None
     cluster = caller.client._cluster
     assert cluster is not None
-    assert all(not pool._waiting for pool in cluster._pools.values())
+    assert all(not pool._node_changes for pool in cluster._pools.values())

@@ -1,5 +1,12 @@
 """Hashes decoded arguments, with the same result for every protocol and process.
 
+The digest shows whether an idempotency key is reused with other arguments. The bytes of a request cannot show that,
+because a retry may use another protocol, order its maps differently, or reach a newer version of the server.
+
+Each value is reduced to a "part". A scalar is its own part, a short list of scalars is `(None, items)`, and any other
+container or object is `(hash of its label and the parts of its contents,)`. Fields that have their default value are
+left out. In place of a default, `...` means that there is none to compare with, so the field is always included.
+
 Stores keep these digests, so any change to them requires a new `FORMAT`.
 """
 
@@ -38,7 +45,9 @@ _SCALARS: Final = frozenset({type(None), bool, int, str, bytes, bytearray, memor
 _SET, _MAP, _LIST = "{}", "{:}", "[]"
 _CONTAINERS: Final = (list, tuple, dict, set, frozenset)
 _EXACT: Final = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX, traps=[])
+"""A decimal context that never rounds."""
 _MIN_ROWS = _MAX_COLUMNS = 32
+"""A list with at least `_MIN_ROWS` similar items is hashed by column; see `_table`."""
 _pack = msgspec.msgpack.Encoder().encode
 
 
@@ -51,14 +60,17 @@ class _Column(tuple[Any, ...]):
 def given_arguments(method: MethodSpec, values: Iterable[Any]) -> dict[str, Any]:
     """Return the arguments by name, without defaults, so that a retry matches after a deploy has added a parameter."""
     pairs = zip(method.parameters, values, strict=False)
-    given = {each.name: value for each, value in pairs if _simple(value) != (_simple(each.default) or ...)}
+    given = {
+        each.name: value for each, value in pairs if _comparable(value) != (_comparable(each.default) or ...)
+    }
     return _with_ids(method, given)
 
 
 def _with_ids(owner: Any, given: dict[str, Any]) -> dict[str, Any]:
+    """Replace the objects that a validator has looked up with their serialized IDs; see `_lookups`."""
     for name, declared in _lookups(owner).items():
         with contextlib.suppress(Exception):  # without a serializer, the object's state is compared
-            if not _simple(given[name]):
+            if not _comparable(given[name]):
                 given[name] = plan_of(declared, reveal=True).encode(given[name])
     return given
 
@@ -73,13 +85,17 @@ def digest_of(
         identities: The values that stand for remote objects, by `id()`.
         generated: Whether to include optional fields that a default factory like `uuid4` or a hook may fill in.
     """
-    seen: dict[int, tuple[Any, Any]] = {}  # validators can create cycles; the value keeps its ID in use
+    # This is one function because the loop runs for every value of every call with a key.
+    # `seen` maps `id(value)` to (part, value), because validators can create cycles. Holding the value prevents the
+    # reuse of its ID.
+    seen: dict[int, tuple[Any, Any]] = {}
+    # Each entry is an unfinished container: (container, label, its remaining contents, the parts so far).
     stack: list[tuple[Any, str, Iterator[Any], list[Any]]] = [(arguments, _LIST, iter(arguments), [])]
     while True:  # a message can be too deep for recursion
         parent, label, remaining, parts = stack[-1]
         for value in remaining:
             cls: Any = type(value)
-            if cls in _SCALARS or (cls is float and value % 1 > 0):
+            if cls in _SCALARS or (cls is float and value % 1 > 0):  # a fraction needs no normalizing
                 parts.append(value)
             elif cls is float or cls is decimal.Decimal:
                 parts.append(_number(value))
@@ -94,7 +110,7 @@ def digest_of(
             elif id(value) in seen:
                 parts.append(seen[id(value)][0])
             else:
-                seen[id(value)] = (b"",), value
+                seen[id(value)] = (b"",), value  # the part for a reference back to this unfinished container
                 name, read = _reader(cls, generated)
                 try:
                     contents = read(value)
@@ -107,6 +123,7 @@ def digest_of(
                 stack.append((value, name, iter(contents), []))
                 break
         else:
+            # The container is complete. Hash it, ignoring the order of sets and maps, and add it to its parent.
             if label in (_SET, _MAP):
                 entries = parts if label == _SET else _pairs(parts)
                 parts = sorted(map(_encode, entries))
@@ -135,9 +152,14 @@ def _table(rows: Any, generated: bool) -> tuple[str, Iterable[Any]] | None:
     ):
         columns = ((key, _Column(map(operator.itemgetter(key), rows))) for key in sorted(first))
     elif len(classes) == 1 and isinstance(read, functools.partial):
+        # The rows are dataclasses or structs, whose reader is `partial(_given_fields, defaults)`.
         defaults = read.args[0]
         fields = ((name, _Column([getattr(row, name, None) for row in rows])) for name in defaults)
-        columns = (each for each in fields if any(_simple(value) != defaults[each[0]] for value in each[1]))
+        columns = (
+            (name, column)
+            for name, column in fields
+            if any(_comparable(value) != defaults[name] for value in column)
+        )
     elif len(classes) == 1 and class_kind_of(cls) == "model":
         columns = enumerate(zip(*map(read, rows), strict=True))
     else:
@@ -153,6 +175,7 @@ def _number(value: float | decimal.Decimal) -> Any:
     """Return one form for equal numbers. gRPC turns 1.0 in `Any` into 1, and a `Decimal` field can default to 0."""
     if isinstance(value, decimal.Decimal):
         value = value.normalize(_EXACT)
+        # The limit of 40 digits keeps a value such as 1E+999999 from becoming a huge integer.
         if value.is_finite() and value.adjusted() < 40 and value == value.to_integral_value():
             return int(value)
         if decimal.Decimal(repr(float(value))) != value:
@@ -163,13 +186,14 @@ def _number(value: float | decimal.Decimal) -> Any:
     return int(value) if abs(value) < 2**64 and not value % 1 else value
 
 
-def _simple(value: Any) -> object:
+def _comparable(value: Any) -> object:
     """Return a form to compare with a default, or None. The `__eq__` of other types may miss a difference, or raise."""
     cls: Any = type(value)
     if cls in _CONTAINERS:
         return None if value else _reader(cls, True)[0]
     if cls is float or cls is decimal.Decimal:
         return False, _number(value)
+    # The first item distinguishes True from 1, which are otherwise equal.
     return (cls is bool, value) if cls in _SCALARS or isinstance(value, enum.Enum) else None
 
 
@@ -189,6 +213,7 @@ def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[An
     custom: Any = next(filter(None, map(custom_of, cls.__mro__)), None)
     defaults = _defaults(cls, generated) if class_kind in ("dataclass", "struct") else {}
     filled = _filled_by_hooks(cls) if class_kind == "model" and not generated else frozenset[str]()
+    # Each entry is (whether it applies, label, reader). The first one that applies is used.
     readers: list[tuple[object, str, Callable[[Any], Iterable[Any]]]] = [
         # A retry passes the same callback as a new reference, so proxies cannot be compared.
         (hasattr(cls, "__rpcfw_handle__"), "Ref", lambda _: ()),
@@ -221,6 +246,7 @@ def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
     if dataclasses.is_dataclass(cls):
         fields = [(each.name, *_default_of(cls, each)) for each in dataclasses.fields(cls)]
     else:
+        # The defaults of a struct belong to its last fields, so pair them up from the end.
         pairs = itertools.zip_longest(
             cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], fillvalue=...
         )
@@ -228,13 +254,15 @@ def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
             (str(name), default, getattr(default, "factory", dataclasses.MISSING)) for name, default in pairs
         ]
     filled = () if generated else _filled_by_hooks(cls)
-    return {
-        name: _simple(factory() if callable(factory) and factory in _CONTAINERS else default) or ...
-        for name, default, factory in sorted(fields)
-        if generated
-        or (isinstance(factory, type) and not custom_of(factory))
-        or not (callable(factory) or name in filled)
-    }
+    defaults = {}
+    for name, default, factory in sorted(fields):
+        # A class such as `list` creates the same value each time, unlike a function such as `uuid4`.
+        has_constant_factory = isinstance(factory, type) and not custom_of(factory)
+        may_be_generated = not has_constant_factory and (callable(factory) or name in filled)
+        if generated or not may_be_generated:
+            value = factory() if callable(factory) and factory in _CONTAINERS else default
+            defaults[name] = _comparable(value) or ...
+    return defaults
 
 
 def _default_of(cls: Any, field: dataclasses.Field[Any]) -> tuple[Any, Any]:
@@ -250,6 +278,7 @@ def _default_of(cls: Any, field: dataclasses.Field[Any]) -> tuple[Any, Any]:
 def _filled_by_hooks(cls: Any) -> Set[str]:
     """Return the fields whose default could be a placeholder, if a message class has a hook that can replace it."""
     validators = getattr(getattr(cls, "__pydantic_decorators__", None), "model_validators", None)
+    # pydantic installs a post-init hook of its own for private attributes, which changes no fields.
     hook = (
         getattr(cls, "__pydantic_post_init__", None)
         and cls.model_post_init.__name__ != "init_private_attributes"
@@ -270,6 +299,7 @@ def _filled_by_hooks(cls: Any) -> Set[str]:
 
 
 def _may_be_placeholder(default: Any) -> bool:
+    """Return whether a default looks like "not set yet", as None, 0, -1 and the empty string do."""
     if default is dataclasses.MISSING or (
         isinstance(default, bool | enum.Enum) and default is not msgspec.UNSET
     ):
@@ -278,10 +308,11 @@ def _may_be_placeholder(default: Any) -> bool:
 
 
 def _given_fields(defaults: dict[str, Any], message: Any) -> Iterable[Any]:
+    """Return the names and values, alternating, of the fields that differ from their defaults."""
     parts: list[Any] = []
     for name, default in defaults.items():
         value = getattr(message, name, None)
-        if default is ... or _simple(value) != default:
+        if default is ... or _comparable(value) != default:
             parts += name, value
     return parts
 
@@ -305,11 +336,12 @@ def _array_contents(array: Any) -> Iterable[Any]:
 
 
 def _set_fields(model: Any, skipped: Set[str]) -> Iterable[Any]:
+    """Return the explicitly set fields of a pydantic model, and its extra fields."""
     given = model.__pydantic_fields_set__ - skipped
     fields = {name: value for name, value in vars(model).items() if name in given}
     if lookups := _lookups(model.__class__):
-        with contextlib.suppress(Exception):  # as in `_with_ids`
-            names = {name for name in lookups.keys() & given if not _simple(fields[name])}
+        with contextlib.suppress(Exception):  # without a serializer, the object's state is compared
+            names = {name for name in lookups.keys() & given if not _comparable(fields[name])}
             fields |= model.model_dump(include=names, by_alias=False, warnings=False)
     return fields, model.__pydantic_extra__
 
@@ -323,6 +355,7 @@ def _lookups(owner: Any) -> dict[str, Any]:
     """
 
     def is_lookup(declared: Any, is_plain: bool = False, *aliases: Any) -> bool:
+        """Return whether a type holds such objects. `is_plain` means that an enclosing validator creates the value."""
         if hasattr(declared, "__value__"):  # a type alias, which can be recursive
             return declared not in aliases and is_lookup(declared.__value__, is_plain, *aliases, declared)
         if parts := arguments_of(declared):
@@ -338,6 +371,7 @@ def _lookups(owner: Any) -> dict[str, Any]:
         return not has_equality and _reader(declared, True)[1] is _state
 
     def is_id(declared: Any) -> bool:
+        """Return whether a type is declared as an ID, which a validator replaces and a serializer restores."""
         first, *notes = arguments_of(declared) or (None,)
         return first in (int, str, uuid.UUID) and {"AfterValidator", "PlainSerializer"} <= {
             type(note).__name__ for note in notes
@@ -347,7 +381,7 @@ def _lookups(owner: Any) -> dict[str, Any]:
     if isinstance(owner, MethodSpec):
         types = {each.name: each.type for each in owner.parameters}
     elif class_kind_of(owner) != "model":
-        with contextlib.suppress(Exception):  # as in `_tag`
+        with contextlib.suppress(Exception):  # an annotation may use a local name, which cannot be resolved
             types = {each.attribute: each.type for each in read_shape(owner).fields}
     else:
         types = {name: field.rebuild_annotation() for name, field in owner.model_fields.items()}
@@ -365,9 +399,11 @@ def _state(value: Any) -> Iterable[Any]:
             _warn_of_opaque(value.__class__)
         return [getattr(value, "__module__", ""), value.__qualname__]
     reduced = value.__reduce_ex__(4)
-    return (
-        reduced if isinstance(reduced, str) else [*reduced[1:3], *(list(each or ()) for each in reduced[3:5])]
-    )
+    if isinstance(reduced, str):  # the name of a global object
+        return reduced
+    arguments_and_state = reduced[1:3]
+    list_and_dict_items = [list(each or ()) for each in reduced[3:5]]
+    return [*arguments_and_state, *list_and_dict_items]
 
 
 @functools.lru_cache(maxsize=4096)

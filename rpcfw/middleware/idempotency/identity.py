@@ -38,6 +38,7 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes], scope: object = None
         )
     if not key:
         return b""
+    # The bytes 0, 1 and 2 below separate the parts, so that keys with different parts cannot be equal.
     path = call.method.path.encode()
     # A fake context in a test may have no principal.
     user: str = getattr(call.server_context, "principal", NOBODY).name
@@ -66,6 +67,7 @@ def is_reused(call: Call, digest: bytes, stored: bytes) -> bool:
     if not stored or stored[: len(FORMAT)] == FORMAT:
         return stored not in (b"", digest)
     try:
+        # A digest without the prefix was stored by rpcfw 0.3, which hashed the arguments in this way.
         return stored != _digest(msgspec.msgpack.encode(call.arguments, order="deterministic"))
     except Exception:  # the digest of rpcfw 0.3 is only reproducible for the types that msgspec supports
         return False

@@ -21,6 +21,7 @@ from rpcfw._core.runtime.rng import new_rng
 
 _KEY_BYTES = 16
 _HEAD = pack_metadata({KEY: bytes(_KEY_BYTES)})[:-_KEY_BYTES]
+"""Encoded metadata with only an idempotency key, up to the key's bytes. Appending them is faster than encoding."""
 _UNARY = CallKind.UNARY
 
 
@@ -45,7 +46,7 @@ class IdempotencyKeys:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
 
     def __init__(self, *, rng: random.Random | None = None) -> None:
         self._rng = rng or new_rng()

@@ -1,5 +1,6 @@
 """An `IdempotencyStore` in Redis. redis-py is imported when the first store is created.
 
+The server that runs a call owns its key, and renews a lease on it. Duplicates on other servers poll for the outcome.
 A lease only tells duplicates whether to keep waiting. Unlike in AWS Lambda Powertools, its expiry never lets the call
 run again, because the owner may have finished its work or may only be paused.
 """
@@ -74,9 +75,14 @@ class RedisIdempotencyStore:
             )
         scheme = "rediss" if url.startswith("rediss:") else "redis"
         parts, options = split_options(url, scheme, CONNECTION_OPTIONS)
-        place = parts.netloc.rpartition("@")[2], parts.path.strip("/") or "0", options.get("sentinel"), prefix
-        self.memory = blake2b(repr(place).encode(), digest_size=8).hexdigest()  # `begin` detects lost data
-        self._keep_s, self._lease_s, self._prefix = keep_s, lease_s, f"{prefix}:idempotency"
+        host = parts.netloc.rpartition("@")[2]
+        database = parts.path.strip("/") or "0"
+        place = host, database, options.get("sentinel"), prefix
+        # The store's ID depends only on its location. It need not change if Redis loses data, which `begin` detects.
+        self.memory = blake2b(repr(place).encode(), digest_size=8).hexdigest()
+        self._keep_s = keep_s
+        self._lease_s = lease_s
+        self._prefix = f"{prefix}:idempotency"
         self._timeout_s = seconds(url, "timeout_s", options.get("timeout_s", str(TIMEOUT_S)))
         address = client_url(url, parts, options)
         self._open = functools.partial(open_server, address, prefix, self._timeout_s, type(self).__name__)
@@ -85,7 +91,7 @@ class RedisIdempotencyStore:
         self._writes: set[asyncio.Task[None]] = set()
         self._users = 0
         self._is_failing = False
-        self._complete_since: int | None = None
+        self._complete_since: int | None = None  # Redis's time since which no record can have been lost
 
     @contextlib.asynccontextmanager
     async def server_lifespan(self) -> AsyncGenerator[None, None]:
@@ -112,7 +118,9 @@ class RedisIdempotencyStore:
 
     async def begin(self, key: bytes, method: MethodSpec, since: float | None) -> Outcome | None:
         """Reserve a key and return `None`, or return its outcome. Wait if another server is running the call."""
-        token, polls, loop = new_rng().randbytes(16).hex(), 0, asyncio.get_running_loop()
+        token = new_rng().randbytes(16).hex()  # identifies this attempt as the owner of the key
+        polls = 0
+        loop = asyncio.get_running_loop()
         seen_at = ""  # Redis's time when the call was last seen running
         while True:
             age_ms = "" if since is None else _ms(min(loop.time() - since + self._timeout_s, self._keep_s))
@@ -141,6 +149,7 @@ class RedisIdempotencyStore:
                 return records.decode_outcome(method, value)
             except Exception as problem:
                 return Outcome(error=unreadable(method, problem))
+        # If Redis grants a key that this process has already reserved, it has lost the record of a running call.
         if state != b"reserved" or key in self._reserved:
             return unknown(method, _UNKNOWN.get(state, _UNKNOWN[b"lost"]))
         self._reserved[key] = token, loop.create_task(self._renew(key, token), name="rpcfw idempotency lease")

@@ -33,9 +33,11 @@ local function complete_since()
     return tonumber(redis.call('HGET', KEYS[1], 'since'))
 end
 """
+# Returns that time, and the eviction policy if Redis has a memory limit.
 CHECK = f"""{_EPOCH}
 return {{complete_since(), info('memory', 'maxmemory') ~= '0' and info('memory', 'maxmemory_policy')}}
 """
+# The start of each script below. It reads the record, and returns early if this attempt must not change it.
 _RECORD = f"""{_EPOCH}
 local key, token, lease_ms, keep_ms = KEYS[2], ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 local format, owner, lease, outcome, released =
@@ -49,6 +51,8 @@ if format and format ~= '1' then return {{'newer', format}} end
 if outcome then return {{'ended', outcome}} end
 if released then return end
 """
+# Reserves the key. `age_ms` is how long ago the first attempt of a retry may have arrived, and `seen_at` is when the
+# sender last saw the call running. If a record from that time could be gone, the result is 'lost'.
 BEGIN = f"""{_RECORD}
 if owner and owner ~= token then return {{tonumber(lease) > now and 'running' or 'abandoned', now}} end
 local age_ms, seen_at = tonumber(ARGV[4]), tonumber(ARGV[5])
@@ -62,6 +66,7 @@ return {{'reserved', now}}
 # RENEW and FINISH also restore a record that Redis has lost.
 RENEW = _RECORD + "if not owner or owner == token then reserve() end"
 FINISH = _RECORD + "if not owner or owner == token then write(keep_ms, 'outcome', ARGV[4]) end"
+# Frees the key, and marks the token as released, so that a delayed BEGIN or RENEW cannot reserve the key again.
 RELEASE = f"""{_RECORD}
 if owner == token then redis.call('HDEL', key, 'owner', 'lease') end
 write(not format and keep_ms, 'released:' .. token, 1)

@@ -1,4 +1,9 @@
-"""A handler that runs in its own task, so that all requests with the same idempotency key can wait for it."""
+"""A handler that runs in its own task, so that all requests with the same idempotency key can wait for it.
+
+The task can outlive the request that started it, so that a retry after a lost connection still receives the result.
+"Exit code" is the code after the `yield` of an `around` middleware, such as a commit. If that middleware encloses the
+cache, its exit code runs in the first request, and the task must wait for it before it stores the result.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +109,7 @@ class Run:
             await self._until_ended(call)
         except asyncio.CancelledError:
             await self._outlive_connection(call)
+            # Remove the call by identity, because `list.remove` would compare the fields of the calls.
             state.waiting.pop([*map(id, state.waiting)].index(id(call)))
             await self._abandon(call)
             if commit is None or not commit.returned.done():
@@ -126,6 +132,7 @@ class Run:
             return None
         is_first = call is state.call
         if is_first and owner is not None:
+            # The request is ending, but the handler may still succeed. The cache then starts its `after_reply` work.
             owner.pending_work().is_held = True
         # The first call owns the remote objects that the handler uses, and the exit code that commits it.
         is_needed = is_first and (state.commit is not None or codec_of(call.method).has_references)
@@ -146,7 +153,10 @@ class Run:
     @property
     def _is_stopped(self) -> bool:
         """Whether the server's grace period has ended."""
-        return self._owner is not None and getattr(self._owner.locate()[1], "stopped", False)
+        if self._owner is None:
+            return False
+        _, dispatcher = self._owner.locate()
+        return getattr(dispatcher, "stopped", False)
 
     async def _outlive_connection(self, call: Call) -> None:
         """Let the handler continue after the client disconnects, so that a retry can receive its result.
@@ -155,6 +165,7 @@ class Run:
         """
         task, loop = asyncio.current_task(), asyncio.get_running_loop()
         is_orphaned = call.server_context is not None and call.server_context.orphaned
+        # The lost connection accounts for one cancellation. Any further one must take effect.
         if not is_orphaned or (task is not None and task.cancelling() > 1):
             return
         left_s = None if call.deadline == math.inf else max(0.0, call.remaining_s(loop))

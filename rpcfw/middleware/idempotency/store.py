@@ -99,22 +99,22 @@ class MemoryIdempotencyStore:
         self._keep_s = keep_s
         # Key -> (start time, whether the call is a retry).
         self._running: dict[bytes, tuple[float, bool]] = {}
-        self._running_repeats = 0
+        self._running_retries = 0
         self._ended = _Outcomes(max_entries - max_entries // 2, max_bytes - max_bytes // 2)
-        self._ended_repeats = _Outcomes(max_entries // 2, max_bytes // 2)
+        self._ended_retries = _Outcomes(max_entries // 2, max_bytes // 2)
         self._forgotten_at: float | None = None  # start time of the most recent evicted call
 
     def __len__(self) -> int:
-        return len(self._ended.entries) + len(self._ended_repeats.entries)
+        return len(self._ended.entries) + len(self._ended_retries.entries)
 
     async def begin(self, key: bytes, method: MethodSpec, since: float | None) -> Outcome | None:
         """Return the stored outcome for an idempotency key, or reserve the key and return `None` if there is none."""
         now = asyncio.get_running_loop().time()
-        repeats = self._ended_repeats
-        for outcomes in (self._ended, repeats):
+        retry_outcomes = self._ended_retries
+        for outcomes in (self._ended, retry_outcomes):
             while (oldest := outcomes.oldest()) is not None and oldest.ended_at + self._keep_s <= now:
                 self._forget_oldest(outcomes)
-        known = self._ended.entries.get(key) or repeats.entries.get(key)
+        known = self._ended.entries.get(key) or retry_outcomes.entries.get(key)
         if known is not None:
             return known.outcome
         if key in self._running:
@@ -124,31 +124,34 @@ class MemoryIdempotencyStore:
                 return unknown(
                     method, "the stored outcome may have been evicted; increase max_entries or keep_s"
                 )
-            if len(repeats.entries) + self._running_repeats >= repeats.max_entries:
+            if len(retry_outcomes.entries) + self._running_retries >= retry_outcomes.max_entries:
                 return unknown(method, "too many calls were retried recently; increase max_entries")
-            self._running_repeats += 1
+            self._running_retries += 1
         self._running[key] = (now, since is not None)
         return None
 
     async def finish(self, key: bytes, method: MethodSpec, outcome: Outcome) -> None:
         """Store the outcome of a call, evicting the oldest outcomes if necessary."""
         now = asyncio.get_running_loop().time()
-        begun_at, is_repeat = self._running.pop(key, (now, False))
-        self._running_repeats -= is_repeat
-        outcomes = self._ended_repeats if is_repeat else self._ended
+        begun_at, is_retry = self._running.pop(key, (now, False))
+        if is_retry:
+            self._running_retries -= 1
+        outcomes = self._ended_retries if is_retry else self._ended
         size = _ENTRY_BYTES + len(outcome.result) + len(outcome.response)
-        if size > (outcomes.max_bytes - outcomes.bytes if is_repeat else outcomes.max_bytes):
+        # The outcome of a retry must fit in the free space, because it cannot evict others.
+        if size > (outcomes.max_bytes - outcomes.bytes if is_retry else outcomes.max_bytes):
             why = f"the call ran, but its result of {len(outcome.result):,} bytes was too large to store"
             outcome = msgspec.structs.replace(unknown(method, why), digest=outcome.digest)
             size = _ENTRY_BYTES
         outcomes.add(key, _Entry(now, begun_at, size, outcome))
-        while not is_repeat and outcomes.is_over:
+        while not is_retry and outcomes.is_over:
             self._forget_oldest(outcomes)
 
     async def forget(self, key: bytes, method: MethodSpec) -> None:
         """Release an idempotency key that was reserved with `begin()`, without storing an outcome."""
-        _, is_repeat = self._running.pop(key, (0.0, False))
-        self._running_repeats -= is_repeat
+        _, is_retry = self._running.pop(key, (0.0, False))
+        if is_retry:
+            self._running_retries -= 1
 
     def _forget_oldest(self, outcomes: _Outcomes) -> None:
         begun_at = outcomes.pop_oldest().begun_at

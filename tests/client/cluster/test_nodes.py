@@ -181,7 +181,7 @@ async def test_a_cancelled_wait_leaves_nothing_behind() -> None:
     with pytest.raises(asyncio.CancelledError):
         await call
     assert client._cluster is not None
-    assert not client._cluster._pools["tests.Desk"]._waiting
+    assert not client._cluster._pools["tests.Desk"]._node_changes
     await fleet.close()
 
 

@@ -235,7 +235,7 @@ class Walk:
         in_progress = sum(len(peer.open) for peer in self.everybody())
         assert sum(node.in_flight for node in self.nodes) == in_progress
         assert in_progress <= len(self.calls)
-        assert len(pool._waiting) <= len(self.calls) - in_progress
+        assert len(pool._node_changes) <= len(self.calls) - in_progress
         ejected = sum(node.ejected for node in pool.nodes.values())
         assert ejected <= max(1, len(pool.nodes) // 2)
         assert ejected < max(1, len(pool.nodes)) or not ejected
@@ -257,7 +257,7 @@ async def test_pool_invariants_hold_during_a_random_walk(seed: int) -> None:
     if walk.calls:
         await asyncio.wait(walk.calls)
     assert not any(node.in_flight for node in walk.nodes)
-    assert not walk.pool._waiting
+    assert not walk.pool._node_changes
 
 
 @pytest.mark.parametrize("seed", range(2))
