@@ -37,4 +37,5 @@ __all__ = [
     "step",
 ]
 
+# Keep these modules loaded even if a test restores an earlier `sys.modules`.
 _keeper.keep(__name__)

@@ -1,4 +1,9 @@
-"""`Transactions`, which connects the coordinator, the steps and the outbox of an application."""
+"""`Transactions`, which connects the coordinator, the steps and the outbox of an application.
+
+A step is a method that takes part in a saga. Its follow-ups are the methods that confirm or undo it once the saga is
+decided. `Instance` coordinates the sagas that this process starts, `Participant` runs the steps that it serves, and
+each `Link` is the client of one service.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ from rpcfw.transactions._awaiting import ExpectedCall
 from rpcfw.transactions._block import run_block
 from rpcfw.transactions._branches import branches_of, extend_logins
 from rpcfw.transactions._context import current_block
-from rpcfw.transactions._enlisting import Place
+from rpcfw.transactions._enlisting import Destination
 from rpcfw.transactions._instance import Instance
 from rpcfw.transactions._link import Link
 from rpcfw.transactions._log import Status, statuses
@@ -45,10 +50,12 @@ class _StubMethod(Protocol[P]):
 
 
 def _typed_like_connect(_: Callable[P, Any]) -> Callable[[Any], _StubMethod[P]]:
+    """Make type checkers see a method as taking an interface, followed by the parameters of `connect`."""
     return lambda method: method
 
 
 def _typed_like(_: Callable[P, T]) -> Callable[[Any], Callable[Concatenate[Any, P], T]]:
+    """Make type checkers see a method as having the signature of a function."""
     return lambda method: method
 
 
@@ -93,7 +100,9 @@ class Transactions:
         self._times = {"retry_s": retry_s, "keep_s": keep_s, "lease_s": lease_s}
         self._links: dict[str, Link] = {}
         self._routes: dict[str, list[Route]] = {}
-        self._local, self._served, self._is_in_memory = MemoryTransport(), set[str](), False
+        self._local = MemoryTransport()
+        self._served = set[str]()
+        self._is_in_memory = False
         self._running: contextlib.AsyncExitStack | None = None
         self._use(store)
 
@@ -106,13 +115,14 @@ class Transactions:
     def _in_memory(self, store: Store | None) -> Iterator[None]:
         """Connect all stubs to this object's own server, for a test."""
         self._check_stopped()
-        before = self._store, self._participant, self._instance, False
+        before = self._store, self._participant, self._instance
         self._use(store or self._store)
         self._is_in_memory = self._participant.is_in_memory = True
         try:
             yield
         finally:
-            self._store, self._participant, self._instance, self._is_in_memory = before
+            self._store, self._participant, self._instance = before
+            self._is_in_memory = False
 
     @_typed_like_connect(connect)
     def stub(self, interface: Callable[..., T], *servers: Any, **options: Any) -> T:
@@ -128,6 +138,7 @@ class Transactions:
             self._check_reachable(name, servers)
         link = Link(self, () if self._is_in_memory else servers, options, self._local)
         stub: T = link.stub(interface)
+        # The link also serves the interfaces that this one inherits from, unless they already have a link.
         self._links = {**{spec.name: link for spec in specs_of(interface)}, **self._links, name: link}
         return stub
 
@@ -139,13 +150,18 @@ class Transactions:
             InterfaceError: A step lacks a follow-up, or does not use the session.
         """
         # Configured rate limits must reject a step before its database transaction starts.
-        middleware = [*configured(Limits(), [*options.pop("middleware", ())])[1]]
+        _, with_configuration = configured(Limits(), [*options.pop("middleware", ())])
+        middleware = [*with_configuration]
         lifespans = sources_of(options.pop("lifespan", None))
-        classes, steps, with_follow_ups, implemented = {}, {}, {}, []
+        classes = {}
+        steps = {}
+        with_follow_ups = {}
+        implemented = []
         for service, spec in services_of(services):
             for method in spec.methods.values():
                 if (step := method.marker(Step)) is not None:
-                    steps.update(entries := self._participant.entries_of(service, method, step))
+                    entries = self._participant.entries_of(service, method, step)
+                    steps.update(entries)
                     implemented.append((type(service), method.attribute, step))
                     if step.kind != "inbox":
                         classes[spec.name] = branches_of(spec.name)
@@ -225,7 +241,8 @@ class Transactions:
         """
         query = """SELECT id, error FROM rpcfw_transactions WHERE application = :name AND delete_at IS NULL
             UNION ALL SELECT topic, error FROM rpcfw_outbox WHERE application = :name ORDER BY error DESC LIMIT 5"""
-        backoff, now = Backoff(0.01, 0.2), asyncio.get_running_loop().time
+        backoff = Backoff(0.01, 0.2)
+        now = asyncio.get_running_loop().time
         deadline = now() + timeout_s
         while rows := await fetch(self._reader, query, name=self.name):
             if now() >= deadline:
@@ -241,13 +258,17 @@ class Transactions:
     async def begin(self) -> AsyncIterator[Any]:
         """Yield a session for a local transaction, which commits when the block ends or you call `commit()`."""
         async with self._store.transaction() as connection:
-            if self._store.dialect == "sqlite":  # the driver only begins a transaction before a plain write
+            # SQLite's driver only begins a transaction before INSERT, UPDATE or DELETE, so run one that has no
+            # effect.
+            if self._store.dialect == "sqlite":
                 await connection.execute("DELETE FROM rpcfw_outbox_keys WHERE 0", {})
             if committing := getattr(connection, "committing_session", lambda: None)():
                 yield committing
                 return
             yield connection.session
-            async with time_limit():  # PostgreSQL would silently roll back after a caught error
+            # If the block has caught a database error, PostgreSQL would silently turn the commit into a rollback.
+            # This query raises in that case.
+            async with time_limit():
                 await connection.fetch("SELECT 1", {})
 
     @as_coroutine_function
@@ -340,7 +361,8 @@ class Transactions:
 
     async def __aexit__(self, *error: object) -> None:
         """Stop. Another instance, or the next start, continues the unfinished work."""
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         if running is not None:
             await running.aclose()
 
@@ -359,7 +381,7 @@ class Transactions:
         for link in self._links.values():
             await link.client.close()
 
-    async def _act(self, message: Message, place: Place, timeout_s: float) -> str:
+    async def _act(self, message: Message, place: Destination, timeout_s: float) -> str:
         name = message.method.partition("/")[0]
         if name not in self._links:
             raise RpcError(
@@ -369,15 +391,17 @@ class Transactions:
 
 
 class _DatabaseName:
-    """Answers `database` before the user's middleware, because that call has the metadata and signature of a step."""
+    """A middleware that answers `Branches.database`, the request for the ID of this server's database.
+
+    A client makes that request with the metadata of the step that it is about to send. The user's middleware must not
+    see it, because metadata such as a request signature is only valid for the step.
+    """
 
     _is_built_in = True
 
     def __init__(self, participant: Participant, services: Iterable[object]) -> None:
-        self._participant, self._paths = (
-            participant,
-            {spec_of(each).methods["database"].path for each in services},
-        )
+        self._participant = participant
+        self._paths = {spec_of(each).methods["database"].path for each in services}
 
     def __call__(self, handler: Handler) -> Handler:
         async def name() -> str:
@@ -393,7 +417,9 @@ class _Steps:
     _is_built_in = True
 
     def __init__(self, application: str, participant: Participant, instance: Instance) -> None:
-        self.transactions_name, self._participant, self._instance = application, participant, instance
+        self.transactions_name = application
+        self._participant = participant
+        self._instance = instance
 
     @property
     def gauges(self) -> list[tuple[str, str, str, float]]:

@@ -33,6 +33,7 @@ from rpcfw.transactions.coordinator.active import ActiveTransactions, seen_by
 from rpcfw.transactions.coordinator.machine import Decide, Enlist, Event, Lock, Message, Outcome, State
 
 _ABORT_S = 1.0
+"""How long a failed block waits for its abort to be logged, and the delay before that write is retried."""
 _OUTAGE_CODES = Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED
 _logger = get_logger("rpcfw.transactions")
 
@@ -43,14 +44,17 @@ class Scheme:
     @staticmethod
     def step(state: State, event: Event) -> State:
         """Return the state after an event."""
-        if isinstance(event, Lock) and state.outcome == "open":  # it replaces the place of a step
+        # Sagas lock no rows. They use `Lock` to log where a step is sent, so it replaces `rows` instead of adding.
+        if isinstance(event, Lock) and state.outcome == "open":
             steps = (
                 replace(one, rows=event.rows) if one.name == event.branch else one for one in state.branches
             )
             return replace(state, branches=tuple(steps))
         after = machine.decide(state, event, commit=COMPLETE, abort=UNDO)
-        if isinstance(event, Enlist) and after is not state:  # a later step may find its server first
+        # A step is logged once its server is chosen, which may happen out of order. Branch IDs sort in call order.
+        if isinstance(event, Enlist) and after is not state:
             return replace(after, branches=tuple(sorted(after.branches, key=lambda one: one.name)))
+        # On commit, plain steps are already final. Only the other kinds, which `note` names, remain pending.
         if (state.outcome, after.outcome) != ("open", "committed"):
             return after
         return replace(
@@ -180,7 +184,8 @@ async def run_block(
         state = await _claim(active, log, state, retry_aborted=retry_aborted)
     log.new.add(state.gid)
     active.post(state.gid, state)  # it is written together with the first step
-    block, timeout = Block(owner, active, state), asyncio.timeout(timeout_s)
+    block = Block(owner, active, state)
+    timeout = asyncio.timeout(timeout_s)
     try:
         with setting(current_block, block):
             async with timeout:
@@ -204,6 +209,7 @@ def _aborted(id: str, error: BaseException) -> Aborted:
     """Return the error for a failed block. It may reach outside callers, so internal details are only logged."""
     cause = describe(error)
     if isinstance(error, RpcError):
+        # These messages may contain the addresses of internal servers.
         if error.names_nodes or error.origin is Origin.CONNECTION or "://" in cause:
             cause = f"{error.code.name}: a downstream call failed; see the server's log for details"
     elif not isinstance(error, ServiceError):
@@ -266,7 +272,8 @@ def _reloading_on_error(active: ActiveTransactions) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        active.reload()  # if the row was written, it must time out
+        # The row may have been written despite the error. The coordinator must then load it, so that it times out.
+        active.reload()
         raise
 
 

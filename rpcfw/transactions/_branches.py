@@ -54,13 +54,15 @@ class Branches:
                 f"{call.method.path} requires the role {self._role!r}, which {call.principal.name!r} does not have",
             )
         database, own = call.metadata.get(DATABASE_KEY), self._participant.database
+        # The part of an ID before the dot is shared by a database and its copies. The rest distinguishes them.
         if database and str(database).partition(".")[0] != own.partition(".")[0]:
             return ELSEWHERE
         try:
             reply = await self._participant.act(call, id, branch, step, action)
-            # The original of this copy may have the step.
+            # This database is a copy of the one that the step was sent to, so the original may have the record.
             if reply == ABSENT and database and database != own:
                 return ABSENT_IN_COPY
+            # A coordinator of release 0.3.0 sends no database ID, and treats any reply but "" as a failure.
             return "" if database is None and reply in (FOUND, ABSENT) else reply
         except Exception as error:
             counting_repeats(_logger, (action, step), error).warning(
@@ -81,12 +83,15 @@ def extend_logins(
 ) -> bool:
     """Apply each `Login` that is scoped to steps to their follow-ups too. Return whether follow-ups have a `Login`.
 
-    Each of the services can reach every step, so the follow-ups of steps without a `Login` get that of another step.
+    Follow-ups arrive through `Branches.act`, so a `Login` that is limited to a step's service would not protect them.
+    Each class in `classes` can run the follow-ups of every step. If only some steps have a `Login`, the innermost one
+    is the default for the follow-ups of the others.
     """
     acts = {cls: spec_of(cls).methods["act"] for cls in classes}
     covered = {cls for cls, act in acts.items() if [*login.logins_of(middleware, act)]}
     protected = {path for path, step in steps.items() if [*login.logins_of(middleware, step)]}
     needs_default = True
+    # Go backwards, so that insertions do not move the items that are still to be visited.
     for index, wrap in reversed([*enumerate(middleware)]):
         logins = {path: found for path, step in steps.items() if (found := [*login.logins_of([wrap], step)])}
         for cls, act in acts.items():
@@ -94,16 +99,17 @@ def extend_logins(
                 default = next(iter(logins.values())) if needs_default and cls not in covered else []
                 by_step = {path: logins.get(path, []) for path in protected}
                 middleware.insert(index + 1, only_for(cls, _by_step(by_step, default), methods=["act"]))
-        needs_default &= not logins
+        if logins:
+            needs_default = False
     return bool(covered or protected)
 
 
 def _by_step(logins: Mapping[str, Sequence[Middleware]], default: Sequence[Middleware]) -> Middleware:
+    """Return a middleware for `act` that applies the logins of the step that the call names."""
+
     def authenticate_follow_up(handler: Handler) -> Handler:
-        handlers, other = (
-            {path: chain(each, handler) for path, each in logins.items()},
-            chain(default, handler),
-        )
+        handlers = {path: chain(each, handler) for path, each in logins.items()}
+        other = chain(default, handler)
         return lambda call: handlers.get(call.argument("step"), other)(call)
 
     return authenticate_follow_up

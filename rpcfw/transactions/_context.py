@@ -20,9 +20,9 @@ DATABASE_KEY = "saga-database"
 ORIGIN_KEY = "saga-origin"
 """Reply metadata that names the branch and transaction in which a step ran. `IdempotencyCache` replays it."""
 RELAY_KEY = "message-relay"
-"""Present in a relay's calls. Another instance, with other credentials, may repeat them."""
+"""Marks the calls that deliver outbox messages. Another instance, with other credentials, may retry such a call."""
 OUTAGE = " (outage)"
-"""The end of such an `Aborted.cause`. Another field would change the contracts that declare the error."""
+"""The suffix of `Aborted.cause` after an outage. A new field would change every contract that declares the error."""
 
 
 class Aborted(ServiceError, code=Code.ABORTED):
@@ -100,7 +100,9 @@ async def session() -> Any:
     return connection.session
 
 
-session.__dict__["_rpcfw_only_provides"] = True  # it checks nothing, so a fake may omit it without a warning
+# A test fake that omits a dependency normally causes a warning, because the dependency may check access. This one
+# does not.
+session.__dict__["_rpcfw_only_provides"] = True
 
 
 @contextlib.contextmanager

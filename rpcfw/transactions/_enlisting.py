@@ -1,4 +1,9 @@
-"""The client middleware that logs each step with its destination before sending it, and identifies outbox messages."""
+"""The client middleware that logs each step with its destination before sending it, and identifies outbox messages.
+
+To undo a step after a crash, the coordinator must know that it may have run, and in which database. A service can
+have several shards, so the client asks each server for the ID of its database, logs that ID before it sends a step,
+and keeps all retries of the step on that database.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,8 @@ from rpcfw.transactions._participant import ABSENT, FOUND
 from rpcfw.transactions._store import now_ms
 from rpcfw.transactions.coordinator.machine import Enlist, Lock
 
+RETURNED = "returned"
+"""The `has_run` of a step whose server has returned a result."""
 NEVER = "never"
 """The `has_run` of a step that no server has accepted."""
 REPLAYED = "replayed"
@@ -50,12 +57,25 @@ SEVERAL = "several"
 UNSENT = "unsent"
 """The `server` of a step that has failed in this process, after a custom middleware has seen it."""
 _LOST = RpcError, TimeoutError
+"""The errors after which a request may have left this process."""
+_RECHECK_S = 5
+"""How long to remember that a server is too old to report the ID of its database."""
 _MAX_SERVERS = 4096
+# While `reply_of` runs, this collects the reply or error of each attempt.
 _outcomes: ContextVar[list[Any] | None] = ContextVar("rpcfw_follow_up_outcomes", default=None)
 
 
-class Place(NamedTuple):
-    """The destination of a step. It is stored in `Branch.rows`, which release 0.3.0 preserves. "" means unknown."""
+class Destination(NamedTuple):
+    """The destination of a step. In each field, "" means unknown.
+
+    It is stored as the strings of `Branch.rows`, because a coordinator of release 0.3.0 would drop a new field.
+
+    Attributes:
+        database: The ID of the database.
+        server: The address of the server, SEVERAL or UNSENT.
+        trace: The trace that follow-ups continue.
+        has_run: RETURNED, NEVER or REPLAYED.
+    """
 
     database: str = ""
     server: str = ""
@@ -64,15 +84,23 @@ class Place(NamedTuple):
 
 
 class _StepCall:
-    """One call of a step. All its attempts that may have run went to the same database."""
+    """One call of a step. All its attempts that may have run went to the same database.
+
+    Attributes:
+        attempts: The number of attempts that may have run.
+        send: The handler that sends to the server of the first such attempt.
+        skipped: The servers that a retry has skipped because they have another database.
+        has_chosen_key: Whether the application has set an idempotency key.
+        probe_error: The latest error from asking a server for the ID of its database.
+    """
 
     def __init__(self, block: Block, path: str, kind: str) -> None:
-        self.block, self.event, self.place = (
-            block,
-            Enlist(block.new_branch(), path, kind),
-            Place(trace=current_trace()),
-        )
-        self.attempts, self.is_logged, self._lock = 0, False, asyncio.Lock()
+        self.block = block
+        self.event = Enlist(block.new_branch(), path, kind)
+        self.place = Destination(trace=current_trace())
+        self.attempts = 0
+        self.is_logged = False
+        self._lock = asyncio.Lock()
         self.send: Any = None
         self.skipped: set[str] = set()
         self.is_over = self.is_redirected = self.has_chosen_key = self.has_returned = False
@@ -83,13 +111,16 @@ class _StepCall:
         async with self._lock:
             place = self.place
             if not self.attempts:
-                place, self.send = Place(database, server, place.trace), send
+                place = Destination(database, server, place.trace)
+                self.send = send
             elif not place.database:
                 place = place if server == place.server else place._replace(server=SEVERAL)
             elif database != place.database:
                 database, send = place.database, self.send
             if place != self.place or not self.is_logged:
-                self.place, self.is_logged, id = place, False, self.block.id
+                self.place = place
+                self.is_logged = False
+                id = self.block.id
                 enlisted = self.block.post(self.event)
                 state = await self.block.post(Lock(self.event.branch, tuple(place)))
                 await enlisted
@@ -102,7 +133,20 @@ class _StepCall:
         return database, send
 
     def record(self, has_run: str) -> None:
+        """Set the `has_run` that is logged if the saga aborts."""
         self.block.before_abort.append(Lock(self.event.branch, tuple(self.place._replace(has_run=has_run))))
+
+    def fail(self, error: BaseException, *, may_be_diverted: bool) -> None:
+        """Prevent further attempts. If none is known to have reached a server, record that for the undo."""
+        self.is_over = True
+        if self.attempts or self.is_redirected:
+            return
+        is_local = error is self.probe_error or (
+            isinstance(error, Exception) and not isinstance(error, _LOST)
+        )
+        self.place = Destination(server=UNSENT if is_local else "", trace=self.place.trace)
+        may_have_run = may_be_diverted and getattr(error, "executed", None) is not False
+        self.record("" if may_have_run else NEVER)
 
     async def run(self, handler: Handler, call: Call) -> Any:
         """Send the step. If `IdempotencyCache` replays a step of an aborted saga, send it again with another key."""
@@ -124,21 +168,26 @@ class _StepCall:
                         "keep Outcome.response in a custom IdempotencyStore, and reply_metadata in middleware"
                     )
                 return result
-            self.record("")  # the database has no record of a replay, which an undo must accept
-            if await self._stays(id, branch, call):
+            # The cache has replayed the result of another step. This one has no record, which its undo must accept.
+            self.record("")
+            if await self._is_committed(id, branch, call):
                 break
-            if branch in aborted or KEY not in call.metadata:  # a middleware sets the key
+            # In both cases a later middleware sets the key, so replacing it here would have no effect.
+            if branch in aborted or KEY not in call.metadata:
                 raise self._conflict(id, "which has been aborted; use another key")
             aborted.add(branch)
-            call = call.with_metadata({KEY: f"after {branch}"})  # each later saga derives the same key
-        if self.event.note != "step":  # it has a follow-up after the commit
+            # Every saga that is given this aborted step derives the same new key, so the step still runs only once.
+            call = call.with_metadata({KEY: f"after {branch}"})
+        # Other kinds of step have a follow-up after a commit too, which must also accept the missing record.
+        if self.event.note != "step":
             event = Lock(self.event.branch, tuple(self.place._replace(has_run=REPLAYED)))
             await self.block.post(event)
         return result
 
-    async def _stays(self, id: str, branch: str, call: Call) -> bool:
+    async def _is_committed(self, id: str, branch: str, call: Call) -> bool:
         """Wait until a replayed step is committed or undone, and return whether it is committed."""
-        backoff, block = Backoff(0.01, 0.5), self.block
+        backoff = Backoff(0.01, 0.5)
+        block = self.block
         if id == block.id:
             # A step of this attempt commits or aborts with it, but those of earlier attempts have been undone.
             is_from_earlier_attempt = block.is_retry and branch not in block.branches
@@ -151,7 +200,9 @@ class _StepCall:
             if status.outcome == "committed":
                 return True
             if status.outcome == "open":
-                if block.holds_keys and id < block.id:  # otherwise, two sagas could wait for each other
+                # Two sagas that hold keys could wait for each other. To prevent that, the one with the greater ID
+                # fails.
+                if block.holds_keys and id < block.id:
                     raise self._conflict(id, "which is still open; try again")
             elif not found[0].is_pending:
                 return False
@@ -180,6 +231,7 @@ class Enlisting:
         # Custom middleware may send a step through another client, which skips `send_to_node`.
         self._may_divert = not all(map(is_built_in, middleware))
         self._calls: dict[object, _StepCall] = {}
+        # The ID of each server's database, and the time until which that entry is valid.
         self._databases: dict[str, tuple[str, float]] = {}
         self._probing = weakref.WeakValueDictionary[str, asyncio.Lock]()
 
@@ -188,7 +240,8 @@ class Enlisting:
 
         async def enlisted(call: Call) -> Any:
             block: Block | None = current_block.get()
-            step, path = call.method.marker(Step), call.method.path
+            step = call.method.marker(Step)
+            path = call.method.path
             if step is None or step.kind == "inbox":
                 id = block.id if block is not None and not block.is_closed else callers_transaction()
                 call = call if id is None else call.with_metadata({TRANSACTION_KEY: id})
@@ -202,7 +255,8 @@ class Enlisting:
             with block.part():
                 block.avoid_pool_deadlock()
                 own = _StepCall(block, path, step.kind)
-                self._calls[key := f"{step.kind} {own.event.branch}"] = own
+                key = f"{step.kind} {own.event.branch}"
+                self._calls[key] = own
                 if self._may_divert:
                     block.post(own.event)
                 try:
@@ -210,14 +264,7 @@ class Enlisting:
                         handler, call.with_metadata({TRANSACTION_KEY: block.id, STEP_KEY: key})
                     )
                 except BaseException as error:
-                    own.is_over = True
-                    if not (own.attempts or own.is_redirected):
-                        is_local = error is own.probe_error or (
-                            isinstance(error, Exception) and not isinstance(error, _LOST)
-                        )
-                        own.place = Place(server=UNSENT * is_local, trace=own.place.trace)
-                        may_have_run = self._may_divert and getattr(error, "executed", None) is not False
-                        own.record("" if may_have_run else NEVER)
+                    own.fail(error, may_be_diverted=self._may_divert)
                     raise
                 finally:
                     del self._calls[key]
@@ -239,9 +286,8 @@ class Enlisting:
         if (own := self._calls.get(metadata.get(STEP_KEY))) is None:
             raise _aborted(metadata.get(TRANSACTION_KEY))
         own.has_chosen_key = isinstance(metadata.get(KEY), str)  # a middleware may have added it
-        if self._databases.get(address, ("", 0))[0]:
-            database = self._databases[address][0]
-        else:
+        database, _ = self._databases.get(address, ("", 0))
+        if not database:
             try:
                 database = await self._probe(send, address, call)
             except BaseException as error:
@@ -254,25 +300,29 @@ class Enlisting:
                     f"{call.method.path} cannot be broadcast to several databases; call it once for each"
                 )
                 raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
-            if address in route.tried and address not in own.skipped:  # look for a replica of its shard
+            # Let the balancer look for another server of the step's shard. If it selects this one again, the attempt
+            # goes to the step's first server instead.
+            if address in route.tried and address not in own.skipped:
                 own.skipped.add(address)
                 own.attempts -= 1
                 raise Unsent(Code.UNAVAILABLE, "the server has another database", executed=False)
         try:
             result = await target(call.with_metadata({DATABASE_KEY: database}))
         except RpcError as error:
+            # The server reports that it no longer has the database that was cached for its address.
             has_moved = error.details.get(DATABASE_KEY) == database
             is_unsent = error.executed is False and (
                 error.origin is not Origin.REMOTE or error.code is Code.UNAUTHENTICATED
             )
-            own.attempts -= has_moved or is_unsent or isinstance(error, Redirect)
+            if has_moved or is_unsent or isinstance(error, Redirect):
+                own.attempts -= 1
             own.is_redirected |= isinstance(error, Redirect)
             if has_moved:
                 self._databases.pop(address, None)
             if not (has_moved and may_repeat):
                 raise
             return await self._send_step(send, address, call, may_repeat=False)
-        own.record("returned")
+        own.record(RETURNED)
         own.has_returned = True
         if not database and address not in self._databases:
             warn_once(
@@ -281,9 +331,11 @@ class Enlisting:
         return result
 
     async def _probe(self, send: Handler, address: str, call: Call) -> str:
+        """Return the ID of a server's database. Concurrent steps wait for one request."""
         try:
             limit = asyncio.timeout_at(None if call.deadline == math.inf else call.deadline)
             async with limit, self._probing.setdefault(address, asyncio.Lock()):
+                # The limit is only for acquiring the lock. The request enforces the deadline itself.
                 limit.reschedule(None)
                 return await self._database_at(send, address, call)
         except TimeoutError:
@@ -307,13 +359,14 @@ class Enlisting:
                     return ""
             if len(self._databases) >= _MAX_SERVERS:
                 self._databases.clear()
-            self._databases[address] = database, math.inf if database else now_ms(5)
+            self._databases[address] = database, math.inf if database else now_ms(_RECHECK_S)
         return database
 
 
 async def reply_of(act: Callable[..., Any], *arguments: Any) -> str:
     """Call `Branches.act`, and return the server's own reply, even if a middleware such as `Failsafe` hides it."""
-    with setting(_outcomes, outcomes := list[Any]()):
+    outcomes: list[Any] = []
+    with setting(_outcomes, outcomes):
         if (returned := await act(*arguments)) in (FOUND, ABSENT):
             outcomes.append(returned)
     if replies := [each for each in outcomes if isinstance(each, str)]:
@@ -325,7 +378,8 @@ async def reply_of(act: Callable[..., Any], *arguments: Any) -> str:
 
 async def _recorded(send: Handler, call: Call, outcomes: list[Any]) -> Any:
     try:
-        outcomes.append(reply := await send(call))
+        reply = await send(call)
+        outcomes.append(reply)
     except RpcError as error:
         outcomes.append(error)
         raise

@@ -1,4 +1,8 @@
-"""The background work of one process: its coordinator, its lease, adoption and statistics."""
+"""The background work of one process: its coordinator, its lease, adoption and statistics.
+
+The instances of an application share a database, in which each holds a lease. If a lease expires, another instance
+adopts the unfinished transactions. One instance at a time relays the outbox; that period is its term.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from rpcfw._core.text.logs import get_logger
 from rpcfw.transactions._block import Scheme
-from rpcfw.transactions._enlisting import Place
+from rpcfw.transactions._enlisting import Destination
 from rpcfw.transactions._log import Pools, SqlLog
 from rpcfw.transactions._outbox import PARKED, Outbox
 from rpcfw.transactions._relay import Relay
@@ -20,7 +24,9 @@ from rpcfw.transactions.coordinator.machine import Decide, Message
 
 _logger = get_logger("rpcfw.transactions")
 _FIRST_TIMEOUT_S = 30.0
+"""The timeout of a follow-up's first attempt."""
 _TERM_S = 5.0
+"""The minimum length of a term before the relay is handed over."""
 
 
 class Instance:
@@ -39,21 +45,27 @@ class Instance:
         self,
         store: Store,
         outbox: Outbox,
-        send: Callable[[Message, Place, float], Awaitable[str]],
+        send: Callable[[Message, Destination, float], Awaitable[str]],
         *,
         retry_s: float,
         keep_s: float,
         lease_s: float,
     ) -> None:
-        self.outbox, self._handovers = outbox, 0
+        self.outbox = outbox
+        self._handovers = 0
         self.gauges: list[tuple[str, str, str, float]] = []
-        self._store, self._name, self._send = store, outbox.application, send
-        self._retry_s, self._keep_s, self._lease_s = retry_s, keep_s, lease_s
+        self._store = store
+        self._name = outbox.application
+        self._send = send
+        self._retry_s = retry_s
+        self._keep_s = keep_s
+        self._lease_s = lease_s
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the background work until the block ends."""
-        self.pools = Pools(*(Reserved(self._store, self._lease_s, count) for count in (1, 1, 3, 3)))
+        reserve = functools.partial(Reserved, self._store, self._lease_s)
+        self.pools = Pools(lease=reserve(1), log=reserve(1), other=reserve(3), status=reserve(3))
         self._relay = Relay(self.outbox, self.pools.other)
         async with contextlib.AsyncExitStack() as stack:
             for pool in self.pools:
@@ -62,7 +74,8 @@ class Instance:
             await self._start()
             stack.push_async_callback(self._stop)
             if self.outbox.routes and await self.log.has_older_release():
-                await asyncio.sleep(min(self._lease_s / 3, 1.5))  # until it notices this instance
+                # An instance of release 0.3.0 only stops relaying once it notices this one, so give it time.
+                await asyncio.sleep(min(self._lease_s / 3, 1.5))
             async with self._working():
                 yield
 
@@ -97,19 +110,24 @@ class Instance:
 
     async def _start(self) -> None:
         log = SqlLog(self.pools, self._name, self._lease_s, self._keep_s, bool(self.outbox.routes))
-        active = ActiveTransactions(log, lambda _: Scheme, functools.partial(self._tell, log), self._keep_s)
-        self.active, self.log = await active.__aenter__(), log
+        active = ActiveTransactions(
+            log, lambda _: Scheme, functools.partial(self._deliver, log), self._keep_s
+        )
+        self.active = await active.__aenter__()
+        self.log = log
 
-    async def _tell(self, log: SqlLog, message: Message, active: ActiveTransactions) -> None:
+    async def _deliver(self, log: SqlLog, message: Message, active: ActiveTransactions) -> None:
         async def report(error: str) -> None:
-            with contextlib.suppress(Exception):  # it is also in the log
+            # Storing the error is optional, because `deliver` has already logged a warning.
+            with contextlib.suppress(Exception):
                 await log.report(message.gid, error)
 
         if self._relay.is_paused:
+            # Wait until the shutdown cancels this task.
             await asyncio.Future()
         steps = active.states[message.gid].branches if message.gid in active.states else ()
         rows = next((step.rows for step in steps if step.name == message.branch), ())
-        send = functools.partial(self._send, message, Place(*rows[: len(Place._fields)]))
+        send = functools.partial(self._send, message, Destination(*rows[: len(Destination._fields)]))
         await deliver(message, active, send, timeout_s=_FIRST_TIMEOUT_S, retry_s=self._retry_s, report=report)
 
     async def _repeat(self, job: Callable[[], Awaitable[None]], interval_s: float) -> None:
@@ -122,9 +140,8 @@ class Instance:
                 pass  # `_renew` starts a new coordinator
             except Exception as error:
                 if describe(error) != logged:
-                    _logger.error(
-                        "the database of %r is unavailable: %s", self._name, logged := describe(error)
-                    )
+                    logged = describe(error)
+                    _logger.error("the database of %r is unavailable: %s", self._name, logged)
             await asyncio.sleep(interval_s)
 
     async def _renew(self) -> None:
@@ -132,9 +149,13 @@ class Instance:
         if self.active.has_stopped:
             relay.term = None
             await self._start()
-        until, term = now_ms(0.8 * self._lease_s), relay.term  # the margin allows for clocks that differ
-        # Another instance may have a newer type or route for a message. If none has, try less and less often.
-        hands_over, wait_s = False, _TERM_S * 2 ** min(self._handovers, 4)
+        # The term ends before the lease does, to allow for clocks that differ.
+        until = now_ms(0.8 * self._lease_s)
+        term = relay.term
+        # If this instance cannot read a message, hand the relay over: another one may have a newer type or route. The
+        # wait doubles each time, in case no instance can read it.
+        hands_over = False
+        wait_s = _TERM_S * 2 ** min(self._handovers, 4)
         if term and term.has_unreadable and self.log.has_peers and term.since < now_ms(-wait_s):
             self._handovers += 1
             hands_over = await relay.end_term(self._lease_s / 5)
@@ -149,14 +170,17 @@ class Instance:
 
     async def _adopt(self) -> None:
         active, log = self.active, self.log
-        for orphan in [] if active.has_stopped else await log.orphans():
+        if active.has_stopped:
+            return
+        for orphan in await log.orphans():
             try:
                 adopted = await log.adopt(orphan)
             finally:
                 active.reload()
             for id in adopted:  # the block of an open transaction can no longer commit it
                 active.post(id, Decide(False))
-        for id, event in [] if active.has_stopped else await log.take_requests():
+        requests = [] if active.has_stopped else await log.take_requests()
+        for id, event in requests:
             await active.post(id, event)
 
     async def _measure(self) -> None:

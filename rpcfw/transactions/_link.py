@@ -1,4 +1,11 @@
-"""The client of one participating service, which sends each follow-up to the database that its step used."""
+"""The client of one participating service, which sends each follow-up to the database that its step used.
+
+A follow-up completes or undoes a step of a saga, so it must reach the database that has the step's record. By then,
+the step's server may be gone, and the other servers may belong to other shards. The client therefore asks one server
+after another. `_participant` defines their replies, and `Destination` holds what is known about the step.
+
+Release 0.3.0 did not log destinations, and its servers reply "" to an undo whether or not they have the record.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +28,7 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.transactions._awaiting import ExpectedCall
 from rpcfw.transactions._branches import branches_of
 from rpcfw.transactions._context import DATABASE_KEY, current_block, in_trace
-from rpcfw.transactions._enlisting import NEVER, REPLAYED, SEVERAL, UNSENT, Enlisting, Place, reply_of
+from rpcfw.transactions._enlisting import NEVER, REPLAYED, SEVERAL, UNSENT, Destination, Enlisting, reply_of
 from rpcfw.transactions._markers import STEP_TIMEOUT_S, Step
 from rpcfw.transactions._methods import COMPLETE
 from rpcfw.transactions._participant import ABSENT, ABSENT_IN_COPY, ELSEWHERE, FOUND, NO_RECORD
@@ -31,6 +38,7 @@ from rpcfw.transport import Transport
 
 _MAX_CONCURRENT_ACTIONS = 64
 _REGISTRATION_S = 20.0
+"""How long to wait for more servers to register before assuming that every shard has been asked."""
 
 
 class Link:
@@ -40,9 +48,14 @@ class Link:
         self, owner: object, servers: Sequence[Any], options: dict[str, Any], local: Transport
     ) -> None:
         options = {**options, "middleware": [*(options.get("middleware") or ())]}
-        self.servers, self._owner, self._options, self._local = servers, owner, options, local
+        self.servers = servers
+        self._owner = owner
+        self._options = options
+        self._local = local
         self._connect(is_local=not servers)
-        self.timeout_s, self.rules = self.client.timeout_s, self if self.client.rules else None
+        self.timeout_s = self.client.timeout_s
+        # Stubs call `rules.with_timeouts`. This object forwards that to whichever client is current.
+        self.rules = self if self.client.rules else None
 
     def __repr__(self) -> str:
         return repr(self.client)
@@ -60,9 +73,13 @@ class Link:
         if is_local:
             options.update(transports={"mem": self._local}, cluster=None, wait_for_ready=True)
             options["rules"] = None if self.servers else options.get("rules")
-        self.client, self._is_local = connect(*[LOCAL_URL] if is_local else self.servers, **options), is_local
+        servers = [LOCAL_URL] if is_local else self.servers
+        self.client = connect(*servers, **options)
+        self._is_local = is_local
         self._limits: dict[str, asyncio.Semaphore] = {}
-        self._unconfirmed: dict[str, int] = {}  # only has steps from the upgrade
+        # When each step without a known database began to wait for more servers, by branch ID.
+        self._unconfirmed: dict[str, int] = {}
+        # The time of each server's latest failure, by address.
         self._failing: dict[str, int] = {}
 
     def handler(self, call: Call) -> Awaitable[Any]:
@@ -84,19 +101,22 @@ class Link:
 
     def stub(self, interface: Any) -> Any:
         """Return a stub whose default timeout is long enough for each step."""
-        stub, self.name = self.client.stub(interface), spec_of(interface).name
+        stub = self.client.stub(interface)
+        self.name = spec_of(interface).name
         if is_replicated_service(spec_of(interface)):
             return stub
-        base, longer = stub_class(interface), {}
+        base = stub_class(interface)
+        longer = {}
         for method in (method for spec in specs_of(interface) for method in spec.methods.values()):
             step = method.marker(Step)
+            # Comparing by identity distinguishes the default from an explicit timeout with the same value.
             has_limit = step is not None and (step.external or step.timeout_s is not STEP_TIMEOUT_S)
             timeout_s = min(step.timeout_s + 1, MAX_TIMEOUT_S) if step and has_limit else 0
             if timeout_s > DEFAULT_TIMEOUT_S and "timeout_s" not in self._options:
                 longer[method.attribute] = _with_default_timeout(getattr(base, method.attribute), timeout_s)
         return type(base.__name__, (base,), {"__doc__": base.__doc__, **longer})(self)
 
-    async def act(self, message: Message, place: Place, timeout_s: float) -> str:
+    async def act(self, message: Message, place: Destination, timeout_s: float) -> str:
         """Run a follow-up. Return "" on success, or the reason why it cannot succeed. Raises RpcError."""
         if place.has_run == NEVER:
             return ""
@@ -106,71 +126,137 @@ class Link:
             with in_trace(place.trace):
                 return await self._search(message, place, timeout_s)
 
-    async def _search(self, message: Message, place: Place, timeout_s: float) -> str:
+    async def _search(self, message: Message, place: Destination, timeout_s: float) -> str:
         """Ask one server after another, until one has the record of the step or proves that it did not run."""
-        waits_since = self._unconfirmed.pop(message.branch, now_ms())  # any other result restarts the wait
+        # The entry is only put back if this search is unconfirmed too, so any other result restarts the wait.
+        waits_since = self._unconfirmed.pop(message.branch, now_ms())
         branches = branches_of(message.method.partition("/")[0])
         stub = with_options(
             self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: place.database}
         )
         arguments = message.gid, message.branch, message.method, message.action
-        servers, preferred = await self.client._servers(Call(spec_of(branches).methods["act"], arguments))
+        may_be_up, preferred = await self.client._servers(Call(spec_of(branches).methods["act"], arguments))
         preferred.add(place.server)
-        excluded = await self.client._excluded(message.method.partition("/")[0])  # a last resort
-        self._failing = {address: at for address, at in self._failing.items() if address in servers}
-        shuffled = new_rng().sample([*servers], len(servers))
-        replies, errors = set[str](), list[RpcError]()
-        for address in sorted(
-            shuffled,
-            key=lambda each: (
-                each in excluded,
-                each not in preferred,
-                self._failing.get(each, 0),
-                each != place.server,
-            ),
-        ):
+        excluded = await self.client._excluded(message.method.partition("/")[0])
+        self._failing = {address: at for address, at in self._failing.items() if address in may_be_up}
+        evidence = _Evidence(place, message.action)
+        for address in self._search_order([*may_be_up], place.server, preferred, excluded):
             try:
-                if not servers[address]:
+                if not may_be_up[address]:
                     raise RpcError(Code.UNAVAILABLE, f"{address} cannot be reached")
                 act = with_options(stub, route=ExactRoute(pinned=address)).act
                 reply = await reply_of(act, *arguments)
             except RpcError as error:
                 self._failing[address] = now_ms()
-                # The follow-up itself has failed. A step may only exist in an excluded canary, so try that too.
+                # ABORTED means that the follow-up itself has failed, which normally ends the search. But the step's
+                # method may only exist in a canary that traffic rules exclude, so continue until one of those has
+                # been asked.
                 if error.code is Code.ABORTED and (address in excluded or not excluded):
                     raise
-                errors.append(error)
+                evidence.errors.append(error)
                 continue
             self._failing.pop(address, None)
-            if place.has_run == REPLAYED and reply in (NO_RECORD, ABSENT):
+            if evidence.add_reply(address, reply, is_only_server=self.client._cluster is None):
                 return ""
-            if reply == ABSENT_IN_COPY and (address == place.server or self.client._cluster is None):
-                reply = ABSENT  # the copy has replaced its original
-            # A server of release 0.3.0 replies "" to an undo, whether or not it has the record.
-            is_done = not reply or (reply == ABSENT and place.database and not place.has_run)
-            if (reply == FOUND and place.server not in ("", SEVERAL)) or (
-                is_done and (address == place.server or message.action == COMPLETE)
-            ):
-                return ""
-            replies.add(reply)
-        if aborted := [each for each in errors if each.code is Code.ABORTED]:
+        if aborted := [each for each in evidence.errors if each.code is Code.ABORTED]:
             raise aborted[0]
-        if FOUND in replies and not (errors and place.server == SEVERAL):
+        if evidence.is_confirmed():
             return ""
-        if place.server == UNSENT and replies & {"", ABSENT}:
-            return ""
-        reason, cluster = _conclusion(place, replies, errors), self.client._cluster
-        if not (reason or place.database or cluster is None or isinstance(cluster._source, Sequence)):
-            if now_ms(-_REGISTRATION_S) < waits_since:
-                self._unconfirmed[message.branch] = waits_since
-                raise RpcError(
-                    Code.UNAVAILABLE, "no server has confirmed the step; waiting for others to register"
-                )
-            get_logger("rpcfw.transactions").warning(
-                "%r: %s is from rpcfw 0.3.0, and all listed servers have accepted its undo; if a shard is not listed, "
-                "check its data", message.gid, message.method,
-            )  # fmt: skip
+        reason = evidence.unconfirmed_outcome()
+        if not reason and not place.database:
+            self._allow_for_unlisted_shards(message, waits_since)
         return reason
+
+    def _search_order(
+        self, addresses: list[str], original: str, preferred: set[str], excluded: set[str]
+    ) -> list[str]:
+        """Return the servers in the order in which to ask them. Ties are broken randomly.
+
+        Args:
+            addresses: All servers.
+            original: The server that received the step.
+            preferred: The servers to ask first.
+            excluded: The servers that traffic rules exclude, which are the last resort.
+        """
+
+        def rank(address: str) -> tuple[bool, bool, int, bool]:
+            failed_at = self._failing.get(address, 0)
+            return address in excluded, address not in preferred, failed_at, address != original
+
+        return sorted(new_rng().sample(addresses, len(addresses)), key=rank)
+
+    def _allow_for_unlisted_shards(self, message: Message, waits_since: int) -> None:
+        """Raise RpcError, so that the follow-up is retried, while the step's shard may still be about to register."""
+        cluster = self.client._cluster
+        has_fixed_servers = cluster is None or isinstance(cluster._source, Sequence)
+        if has_fixed_servers:
+            return
+        if now_ms(-_REGISTRATION_S) < waits_since:
+            self._unconfirmed[message.branch] = waits_since
+            raise RpcError(
+                Code.UNAVAILABLE, "no server has confirmed the step; waiting for others to register"
+            )
+        get_logger("rpcfw.transactions").warning(
+            "%r: %s is from rpcfw 0.3.0, and all listed servers have accepted its undo; if a shard is not listed, "
+            "check its data", message.gid, message.method,
+        )  # fmt: skip
+
+
+class _Evidence:
+    """The servers' replies to one follow-up, and the conclusions that they allow."""
+
+    def __init__(self, place: Destination, action: str) -> None:
+        self.errors: list[RpcError] = []
+        self._replies: set[str] = set()
+        self._place = place
+        self._action = action
+
+    def add_reply(self, address: str, reply: str, *, is_only_server: bool) -> bool:
+        """Record a server's reply. Return whether the follow-up is done, so that no other server needs to be asked."""
+        place = self._place
+        if place.has_run == REPLAYED and reply in (NO_RECORD, ABSENT):
+            return True
+        if reply == ABSENT_IN_COPY and (address == place.server or is_only_server):
+            reply = ABSENT  # the copy has replaced its original
+        self._replies.add(reply)
+        if reply == FOUND:
+            # Unless the step went to a single known server, another shard may have run it too.
+            return place.server not in ("", SEVERAL)
+        never_ran = reply == ABSENT and bool(place.database) and not place.has_run
+        # An old server accepts any undo with "", so that only counts if it comes from the step's own server.
+        return (reply == "" or never_ran) and (address == place.server or self._action == COMPLETE)
+
+    def is_confirmed(self) -> bool:
+        """Return whether the replies of all servers together show that the follow-up is done."""
+        may_have_missed_a_shard = self.errors and self._place.server == SEVERAL
+        if FOUND in self._replies and not may_have_missed_a_shard:
+            return True
+        return self._place.server == UNSENT and ("" in self._replies or ABSENT in self._replies)
+
+    def unconfirmed_outcome(self) -> str:
+        """Return "" if nothing is left to do, or why the follow-up cannot succeed. Raises RpcError for a retry."""
+        place = self._place
+        replies = self._replies
+        never_ran = ABSENT in replies and not place.has_run
+        if place.database and never_ran:
+            return ""
+        if self.errors:
+            # Prefer a timeout, because it gives the next attempt more time.
+            raise max(self.errors, key=lambda error: error.code is Code.DEADLINE_EXCEEDED)
+        if reasons := replies - {"", ABSENT, ABSENT_IN_COPY, ELSEWHERE}:
+            return min(reasons)
+        if not place.database:
+            if "" in replies or never_ran:
+                return ""
+        elif ABSENT in replies:
+            return NO_RECORD
+        elif ABSENT_IN_COPY in replies:
+            problem = f"only a copy of the step's database has replied; if you renamed it, serve it at {place.server}"
+            raise RpcError(Code.UNAVAILABLE, problem)
+        raise RpcError(
+            Code.UNAVAILABLE,
+            f"no server has the database that the step used at {place.server}; start one, with this version of rpcfw",
+        )
 
 
 def _expected(handler: Handler, call: Call) -> Awaitable[Any]:
@@ -185,30 +271,6 @@ def _expected(handler: Handler, call: Call) -> Awaitable[Any]:
     sending = send()
     block.expected.append(ExpectedCall(call.method.path, sending))
     return sending
-
-
-def _conclusion(place: Place, replies: set[str], errors: list[RpcError]) -> str:
-    """Return the outcome of a follow-up if no server has confirmed that it has the record of the step."""
-    if place.database and ABSENT in replies and not place.has_run:
-        return ""
-    if errors:
-        raise max(errors, key=lambda error: error.code is Code.DEADLINE_EXCEEDED)
-    if reasons := replies - {"", ABSENT, ABSENT_IN_COPY, ELSEWHERE}:
-        return min(reasons)
-    if not place.database:
-        if "" in replies or (ABSENT in replies and not place.has_run):
-            return ""
-    elif ABSENT in replies:
-        return NO_RECORD
-    elif ABSENT_IN_COPY in replies:
-        problem = (
-            f"only a copy of the step's database has replied; if you renamed it, serve it at {place.server}"
-        )
-        raise RpcError(Code.UNAVAILABLE, problem)
-    raise RpcError(
-        Code.UNAVAILABLE,
-        f"no server has the database that the step used at {place.server}; start one, with this version of rpcfw",
-    )
 
 
 def _with_default_timeout(method: Callable[..., Any], timeout_s: float) -> Callable[..., Any]:

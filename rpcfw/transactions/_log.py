@@ -113,10 +113,14 @@ class SqlLog:
         self, pools: Pools, application: str, lease_s: float, keep_s: float, has_routes: bool
     ) -> None:
         self.new: set[str] = set()
-        self._pools, self._store, self._lease_s, self._keep_s = pools, pools.other, lease_s, keep_s
-        # An instance of release 0.3.0 relays if it has the lowest ID, which the zeros prevent.
+        self._pools = pools
+        self._store = pools.other
+        self._lease_s = lease_s
+        self._keep_s = keep_s
+        # An instance's ID starts with "0-" if it has outbox routes, and otherwise with "1-". An instance of release
+        # 0.3.0 relays if it has the lowest ID. The "00" makes newer instances sort first, so that it stops.
         self._own = {"application": application, "instance": f"{int(not has_routes)}-00{new_id()}"}
-        # The row with this ID has the relay's instance in the column `application`.
+        # The ID of a special row in `rpcfw_instances`. Its column `application` names the instance that is the relay.
         self._relay = f"relay-{hashlib.sha256(application.encode()).hexdigest()}"
         self._is_registered = self.has_peers = False
 
@@ -193,7 +197,8 @@ class SqlLog:
 
         The relay keeps its role until its lease is deleted, or until it hands it over to another instance.
         """
-        own, row = self._own["instance"], {"id": self._relay, "application": "", "expires_at": 0}
+        own = self._own["instance"]
+        row = {"id": self._relay, "application": "", "expires_at": 0}
 
         async def renew(connection: Connection) -> bool:
             await self._renew(connection)
@@ -205,11 +210,20 @@ class SqlLog:
             }
             if (holder := rows.pop(self._relay, None)) is None:
                 await connection.execute(insert(self._store, "rpcfw_instances", row), row)
-            able = sorted(id for id in rows if id.startswith(f"{min(rows)[0]}-00"))
-            self.has_peers = len(able) > 1
-            if own not in able or (holder in able and not (hands_over and holder == own)):
-                return holder == own and own in able
-            heir = own if holder != own else able[-1] if own != able[-1] else new_rng().choice(able)
+            # The candidates are the instances with routes, or all if none has any, except those of release 0.3.0.
+            candidates = sorted(id for id in rows if id.startswith(f"{min(rows)[0]}-00"))
+            self.has_peers = len(candidates) > 1
+            if own not in candidates:
+                return False
+            if holder in candidates and not (hands_over and holder == own):
+                return holder == own
+            newest = candidates[-1]
+            if holder != own:  # the role is vacant
+                heir = own
+            elif own != newest:
+                heir = newest
+            else:
+                heir = new_rng().choice(candidates)
             update = "UPDATE rpcfw_instances SET application = :heir WHERE id = :id AND application = :holder"
             return (
                 bool(await connection.execute(update, {**row, "heir": heir, "holder": holder or ""}))
@@ -275,7 +289,8 @@ class SqlLog:
         """Delete a batch of expired rows from each table, and return whether more may remain."""
 
         async def prune(connection: Connection, table: str) -> int:
-            old, now = f"FROM {table} WHERE delete_at < :now", {"now": now_ms()}
+            old = f"FROM {table} WHERE delete_at < :now"
+            now = {"now": now_ms()}
             rows = await connection.fetch(f"SELECT id {old} ORDER BY delete_at LIMIT {_PRUNED_AT_ONCE}", now)
             if rows:
                 await connection.execute(f"DELETE {old} AND id = :id", [{"id": id, **now} for (id,) in rows])

@@ -43,6 +43,7 @@ class Step(Marker, middleware="transactions.serve(...)"):
 
     @property
     def _is_for_stubs(self) -> bool:
+        """Whether the marker also affects the client, which must log a step before sending it."""
         return self.kind != "inbox"
 
     def __repr__(self) -> str:
@@ -85,12 +86,12 @@ def after_commit(*, formerly: Sequence[str] = ()) -> Callable[[F], F]:
 
     Calling it stores the arguments and returns None.
     """
-    return _declare("after_commit", False, 1.0, formerly)
+    return _declare("after_commit", external=False, timeout_s=1.0, formerly=formerly)
 
 
 def inbox() -> Callable[[F], F]:
     """Declare a method that receives outbox messages. Its changes through `session` apply once for each message."""
-    return _declare("inbox", False, 1.0, ())
+    return _declare("inbox", external=False, timeout_s=1.0, formerly=())
 
 
 def compensate(step: Callable[..., Any]) -> Callable[[F], F]:
@@ -129,14 +130,19 @@ def _declare(kind: Kind, external: bool, timeout_s: float, formerly: Sequence[st
 
 
 def _guarded(function: Callable[..., Any], step: Step) -> Callable[..., Any]:
+    """Wrap a step so that it rejects direct calls in a saga, which the coordinator could not undo."""
+
     @functools.wraps(function)
     async def guarded(*arguments: Any, **keywords: Any) -> Any:
-        # Steps may share code, but a database step cannot roll back an external one.
+        # One step may call another directly to share code, because both roll back together. That does not hold if a
+        # database step calls an external one. `step_key` is only set in follow-ups, which are never undone.
         context = current_context.get()
-        is_lost = context is None or (
+        escapes_undo = context is None or (
             step.external and not context.step_key and current_connection.get() is not None
         )
-        if current_block.get() is not None or (is_lost and step.kind != "inbox" and callers_transaction()):
+        if current_block.get() is not None or (
+            escapes_undo and step.kind != "inbox" and callers_transaction()
+        ):
             raise RuntimeError(
                 f"{function.__qualname__} was called directly, so it would not be part of the transaction; call "
                 "it through transactions.stub(...)"
@@ -181,8 +187,11 @@ def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:
         check_async(function)
         names = [*signature_of(step).parameters][1:]
         provided = dependencies_of(step, names)
+        # Check the follow-up's parameters now, so that an error points at its definition.
         received_by(function, [each for each in names if each not in provided])
         setattr(function, FOLLOWS, (*getattr(function, FOLLOWS, ()), (name, step.__name__)))
+        # The class may implement a step of its interface without the decorator. The class does not exist yet, so
+        # leave an object in its body whose `__set_name__` guards that implementation later.
         if (body := _class_body(sys._getframe(1))) is not None:
             body.setdefault("__rpcfw_guards__", _Guards())[step.__name__] = getattr(step, _STEP)
         return local(function)
@@ -201,7 +210,8 @@ def check_async(function: Callable[..., Any]) -> None:
 
 def received_by(function: Callable[..., Any], sent: Sequence[str]) -> list[str]:
     """Return the names of the values that a follow-up receives. Raises InterfaceError if its step lacks one."""
-    provided, available = dependencies_of(function, sent), [*sent, "result"]
+    provided = dependencies_of(function, sent)
+    available = [*sent, "result"]
     parameters = [*signature_of(getattr(function, "__func__", function)).parameters.values()][1:]
     for each in parameters:
         by_name = each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)

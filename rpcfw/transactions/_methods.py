@@ -38,6 +38,7 @@ def follow_ups_of(
     service: object, method: MethodSpec, step: Step, executors: Executors
 ) -> dict[str, FollowUp]:
     """Return a step's follow-ups by action. Raises InterfaceError if the step could not be completed or undone."""
+    # A fake in a test may implement only part of a service, so it needs no follow-ups or session.
     is_fake = allows_missing.get() and SERVICE_ATTRIBUTE not in vars(type(service))
     _check_step(service, method, step, is_fake=is_fake)
     specs = {COMPLETE: method} if step.kind == "after_commit" else {}
@@ -54,9 +55,10 @@ def follow_ups_of(
                 f"only the coordinator calls {attribute}, so it cannot have an access rule; move the rule to "
                 f"{method.attribute}, and set the coordinator's role with Transactions(role=...)"
             )
+        # A mock has no useful signature, so read that of the method that it replaces.
         declared = getattr(service.__class__, attribute) if hasattr(follow_up, "mock_calls") else follow_up
         names = received_by(declared, [each.name for each in method.parameters])
-        parameters = tuple(Parameter(each, Any, REQUIRED, False, True) for each in names)
+        parameters = tuple(Parameter(each, Any, REQUIRED, keyword_only=True) for each in names)
         spec = dataclasses.replace(method, attribute=attribute, parameters=parameters, inherited=Inherited())
         specs[COMPLETE if name == "confirm" else UNDO] = spec
     follow_ups = {}
@@ -69,7 +71,8 @@ def follow_ups_of(
 
 
 def _check_step(service: object, method: MethodSpec, step: Step, *, is_fake: bool) -> None:
-    function, problem = getattr(service, method.attribute), ""
+    function = getattr(service, method.attribute)
+    problem = ""
     check_async(function)
     if method.kind is not CallKind.UNARY or method.oneway or codec_of(method).has_references:
         problem = "cannot have a stream or a reference, or be one-way"
@@ -101,5 +104,7 @@ def _find(service: type, name: str, method: MethodSpec) -> str:
 
 def _uses_session(function: Callable[..., Any], method: MethodSpec | None = None) -> bool:
     providers = [dependency.provider for dependency in dependencies_of(function, ()).values()]
-    providers += [each.provider for name, each in method.inherited.dependencies if name] if method else []
+    if method:
+        # A dependency without a name is run for its effect, and its value does not reach the method.
+        providers += [each.provider for name, each in method.inherited.dependencies if name]
     return session in providers or any(map(_uses_session, providers))

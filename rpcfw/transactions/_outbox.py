@@ -1,4 +1,9 @@
-"""The transactional outbox: its topics, its routes, and the commands of operators."""
+"""The transactional outbox: its topics, its routes, and the commands of operators.
+
+If you commit a change and then publish an event, a crash in between loses the event. The outbox stores the message in
+the same transaction as the change. The relay (`_relay`) later passes it to each sink, which is a function that is
+routed to its topic. An operator can park a message, which sets it aside until it is retried.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ _Statement = tuple[str, Values]
 PARKED = "\t"
 """The prefix of the application of a parked message, which hides it from every relay. No name can contain it."""
 MAY_DROP = "may drop fields"
+"""The state in a message's notes if an operator allows delivering it without its unknown fields."""
 _MAX_BYTES = 4 << 20
 _KEEP_NOTES_S = 30 * 86_400.0
 _INSERT = """INSERT INTO rpcfw_outbox (id, application, format, topic, message_key, body, sent_at, due_at, error)
@@ -56,6 +62,7 @@ class Topic(Generic[T]):
     def __init__(self, name: str, type: type[T]) -> None:
         check_name(name, "the name of a topic")
         self.name, self.type = name, type
+        # Reject an unsupported type now rather than at the first message.
         plan_of(type, reveal=True)
 
 
@@ -69,6 +76,7 @@ class Route:
     @property
     def name(self) -> str:
         """The name of the sink in all processes, or "" if it has none."""
+        # Names with "<lambda>" or "<locals>" do not identify one function.
         name = getattr(self.sink, "__qualname__", "<")
         return "" if "<" in name else f"{self.sink.__module__}.{name}"
 
@@ -95,7 +103,9 @@ class Outbox:
     """The outbox of one application. `routes` has the routes of each topic by its name."""
 
     def __init__(self, store: Store, application: str, routes: dict[str, list[Route]]) -> None:
-        self._store, self.application, self.routes = store, application, routes
+        self._store = store
+        self.application = application
+        self.routes = routes
         self.has_sent = asyncio.Event()
         self.relay_loop: asyncio.AbstractEventLoop | None = None
 
@@ -131,7 +141,8 @@ class Outbox:
         """Validate a message, and return the statements that store it."""
         plan = plan_of(topic.type, reveal=True, stored=True, names_members=False)
         try:
-            plan.decode(body := joined(plan.encode(message)))
+            body = joined(plan.encode(message))
+            plan.decode(body)
         except Exception as error:
             raise ValueError(f"the message does not match the topic {topic.name!r}: {error}") from None
         if len(body) > _MAX_BYTES:
@@ -139,7 +150,9 @@ class Outbox:
                 f"the message has {len(body):,} bytes, above the limit of 4 MiB; send a reference to it"
             )
         statements: list[_Statement] = []
-        if key is not None:  # this lock makes the order of a key's numbers the order of the commits
+        # Messages are delivered in the order of their row numbers. Writing the key's row locks it until the commit,
+        # so the messages with one key are numbered in the order of their commits.
+        if key is not None:
             check_name(key, "key")
             lock = {"id": key, "delete_at": now_ms(3600)}
             statements.append((insert(self._store, "rpcfw_outbox_keys", lock, update=["delete_at"]), lock))
@@ -165,19 +178,24 @@ async def change_messages(store: Store, action: str, ids: Sequence[str], *, may_
 
     async def change(connection: Connection) -> None:
         found: dict[str, Any] = {}
-        for start in range(0, len(ids), 1000):  # the column has no index, so read before taking any lock
+        # `id` has no index, so an update by ID would scan the table while it holds locks. Read the primary keys
+        # first.
+        for start in range(0, len(ids), 1000):
             names, values = listed(ids[start : start + 1000])
             query = f"SELECT id, number, application, message_key FROM rpcfw_outbox WHERE id IN ({names})"
             found.update((row[0], row[1:]) for row in await connection.fetch(query, values))
         if missing := [id for id in ids if id not in found]:
             raise LookupError(f"the message {missing[0]!r} is not in the outbox; it may have been delivered")
         for id, (number, application, key) in found.items():
-            name = PARKED * (action == "park") + application.removeprefix(PARKED)
+            name = application.removeprefix(PARKED)
+            if action == "park":
+                name = PARKED + name
             update = "UPDATE rpcfw_outbox SET due_at = 0, application = :name"
             statement = "DELETE FROM rpcfw_outbox" if action == "discard" else update
             values = {"number": number, "id": id, "name": name}
             await connection.execute(f"{statement} WHERE number = :number AND id = :id", values)
-            if action == "retry":  # a later message may be waiting for its own retry
+            # One postponed message blocks all messages with its key, so make the others due as well.
+            if action == "retry":
                 wake = "UPDATE rpcfw_outbox SET due_at = 0 WHERE message_key = :key AND due_at > 0"
                 await connection.execute(wake, {"key": key})
             if action == "discard":

@@ -1,4 +1,12 @@
-"""Delivers the messages of the outbox in order for each key, and takes turns between topics."""
+"""Delivers the messages of the outbox in order for each key, and takes turns between topics.
+
+Reading only the oldest messages would let one slow or failing topic delay all others. Messages are therefore divided
+into lanes, by topic. After the relay has started a batch, its queries skip the lane with the most messages in it
+until that batch has finished or `_TURN_S` has passed. That period is the lane's turn.
+
+A message whose `due_at` is in the future hides all messages with its key from the queries. This keeps their order
+while the message waits for a retry, or while its sink (the function that receives it) is still running.
+"""
 
 from __future__ import annotations
 
@@ -47,8 +55,12 @@ _DUE = """SELECT due.*, notes.state, notes.metadata FROM (
 ) AS due LEFT JOIN rpcfw_steps AS notes ON notes.id = due.id ORDER BY number"""
 _logger = get_logger("rpcfw.transactions")
 
-_Lane = tuple[str, int]
-"""A topic, with 1 for its retries only, or 0 for all its messages."""
+
+class _Lane(NamedTuple):
+    """The messages of a topic that have at least this `due_at`: 0 selects all, and 1 only the postponed ones."""
+
+    topic: str
+    min_due_at: int
 
 
 class _Row(NamedTuple):
@@ -80,17 +92,23 @@ class Relay:
     def __init__(self, outbox: Outbox, store: Reserved) -> None:
         self.term: _Term | None = None
         self.is_paused = False
-        self._outbox, self._store, self._id = outbox, store, new_id()
+        self._outbox = outbox
+        self._store = store
+        self._id = new_id()
         self._wake = outbox.has_sent = asyncio.Event()
         outbox.relay_loop = asyncio.get_running_loop()
-        self._recording, self._reading = asyncio.Lock(), asyncio.Lock()
+        self._recording = asyncio.Lock()
+        self._reading = asyncio.Lock()
         self._versions: dict[Route, TypeVersion] = {}
+        # For each key in progress: its current message, and the time from which it counts as slow and must be hidden.
         self._sending: dict[str, tuple[_Row, int]] = {}
+        # The deliveries that are not stored yet, each with its error, or "" if it succeeded.
         self._results: list[tuple[_Row, Notes, str]] = []
 
     async def end_term(self, timeout_s: float) -> bool:
         """Start no more sinks, and hide the keys of the running ones. Return False if that could not be stored."""
         self.term = None
+        # Mark all running deliveries as slow, so that `record` hides their keys from the next relay.
         self._sending.update({key: (row, 0) for key, (row, _) in self._sending.items()})
         with contextlib.suppress(Exception):
             await asyncio.wait_for(self.record(), timeout_s)
@@ -118,13 +136,20 @@ class Relay:
 
     async def run(self) -> None:
         """Deliver messages until cancelled."""
-        backoff, now = Backoff(2 * _MIN_POLL_S, _MAX_POLL_S), asyncio.get_running_loop().time
+        backoff = Backoff(2 * _MIN_POLL_S, _MAX_POLL_S)
+        now = asyncio.get_running_loop().time
         turns: dict[_Lane, asyncio.Task[Any]] = {}
-        skipped, search_at, search_s = set[_Lane](), 0.0, 0.0
+        skipped: set[_Lane] = set()
+        # A search is a query that skips lanes. It may scan their whole backlog, so the time spent on searches
+        # (`search_s`) determines when the next one may start (`search_at`).
+        search_at = search_s = 0.0
         async with asyncio.TaskGroup() as tasks:
             while True:
                 self._wake.clear()
-                start, term, groups, lanes = now(), self.term, dict[str, list[_Row]](), Counter[_Lane]()
+                start = now()
+                term = self.term
+                groups = dict[str, list[_Row]]()
+                lanes = Counter[_Lane]()
                 try:
                     groups, lanes = await self._next_batch(skipped)
                 except Exception as error:
@@ -132,18 +157,22 @@ class Relay:
                         "the outbox cannot be read: %s", describe(error)
                     )
                     await asyncio.sleep(1.0)
-                search_s += (now() - start) * bool(skipped)
-                for lane, _ in lanes.most_common(1):
+                if skipped:
+                    search_s += now() - start
+                if lanes:
+                    [(lane, _)] = lanes.most_common(1)
                     skipped.add(lane)
-                    if groups:  # a slow key continues in the background
+                    if groups:
                         self._sending.update(
                             (key, (rows[0], now_ms(_TURN_S))) for key, rows in groups.items()
                         )
                         batch = [tasks.create_task(self._deliver(rows, term)) for rows in groups.values()]
+                        # If the turn times out, its deliveries continue in the background.
                         turns[lane] = tasks.create_task(asyncio.wait(batch, timeout=_TURN_S))
+                # The batch was full, so other lanes may have messages behind it.
                 if lanes.total() == _BATCH and now() >= search_at:
                     continue
-                if search_s and now() >= search_at:  # a search reads a whole backlog, so limit its share
+                if search_s and now() >= search_at:
                     search_at = now() + min(4 * search_s, _MAX_REST_S)
                 search_s = 0.0
                 if turns:
@@ -152,7 +181,8 @@ class Relay:
                     )
                     backoff.reset()
                 else:
-                    scan_s = min(now() - start, _MAX_REST_S)  # scanning a blocked backlog takes time
+                    # A backlog of hidden messages makes even an empty query slow. Rest for as long as it took.
+                    scan_s = min(now() - start, _MAX_REST_S)
                     await asyncio.sleep(max(_MIN_POLL_S, scan_s))
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(backoff.next_s()):
@@ -167,7 +197,8 @@ class Relay:
             await self._record(_TURN_S if self.term else _TIMEOUT_S)
 
     async def _record(self, hidden_s: float) -> None:
-        results, this = self._results[:], "WHERE number = :number AND id = :id"
+        results = self._results[:]
+        this = "WHERE number = :number AND id = :id"
         delivered = [row for row, _, error in results if not error]
         postponed = [
             (row, hidden_s, row.error) for row, slow_at in self._sending.values() if slow_at <= now_ms()
@@ -179,6 +210,7 @@ class Relay:
                 {"number": row.number, "id": row.id, "due_at": now_ms(pause_s), "error": _storable(error)}
                 for row, pause_s, error in postponed
             ],
+            # A message only has a `state` if it has a row of notes.
             "DELETE FROM rpcfw_steps WHERE id = :id": [{"id": row.id} for row in delivered if row.state],
         }
         for key, (row, slow_at) in self._sending.items():
@@ -200,7 +232,8 @@ class Relay:
         """Return the oldest due messages by key, and their number in each lane."""
         busy = {*self._sending}
         await self.record()
-        groups, lanes = dict[str, list[_Row]](), Counter[_Lane]()
+        groups = dict[str, list[_Row]]()
+        lanes = Counter[_Lane]()
         if not self._may_deliver(self.term):
             return groups, lanes
         values = {f"topic{at}": topic for at, (topic, _) in enumerate(skipped)}
@@ -208,8 +241,9 @@ class Relay:
         skips = " OR ".join(f"topic = :topic{at} AND due_at >= {due}" for at, (_, due) in enumerate(skipped))
         query = _DUE.format(skips=skips or "1 = 0", limit=_BATCH)
         for row in map(_Row._make, await fetch(self._store, query, now=now_ms(), **values)):
-            (group := groups.setdefault(row.key, [])).append(row)
-            lanes[group[0].topic, min(group[0].due_at, 1)] += 1
+            group = groups.setdefault(row.key, [])
+            group.append(row)
+            lanes[_Lane(group[0].topic, min(group[0].due_at, 1))] += 1
         if skipped and groups:  # a skipped message also delays the rest of its key
             names, keys = listed(groups)
             query = f"""SELECT message_key, MIN(number) FROM rpcfw_outbox
@@ -222,19 +256,23 @@ class Relay:
         return term is not None and term is self.term and now_ms() < term.until and not self.is_paused
 
     async def _deliver(self, rows: list[_Row], term: _Term | None) -> None:
-        key, row, notes = rows[0].key, rows[0], Notes()
+        key = rows[0].key
+        row = rows[0]
+        notes = Notes()
         try:
             for row in rows:
                 self._sending[key] = row, self._sending[key][1]
                 notes = msgpack.decode(row.notes, type=Notes) if row.notes else Notes()
+                called: set[str] = set()
                 with (
                     setting(current_context, Context(row.id, row.id, message_key=key)),
-                    setting(delivery_calls, called := set[str]()),
+                    setting(delivery_calls, called),
                     in_trace(notes.trace),
                 ):
                     async with asyncio.timeout(_TIMEOUT_S):
                         for name, sink, message in await self._calls_for(row):
-                            if not self._may_deliver(term):  # after a pause, another relay may be far ahead
+                            # If this process was suspended, another relay may have delivered later messages by now.
+                            if not self._may_deliver(term):
                                 self._results.append((row, notes, row.error or "the relay has changed"))
                                 return
                             if name not in notes.delivered:
@@ -296,8 +334,9 @@ async def _finish(result: Any) -> None:
     if isinstance(result, ReplyStream | AsyncGenerator):
         async for _ in result:
             pass
-    for _ in result if inspect.isgenerator(result) else ():
-        pass
+    if inspect.isgenerator(result):
+        for _ in result:
+            pass
 
 
 def _storable(error: str) -> str:
@@ -306,4 +345,5 @@ def _storable(error: str) -> str:
 
 
 def _pause_s(row: _Row) -> float:
+    """Return the delay before a retry: a quarter of the message's age, between 0.1 and 60 seconds."""
     return min(max((now_ms() - row.sent_at) / 4000, 0.1), 60.0)

@@ -28,7 +28,8 @@ def sender_of(call: Call, id: str, keep_s: float) -> dict[str, str]:
 def check_sender(call: Call, id: str, sender: dict[str, str], role: str) -> None:
     """Raise RpcError unless the caller is the recorded sender of a message, or has the role."""
     caller = call.principal
-    issuers = {sender["issuer"], str(caller.claims.get("iss", ""))} - {""}  # `OnBehalf` sends no issuer
+    # Only compare the issuers if both are known. An identity that `OnBehalf` has forwarded has none.
+    issuers = {sender["issuer"], str(caller.claims.get("iss", ""))} - {""}
     if role not in caller.roles and (caller.name != sender["sender"] or len(issuers) > 1):
         raise RpcError(
             Code.ALREADY_EXISTS,

@@ -63,7 +63,8 @@ def expect_before_commit(session: object, call: ExpectedCall) -> None:
     sync_session_of(session).info.setdefault(_EXPECTED, []).append(call)
 
 
-# These listen to all sessions, because a `send` in a session's own listener could not add another one.
+# These listeners are registered once for all sessions. Adding them on demand would fail if `send` is called from
+# another listener, because SQLAlchemy does not allow changing the listeners of an event while it runs.
 @event.listens_for(Session, "after_transaction_end")
 def _forget_calls(session: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:  # neither a savepoint nor a flush

@@ -28,6 +28,8 @@ _logger = get_logger("rpcfw.transactions")
 _ATTEMPTS = 10
 _WITHOUT_WARNINGS = "/*M! SET STATEMENT max_error_count = 0 FOR */"
 """A prefix that only MariaDB reads. Drivers would log a warning for each duplicate that `INSERT IGNORE` skips."""
+# `stall_limit` marks a transaction with an advisory lock that has two keys: this number, and the time limit in
+# seconds. `pg_locks` shows them as `classid` and `objid`, and `objsubid = 2` means that a lock has two keys.
 _MARK = int.from_bytes(b"rpcf")
 _END_STALLED = f"""SELECT (
     SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pid = waiting.pid AND locktype = 'advisory'
@@ -82,18 +84,23 @@ class Store(Protocol):
 
 
 class Reserved:
-    """Connections for the library's own transactions. User code cannot exhaust them, and silent ones are replaced."""
+    """Connections that are reserved for the library's own transactions, so that user code cannot exhaust them.
+
+    A connection can stop replying without being closed, such as after a failover. The instance would then lose its
+    lease of `lease_s` seconds, so an attempt only gets a fraction of that time before it is retried on a new
+    connection.
+    """
 
     def __init__(self, store: Store, lease_s: float, connections: int = 1) -> None:
-        self.dialect, self._shared = store.dialect, store
+        self.dialect = store.dialect
+        self._shared = store
         self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
         self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
         # Recent slow commits extend the timeout.
-        self._recent_s, self._max_first_s = (
-            0.0,
-            min(lease_s / 2, 10.0),
-        )
-        self._turn, self._tasks = asyncio.Semaphore(connections), set[asyncio.Task[Any]]()
+        self._recent_s = 0.0
+        self._max_first_s = min(lease_s / 2, 10.0)
+        self._turn = asyncio.Semaphore(connections)
+        self._tasks = set[asyncio.Task[Any]]()
 
     async def transact(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Run an idempotent function in a transaction. Retry it with more time if the database does not reply."""
@@ -107,7 +114,8 @@ class Reserved:
                 if self._store is not self._shared:  # the other open connections may be silent too
                     await self._store._close_idle()  # type: ignore[attr-defined]
                 await end_stalled(self._store)
-            start, result = now(), await transact(self._store, work)
+            start = now()
+            result = await transact(self._store, work)
             self._recent_s = max(now() - start, 0.9 * self._recent_s)
             return result
 
@@ -115,9 +123,11 @@ class Reserved:
             while True:
                 self._tasks.add(task := asyncio.create_task(attempt()))
                 task.add_done_callback(self._tasks.discard)
+                # Retrieve the error of an abandoned attempt, so that asyncio does not log it.
                 task.add_done_callback(lambda done: done.cancelled() or done.exception())
                 try:
-                    if (await asyncio.wait([task], timeout=timeout_s))[0]:
+                    finished, _ = await asyncio.wait([task], timeout=timeout_s)
+                    if finished:
                         return task.result()
                 finally:
                     _keep_cancelling(task)
@@ -238,8 +248,10 @@ def now_ms(after_s: float = 0.0) -> int:
         loop = asyncio.get_running_loop()
     except RuntimeError:  # `send_sync` needs no event loop
         return int((time.time() + after_s) * 1000)
+    # Only simulated loops have `new_rng`. If one has no wall clock, count from an arbitrary, plausible date.
     is_virtual = hasattr(loop, "new_rng") and not hasattr(loop, "wall_clock")
-    return int(((1_800_000_000 + loop.time() if is_virtual else wall_clock()) + after_s) * 1000)
+    now_s = 1_800_000_000 + loop.time() if is_virtual else wall_clock()
+    return int((now_s + after_s) * 1000)
 
 
 def new_id() -> str:

@@ -1,7 +1,11 @@
-"""Detects that a topic's type would drop a field of a message.
+"""Detects that a topic's type would drop a field of an outbox message.
 
-Each instance records the fields of its types in `rpcfw_steps`. A field that only an earlier type had was removed on
-purpose. Any other unknown field is from a newer version of the application, so the message must wait for that version.
+During a deployment, an old instance may relay a message that a new one has stored. Decoding it with the old type
+would silently lose the new fields.
+
+Each instance therefore records the fields of its types in `rpcfw_steps`. A field that only an earlier type had was
+removed on purpose. Any other unknown field is from a newer version of the application, so the message must wait for
+that version. Messages do not name their classes, so a class is identified by its set of keys.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgpack import unpackb
 from msgspec import msgpack
@@ -27,8 +31,22 @@ from rpcfw.transactions._participant import joined
 from rpcfw.transactions._store import FORMAT, Reserved, execute, fetch, insert, now_ms
 
 _FOREVER = 1 << 62
-_Loss = tuple[frozenset[str], set[str], bool]
-"""The keys of an object, those that it would lose, and whether a serializer may have added all of those."""
+"""The `delete_at` of a type's row, which is never pruned."""
+
+
+class _Loss(NamedTuple):
+    """An object in a message that would lose keys. `is_added` means that a serializer may have added all of those."""
+
+    keys: frozenset[str]
+    dropped: set[str]
+    is_added: bool
+
+
+class _Starts(NamedTuple):
+    """When the first and the latest instance with a type started, as Unix timestamps in milliseconds."""
+
+    first: int
+    latest: int
 
 
 class TypeVersion:
@@ -46,6 +64,7 @@ class TypeVersion:
 
     async def register(self) -> None:
         """Record that an instance with this type has started."""
+        # The table was designed for steps. Here `busy_until` holds the first start, and `result` the latest one.
         row: dict[str, Any] = {
             "id": f"{self._group}-{hashlib.sha256(self._fields).hexdigest()}", "format": FORMAT, "state": "type",
             "transaction_id": self._group, "busy_until": now_ms(), "result": b"%d" % now_ms(),
@@ -60,29 +79,39 @@ class TypeVersion:
             return set()
         query = f"SELECT metadata, busy_until, result FROM rpcfw_steps WHERE delete_at = {_FOREVER}"
         rows = await fetch(self._store, f"{query} AND transaction_id = :id", id=self._group)
-        times = {bytes(fields): (first, int(bytes(latest))) for fields, first, latest in rows}
-        own, earlier, later = times.get(self._fields, (0, 0)), set[frozenset[str]](), set[frozenset[str]]()
-        query = "SELECT id FROM rpcfw_instances WHERE application = :name"
-        newest = max(
-            (int(id[-32:-20], 16) for (id,) in await fetch(self._store, query, name=self._application)),
-            default=0,
-        )
-        for fields, (first, latest) in times.items():  # an earlier type that has started again is a rollback
-            group = earlier if first < own[0] and not own[1] <= latest <= newest else later
+        starts = {bytes(fields): _Starts(first, int(bytes(latest))) for fields, first, latest in rows}
+        own = starts.get(self._fields, _Starts(0, 0))
+        newest_instance_at = await self._newest_instance_at()
+        earlier: set[frozenset[str]] = set()
+        later: set[frozenset[str]] = set()
+        for fields, other in starts.items():
+            # If an earlier type has started again after this one, the application was rolled back to it.
+            is_rollback = own.latest <= other.latest <= newest_instance_at
+            group = earlier if other.first < own.first and not is_rollback else later
             group.update(Counter(map(frozenset, msgpack.decode(fields))) - self._classes)
-        unknown, predates_all = set[str](), sent_at < min(times.values(), default=own)[0]
+        predates_all = sent_at < min(starts.values(), default=own).first
+        unknown: set[str] = set()
         for keys, dropped, is_added in losses:
-            is_expected = is_added or predates_all or any(map(keys.issubset, earlier))
-            if any(map(keys.issubset, later)) or not is_expected:
+            is_expected = is_added or predates_all or any(keys <= each for each in earlier)
+            if any(keys <= each for each in later) or not is_expected:
                 unknown |= dropped
             elif not is_added:
                 warn_once(f"messages of {self._topic.name!r} lose the removed fields {sorted(dropped)}")
         return unknown
 
+    async def _newest_instance_at(self) -> int:
+        """Return when the newest instance with a lease started, or 0."""
+        query = "SELECT id FROM rpcfw_instances WHERE application = :name"
+        rows = await fetch(self._store, query, name=self._application)
+        # An instance's ID ends with 12 hex digits of its start time, followed by 20 random ones.
+        return max((int(id[-32:-20], 16) for (id,) in rows), default=0)
+
     def _losses(self, body: bytes) -> list[_Loss]:
         """Return the objects that would lose fields."""
         plan = plan_of(self._topic.type, reveal=True, stored=True, names_members=False)
-        if (kept := joined(plan.encode(message := plan.decode_stored(body)))) == body:
+        message = plan.decode_stored(body)
+        kept = joined(plan.encode(message))
+        if kept == body:
             return []
         shown = kept
         # Release 0.3.0 stored the output of serializers, which may add keys.
@@ -94,27 +123,49 @@ class TypeVersion:
         return [*self._dropped(*trees)]
 
     def _dropped(self, sent: Any, kept: Any, shown: Any) -> Iterator[_Loss]:
+        """Yield the losses in one part of a message, by comparing three forms of it.
+
+        Args:
+            sent: The part as it is stored.
+            kept: The part after this type has decoded it and encoded it again.
+            shown: Like `kept`, but encoded with the type's serializers.
+        """
         if isinstance(sent, str | bytes) and sent != kept:
             with contextlib.suppress(ValueError, TypeError):  # it may be a `pydantic.Json` field
-                sent, kept = json.loads(sent), json.loads(kept)
-        shapes: dict[frozenset[str], str] = {}
+                sent, kept = json.loads(sent), json.loads(kept)  # replace both or neither
         if type(sent) is list and type(kept) is list:
-            if len(sent) != len(kept) and frozenset(_positions(len(kept))) not in self._classes:
-                sent = sent[: len(kept)]  # a set may have merged items
-            lists = sent, kept, shown if type(shown) is list else ()
-            sent, kept, shown = (dict(zip(_positions(len(each)), each, strict=True)) for each in lists)
-            if self._has_sets:  # their order changes, so an item is compared with one of its own class
-                shapes = {frozenset(item): at for at, item in kept.items() if type(item) is dict}
-        if type(sent) is dict and type(kept) is dict:
-            shown = shown if type(shown) is dict else {}
-            dropped = {key for key in sent.keys() - kept.keys() if (key, sent[key]) not in shown.items()}
-            if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
-                yield frozenset(sent), {*map(str, dropped)}, dropped <= shown.keys()
-            for key in sent.keys() & kept.keys():
-                at = key
-                if 1 < len(shapes) <= len(self._classes) and type(sent[key]) is type(kept[key]) is dict:
-                    at = _partner(sent[key], {each: kept[each] for each in (key, *shapes.values())})
-                yield from self._dropped(sent[key], kept[at], shown.get(at))
+            yield from self._dropped_in_list(sent, kept, shown if type(shown) is list else [])
+        elif type(sent) is dict and type(kept) is dict:
+            yield from self._dropped_in_map(sent, kept, shown if type(shown) is dict else {}, samples=[])
+
+    def _dropped_in_list(self, sent: list[Any], kept: list[Any], shown: list[Any]) -> Iterator[_Loss]:
+        """Compare lists as maps from positions to items, because a class may be encoded as a list of its fields."""
+        if len(sent) != len(kept) and frozenset(_positions(len(kept))) not in self._classes:
+            sent = sent[: len(kept)]  # a set may have merged items
+        kept_items = _by_position(kept)
+        samples: dict[frozenset[str], str] = {}
+        if self._has_sets:
+            samples = {frozenset(item): at for at, item in kept_items.items() if type(item) is dict}
+        return self._dropped_in_map(_by_position(sent), kept_items, _by_position(shown), [*samples.values()])
+
+    def _dropped_in_map(
+        self, sent: dict[Any, Any], kept: dict[Any, Any], shown: dict[Any, Any], samples: list[str]
+    ) -> Iterator[_Loss]:
+        """Yield the losses of a map and of its values.
+
+        A set changes the order of its items, so items at the same position may have different classes. If the map may
+        stand for a set, `samples` has the position in `kept` of one item of each class, to compare with instead.
+        """
+        dropped = {key for key in sent.keys() - kept.keys() if (key, sent[key]) not in shown.items()}
+        # It is only a loss if the map could be one of this type's classes, and that class lacks a dropped key.
+        if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
+            yield _Loss(frozenset(sent), {*map(str, dropped)}, is_added=dropped <= shown.keys())
+        mixes_classes = 1 < len(samples) <= len(self._classes)
+        for key in sent.keys() & kept.keys():
+            at = key
+            if mixes_classes and type(sent[key]) is type(kept[key]) is dict:
+                at = _partner(sent[key], {each: kept[each] for each in (key, *samples)})
+            yield from self._dropped(sent[key], kept[at], shown.get(at))
 
 
 def _partner(item: dict[Any, Any], candidates: dict[str, dict[Any, Any]]) -> str:
@@ -127,7 +178,8 @@ def _partner(item: dict[Any, Any], candidates: dict[str, dict[Any, Any]]) -> str
         ]
         for at, other in candidates.items()
     }
-    if equal[first := next(iter(equal))] and all(equal[first]):
+    first = next(iter(equal))
+    if equal[first] and all(equal[first]):
         return first
     return min(equal, key=lambda at: (-sum(equal[at]), len(item.keys() ^ candidates[at].keys())))
 
@@ -139,7 +191,10 @@ def _mapping(pairs: list[tuple[Any, Any]]) -> Any:
 
 
 def _parts_of(declared: object) -> list[object]:
-    """Return the annotations in a type, and in the wire types of its registered classes. The row counts repeats."""
+    """Return the annotations in a type, and in the wire types of its registered classes.
+
+    Duplicates must stay, because they are part of the stored list of classes that identifies the type.
+    """
     parts = [*annotations_in(declared)]
     conversions = [each for each in map(custom_of, parts) if each and not isinstance(each, ArrayType)]
     return parts + [part for each in conversions for part in annotations_in(each.wire_type)]
@@ -151,6 +206,10 @@ def _keys_of(record: Record) -> list[str]:
     if record.shape.layout == "array":
         return _positions(len(tag) + len(fields))
     return [*tag, *(name for field in fields for name in (field.name, field.attribute, *field.aliases))]
+
+
+def _by_position(items: list[Any]) -> dict[str, Any]:
+    return dict(zip(_positions(len(items)), items, strict=True))
 
 
 def _positions(count: int) -> list[str]:

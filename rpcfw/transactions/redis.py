@@ -69,16 +69,25 @@ def _unmasked(data: Any, value: Any, bytes_mode: Any) -> Any:
         bytes_mode = config_of(cls).get("ser_json_bytes", "utf8")
         if getattr(cls, "__pydantic_root_model__", False):
             return _unmasked(data, value.root, bytes_mode)
-        names = {field.serialization_alias or name: name for name, field in cls.__pydantic_fields__.items()}
-        value = (
-            {key: getattr(value, names.get(key) or key, None) for key in data}
-            if isinstance(data, dict)
-            else None
-        )
+        value = _model_fields(value, data) if isinstance(data, dict) else None
     elif isinstance(node, Record):
         value = {field.name: getattr(value, field.attribute, None) for field in node.fields}
         value = [*value.values()] if isinstance(data, list) else value
+    return _unmasked_items(data, value, bytes_mode)
+
+
+def _model_fields(model: Any, keys: Collection[str]) -> dict[str, Any]:
+    """Return the attribute of a pydantic object for each key of its JSON."""
+    names = {
+        field.serialization_alias or name: name for name, field in type(model).__pydantic_fields__.items()
+    }
+    return {key: getattr(model, names.get(key) or key, None) for key in keys}
+
+
+def _unmasked_items(data: Any, value: Any, bytes_mode: Any) -> Any:
+    """Unmask the items of a collection. Raises ValueError if a mask cannot be matched with its secret."""
     if isinstance(data, dict) and isinstance(value, Mapping) and _MASK not in data:
+        # Convert the keys to the strings that they become in JSON.
         keys = to_jsonable_python(dict.fromkeys(value))
         parts = dict(zip(keys, value.values(), strict=True))
         return {key: _unmasked(item, parts.get(key), bytes_mode) for key, item in data.items()}

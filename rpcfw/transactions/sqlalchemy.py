@@ -124,6 +124,7 @@ _FAIL_ON_STANDBY = "CASE WHEN pg_is_in_recovery() THEN txid_current() END"
 _OWN_STATEMENT: dict[str, Any] = {"rpcfw_statement": True}
 """The execution options that distinguish the library's statements from the application's."""
 _LOCK_TIMEOUT_S = 30.0
+# Matches the SQL keyword before the name of one of the library's tables.
 _TABLES = re.compile(rf"\b(?:INTO|FROM|JOIN|UPDATE) (?=(?:{'|'.join(metadata.tables)})\b)")
 _SCHEMA = {
     "postgresql": "SELECT nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace "
@@ -141,7 +142,7 @@ _LOCATION = {
     "postgresql": "SELECT current_database()",
     "mysql": "SELECT DATABASE()",
 }
-_PREPARED_STATEMENT_ERRORS = ("42P05", "26000")
+_PREPARED_STATEMENT_ERRORS = ("42P05", "26000")  # the statement already exists, or does not exist
 
 
 @functools.lru_cache(maxsize=256)
@@ -173,7 +174,8 @@ class SqlAlchemyStore:
     def __init__(
         self, database: str | AsyncEngine | async_sessionmaker[Any], *, create_tables: bool = True
     ) -> None:
-        self._owns_engine, self._create_tables = isinstance(database, str), create_tables
+        self._owns_engine = isinstance(database, str)
+        self._create_tables = create_tables
         source = _create_engine(database) if isinstance(database, str) else database
         engine = source.kw.get("bind") if isinstance(source, async_sessionmaker) else source
         if not isinstance(engine, AsyncEngine):
@@ -196,12 +198,17 @@ class SqlAlchemyStore:
             raise ValueError(
                 "a step can only use one connection; pass sessions without `binds` or `get_bind`"
             )
-        # SQLite has one writer, and its busy handler is not fair.
+        # SQLite allows one writer and does not serve waiters in order, so transactions queue on a lock for their
+        # loop.
         self._turns: dict[object, asyncio.Lock] = {}
+        # The schema to which the engine maps tables that name none.
         self._mapped = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
-        self._schemas_of_consumers = {"": self._mapped}  # the default consumer names no tenant
+        # The schema that each consumer of `is_new` first used, to warn if several tenants share one consumer name.
+        self._schemas_of_consumers = {"": self._mapped}
+        # The text before the names of the library's tables, such as "public.", or None until they have been found.
         self._prefix = "" if self.dialect == "sqlite" and not self._mapped else None
-        self._finding, self._location = asyncio.Lock(), ""
+        self._finding = asyncio.Lock()
+        self._location = ""
         if engine.dialect.driver == "psycopg":
             event.listen(engine.pool, "checkout", _detect_pooler)
         _watch_for_standby(engine.sync_engine)
@@ -210,6 +217,7 @@ class SqlAlchemyStore:
         self._is_reserved = False
         # Replaces `_prefix` until the store is opened. It is separate because the sync engine may be misconfigured.
         self._sync_prefix: str | None = None
+        # SQL that configures each transaction of a reserved store.
         self._first_statement = ""
 
     @contextlib.asynccontextmanager
@@ -224,6 +232,7 @@ class SqlAlchemyStore:
                 try:
                     current.transaction = (await connection.begin()).sync_transaction
                     current.first_statement = self._first_statement
+                    # The time limit applies to connecting and committing, but not to the caller's block.
                     current.set_timeout(None)
                     try:
                         yield current
@@ -262,7 +271,8 @@ class SqlAlchemyStore:
         own = self._with_own_pool()
         own._is_reserved = True
         if self.dialect == "postgresql" and self._prefix:
-            schema, own._prefix = self._prefix.removesuffix(".").replace("'", "''"), ""
+            schema = self._prefix.removesuffix(".").replace("'", "''")
+            own._prefix = ""
             own._first_statement = (
                 f"SELECT set_config('search_path', '{schema}', true), {stall_limit(min(idle_s, 3600))}, "
                 f"set_config('idle_in_transaction_session_timeout', '{min(idle_s, 3600) * 1000:.0f}', true), "
@@ -290,8 +300,10 @@ class SqlAlchemyStore:
         """Set the schema of the library's tables, using a new connection with the default search path."""
         async with time_limit(), self._finding, contextlib.AsyncExitStack() as stack:
             if self._prefix is None:
-                stack.push_async_callback((own := self._reserve(TIMEOUT_S)).close)
-                stack.push_async_callback((connection := await own._connect()).close)
+                own = self._reserve(TIMEOUT_S)
+                stack.push_async_callback(own.close)
+                connection = await own._connect()
+                stack.push_async_callback(connection.close)
                 self._prefix = await connection.run_sync(self._find_prefix)
 
     def _find_prefix(self, connection: sqlalchemy.Connection) -> str | None:
@@ -353,6 +365,7 @@ class SqlAlchemyStore:
     def _is_unreachable(self, error: Exception) -> bool:
         if isinstance(error, DBAPIError) and error.connection_invalidated:
             return True
+        # An error without a statement comes from connecting.
         return isinstance(error, sqlalchemy.exc.OperationalError) and error.statement is None
 
     def is_transient(self, error: Exception) -> bool:
@@ -415,6 +428,8 @@ class SqlAlchemyStore:
 
 
 class _Connection:
+    """The `Connection` of a `SqlAlchemyStore`. It creates its session on first use."""
+
     def __init__(
         self,
         connection: AsyncConnection,
@@ -422,7 +437,10 @@ class _Connection:
         prefix: str | None,
         limit: asyncio.Timeout | None = None,
     ) -> None:
-        self._connection, self._sessions, self.prefix, self._limit = connection, sessions, prefix, limit
+        self._connection = connection
+        self._sessions = sessions
+        self.prefix = prefix
+        self._limit = limit
         self._sync: Any = connection.sync_connection
         self.transaction: Any = None
         self._session: AsyncSession | None = None
@@ -453,8 +471,11 @@ class _Connection:
         return (await self._run(query, values)).all()
 
     async def _run(self, sql: str, values: Values | list[Values]) -> sqlalchemy.CursorResult[Any]:
-        if self.first_statement and _TABLES.search(sql):  # a subclass may set the isolation level before it
-            first, self.first_statement = self.first_statement, ""
+        # Wait for the first statement on the library's tables. A subclass of the store may set the isolation level,
+        # which must come before any query.
+        if self.first_statement and _TABLES.search(sql):
+            first = self.first_statement
+            self.first_statement = ""
             await self._connection.exec_driver_sql(first, execution_options=_OWN_STATEMENT)
         return await self._connection.execute(_statement(sql, self.prefix), values)
 
@@ -466,7 +487,9 @@ class _Connection:
         """Return a session whose `commit` is durable. After a rollback or a failed commit, it commits nothing."""
 
         def after_begin(session: Session, transaction: Any, connection: sqlalchemy.Connection) -> None:
-            if connection.dialect.name == "sqlite":  # its driver only begins before a plain write
+            # SQLite's driver only begins a transaction before INSERT, UPDATE or DELETE, so run one that has no
+            # effect.
+            if connection.dialect.name == "sqlite":
                 connection.execute(_statement("DELETE FROM rpcfw_outbox_keys WHERE 0", self.prefix))
 
         def before_commit(session: Session) -> None:
@@ -474,8 +497,11 @@ class _Connection:
                 raise RuntimeError(_ENDED)
             self.set_timeout(TIMEOUT_S)
             if not session.in_nested_transaction():
+                # `after_commit` resets this, so it only stays set if the commit fails.
                 self._has_ended = True
-                if self._sync.in_transaction():  # PostgreSQL would silently roll back after a caught error
+                # After a caught error, PostgreSQL would silently turn the commit into a rollback. A query raises
+                # instead.
+                if self._sync.in_transaction():
                     self._sync.exec_driver_sql("SELECT 1")
 
         def after_commit(session: Session) -> None:
@@ -494,9 +520,12 @@ class _Connection:
                 "commit() only flushes in begin(), because the store's transaction() has used the session"
             )
             return None
-        session, self.transaction = self._open_session("control_fully"), None
+        session = self._open_session("control_fully")
+        self.transaction = None
         sync = session.sync_session
-        vars(sync).update(close=sync.expunge_all, reset=sync.expunge_all)  # the block owns the transaction
+        # Closing the session would roll back the transaction, which the `begin()` block has yet to commit. Until
+        # then, `close` and `reset` only detach the session's objects.
+        vars(sync).update(close=sync.expunge_all, reset=sync.expunge_all)
         event.listen(sync, "after_begin", after_begin)
         event.listen(sync, "before_commit", before_commit)
         event.listen(sync, "after_commit", after_commit)
@@ -562,7 +591,8 @@ def _detect_pooler(connection: Any, record: Any, _: object) -> None:
     """Disable prepared statements behind a pooler, which invents the process ID in its handshake."""
     if not record.info.get("rpcfw_checked"):
         record.info["rpcfw_checked"] = True
-        (cursor := connection.cursor()).execute("SELECT pg_backend_pid()")
+        cursor = connection.cursor()
+        cursor.execute("SELECT pg_backend_pid()")
         if cursor.fetchone()[0] != connection.driver_connection.info.backend_pid:
             connection.driver_connection.prepare_threshold = None
         connection.commit()

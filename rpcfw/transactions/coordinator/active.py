@@ -2,6 +2,8 @@
 
 The task writes all pending events in one local transaction before it sends the resulting messages. A restarted
 coordinator can therefore resume from its log.
+
+A gid is a global transaction ID, a branch is one call within a transaction, and a scheme is a commit protocol.
 """
 
 from __future__ import annotations
@@ -119,7 +121,7 @@ class ActiveTransactions:
 
         If an aborted gid can be started again, pass the `owner` of the attempt that the event belongs to.
         """
-        self._scheme(gid)
+        self._scheme(gid)  # raises RpcError for an invalid gid
         written: asyncio.Future[State] = asyncio.get_running_loop().create_future()
         if self.has_stopped:
             _fail(written, taken_over())
@@ -130,7 +132,7 @@ class ActiveTransactions:
     def reload(self) -> None:
         """Read the unfinished transactions from the log again, before the next event is applied."""
         self._is_unsure = True
-        self._posted.put_nowait(None)
+        self._posted.put_nowait(None)  # wake the task that writes
 
     async def until(self, gid: str, holds: Callable[[State], bool]) -> State:
         """Wait until the state satisfies `holds`. Raises RpcError if the transaction does not exist."""
@@ -171,12 +173,14 @@ class ActiveTransactions:
             self._enter(state)
             scheme = self._scheme(state.gid)
             is_voting = state.action and state.outcome == "open" and scheme.step(state, Expire()) != state
-            if before is None and is_voting:  # presumed abort
+            # The previous coordinator stopped while it collected votes. Without a logged decision, the transaction
+            # aborts ("presumed abort").
+            if before is None and is_voting:
                 self.post(state.gid, Expire())
                 continue
-            told = () if before is None else scheme.messages(before)
+            already_sent = () if before is None else scheme.messages(before)
             for message in scheme.messages(state):
-                if message not in told:
+                if message not in already_sent:
                     self._run(self._tell(message, self))
 
     async def _write(self) -> None:
@@ -203,6 +207,8 @@ class ActiveTransactions:
                     _fail(each.written, RpcError(Code.UNAVAILABLE, "the log cannot be written"))
             finally:
                 for each in batch:
+                    # This only affects futures that are still pending, because the coordinator stopped during the
+                    # write.
                     _fail(each.written, taken_over())
 
     async def _write_batch(self, batch: Sequence[Posted]) -> None:

@@ -42,9 +42,13 @@ async def deliver(
         retry_s: How long to retry.
         report: Called with the error of each failed attempt.
     """
-    now, rng = asyncio.get_running_loop().time, new_rng()
-    start, backoff, logged = now(), Backoff(FIRST_PAUSE_S, rng=rng, jitter=(0.5, 1.5)), ""
+    now = asyncio.get_running_loop().time
+    rng = new_rng()
+    start = now()
+    backoff = Backoff(FIRST_PAUSE_S, rng=rng, jitter=(0.5, 1.5))
+    logged = ""
     while True:
+        # None means retry, "" means success, and any other text is the reason why the branch is stuck.
         reason: str | None
         try:
             error = reason = await send(timeout_s)
@@ -52,9 +56,8 @@ async def deliver(
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            error = (
-                isinstance(failure, RpcError) and failure.message
-            ) or f"{type(failure).__name__}: {failure}"
+            error = failure.message if isinstance(failure, RpcError) else ""
+            error = error or f"{type(failure).__name__}: {failure}"
             reason = error if now() - start >= retry_s else None
             if isinstance(failure, RpcError) and failure.code is Code.DEADLINE_EXCEEDED:
                 timeout_s = min(2 * timeout_s, _MAX_TIMEOUT_S)
@@ -63,7 +66,8 @@ async def deliver(
                     "%r: %s of %s will be retried: %r", message.gid, message.action, message.method, error
                 )
                 logged = error
-        if reason:  # an operator must resolve each of these, so none is only counted
+        # An operator must resolve each stuck branch, so these records are not rate-limited like the warning above.
+        if reason:
             _logger.error("%r: %s of %s is stuck: %r", message.gid, message.action, message.method, reason)
         if reason is not None:
             crash_point("branch has answered")
@@ -73,6 +77,7 @@ async def deliver(
         elif report is not None:
             await report(f"{message.method}: {error}")
         await asyncio.sleep(backoff.next_s())
+        # The longer the failure lasts, the longer the pauses may get, up to a minute.
         backoff.max_s = min(max(LONGEST_PAUSE_S, (now() - start) / 20), 60.0)
         if not active.is_pending(message):
             return
