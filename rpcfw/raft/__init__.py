@@ -1,7 +1,7 @@
 """Raft consensus: replicate a state machine across servers, and stay available while a majority of them is up.
 
 Applications use `replicated`, or `Member` for a state machine of their own.
- The `core` package implements the protocol without I/O, and `journal` persists its state.
+The `core` package implements the protocol without I/O, and `journal` persists its state.
 """
 
 import rpcfw._core.codec  # noqa: F401  # before its submodules, or threads can deadlock
@@ -41,4 +41,5 @@ __all__ = [
     "serve",
 ]
 
+# Keep these modules loaded even if a test restores an earlier `sys.modules`.
 _keeper.keep(__name__)

@@ -47,6 +47,7 @@ class Admission:
 
     def token(self, to: str) -> str:
         """Return the token for a call to a peer."""
+        # If this member is the leader, it first proposes a cluster ID or makes it final.
         self._identity.lead()
         return self._encode(to, self._identity.claim)
 
@@ -57,7 +58,9 @@ class Admission:
 
     async def check_request(self, message: Message) -> None:
         """Raise `RpcError` unless the peer call that is being handled comes from a member of this cluster."""
-        node, identity, sender = self._node, self._identity, message.sender
+        node = self._node
+        identity = self._identity
+        sender = message.sender
         try:
             token = self._token_in(rpcfw.current_call().metadata_bytes)
         except LookupError:
@@ -81,6 +84,7 @@ class Admission:
         """Return the member that created a token. Raises `RpcError` unless it belongs to this cluster."""
         decoded = self._decode(token)
         sender = decoded[1].member if decoded else "an unknown caller"
+        # `_check` accepts an empty token as coming from an earlier release. Replace it with an invalid one.
         self._check(sender, token or " ")
         return sender
 

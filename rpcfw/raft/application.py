@@ -84,16 +84,19 @@ class Application:
         self._fail = fail
         self._context = contextvars.copy_context()  # do not inherit the context of a request
         self.backlog: deque[Entry] = deque()
-        self._turn: asyncio.Handle | None = None
+        self._next_slice: asyncio.Handle | None = None
         loop = asyncio.get_running_loop()
         # The clock of uvloop stands still during a callback, and a simulation must not depend on real time.
+        # Only simulated loops have `new_rng`.
         self.clock = loop.time if hasattr(loop, "new_rng") else time.monotonic
-        self._outcomes: tuple[type[Exception], ...] = (
+        self._outcome_errors: tuple[type[Exception], ...] = (
             (Exception,) if options.raises is None else (rpcfw.RpcError, *options.raises)
         )
         self._is_service = hasattr(machine, "__rpcfw_service_machine__")
-        if self._is_service:  # it returns its outcomes, and compares its own state
-            self._outcomes = ()
+        # The machine of a `@replicated` service returns a command's error as a value, so any exception is fatal.
+        if self._is_service:
+            self._outcome_errors = ()
+        # The indexes of the commands that raised an exception. The list is complete after entry `_raised_after`.
         self._raised: deque[int] = deque()
         self._raised_after = self.applied
         self._checksum_at = 0
@@ -112,7 +115,9 @@ class Application:
         """Load the state after a committed entry, which this member may not have received yet."""
         self._machine.load(state)
         self.loads += 1
-        self.skips_until, self.state_bytes, self.obstacle = index, len(state), None
+        self.skips_until = index
+        self.state_bytes = len(state)
+        self.obstacle = None
         self.proposals.give_up(f"{self._node.id} received a snapshot", last_index=index)
 
     @property
@@ -128,7 +133,7 @@ class Application:
     def resume(self) -> None:
         """Continue to apply entries, unless an error prevents it."""
         self.is_paused = self.obstacle is not None
-        if self._turn is None:
+        if self._next_slice is None:
             self._apply_backlog()
 
     @contextlib.contextmanager
@@ -139,8 +144,10 @@ class Application:
             yield
         finally:
             self._is_held = False
-            if self.backlog and self._turn is None:
-                self._turn = asyncio.get_running_loop().call_soon(self._apply_backlog, context=self._context)
+            if self.backlog and self._next_slice is None:
+                self._next_slice = asyncio.get_running_loop().call_soon(
+                    self._apply_backlog, context=self._context
+                )
 
     def obstruct(self, error: Exception) -> None:
         """Pause because the state is wrong, or stop the member if the state cannot be repaired."""
@@ -153,8 +160,10 @@ class Application:
         """Apply committed entries. A large backlog is spread over several event loop iterations."""
         if entries:
             self.backlog += entries
-            if self._turn is None and not (self.is_paused or self._is_held):
-                self._context.copy().run(self._apply)  # access rules must not see the leader as the caller
+            if self._next_slice is None and not (self.is_paused or self._is_held):
+                # This may run inside a call from the leader. Leave its context, or the access rules in a command
+                # would take the leader for the caller.
+                self._context.copy().run(self._apply)
 
     def save(self) -> bytes:
         """Serialize the state machine."""
@@ -193,14 +202,14 @@ class Application:
 
     def stop(self, why: str) -> None:
         """Stop applying entries and fail all waiting calls."""
-        if self._turn is not None:
-            self._turn.cancel()
+        if self._next_slice is not None:
+            self._next_slice.cancel()
         self.backlog.clear()
         self.proposals.give_up(why)
         self.reads.give_up(why)
 
     def _apply_backlog(self) -> None:
-        self._turn = None
+        self._next_slice = None
         try:
             if self.backlog and not (self.is_paused or self._is_held):
                 self._apply()
@@ -209,13 +218,13 @@ class Application:
 
     def _apply(self) -> None:
         """Apply entries from the backlog for one time slice, and schedule the next slice."""
-        apply, proposals, leader = self._machine.apply, self.proposals, self._node.leader
-        waiting, backlog, clock, checksum_at = (
-            proposals.waiting,
-            self.backlog,
-            self.clock,
-            self._checksum_at,
-        )
+        apply = self._machine.apply
+        proposals = self.proposals
+        leader = self._node.leader
+        waiting = proposals.waiting
+        backlog = self.backlog
+        clock = self.clock
+        checksum_at = self._checksum_at
         until = clock() + _SLICE_S
         for _ in range(min(len(backlog), _APPLIED_AT_ONCE)):
             entry = backlog.popleft()
@@ -240,13 +249,15 @@ class Application:
             if clock() > until:
                 break
         if backlog:
-            self._turn = asyncio.get_running_loop().call_soon(self._apply_backlog, context=self._context)
+            self._next_slice = asyncio.get_running_loop().call_soon(
+                self._apply_backlog, context=self._context
+            )
         self.reads.on_applied(self.applied)
         self._on_applied()
 
     def _as_outcome(self, error: Exception, index: int) -> Exception:
         """Return the exception for the proposer of a failed command, or raise it if it must stop the member."""
-        is_outcome = isinstance(error, self._outcomes) and not isinstance(
+        is_outcome = isinstance(error, self._outcome_errors) and not isinstance(
             error, MemoryError | UnknownCommand | Diverged
         )
         if isinstance(error, StopIteration):

@@ -85,7 +85,9 @@ class Audit:
             )
             logger.error(
                 "Raft members have diverged: entry %d raised an exception on %s, but not on %s",
-                *(index, raised, succeeded),
+                index,
+                raised,
+                succeeded,
             )
         if self._has_majority(index, index in theirs.raised, ours):
             raise self._error(index)
@@ -99,6 +101,7 @@ class Audit:
             for member, report in reports.items()
             if report.covers(index) and (index in report.raised) == raised
         }
+        # `reached` returns the highest value that a majority has, where a missing member counts as 0.
         return self._node.log.configuration.reached(votes) > 0
 
     def _compare_checksums(self, follower: str, ours: StateReport, theirs: StateReport) -> None:
@@ -111,7 +114,9 @@ class Audit:
             logger.error(
                 "Raft members may have diverged: save() returns different data on %s and %s after entry %d; "
                 "check that apply() and save() are deterministic, and that load() restores the state exactly",
-                *(self._node.id, follower, ours.checksum_at),
+                self._node.id,
+                follower,
+                ours.checksum_at,
             )
 
     def _error(self, index: int) -> Diverged:

@@ -37,11 +37,21 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
     """
     if found := await storage.list_files():
         raise FileExistsError(f"cannot restore the backup because the storage is not empty: found {found[0]}")
-    snapshot = Snapshot(1, 1, Configuration(tuple(sorted(set(voters)))))
+    snapshot = Snapshot(index=1, term=1, configuration=Configuration(tuple(sorted(set(voters)))))
     await save_backup_digest(storage, state)
     journal, _ = await Journal.open(storage)
     await journal.save_state(snapshot, state)
-    await journal.write(Ready(HardState(1), snapshot, (), (), (), (), (), (1, 0)))
+    ready = Ready(
+        HardState(term=1),
+        snapshot,
+        entries=(),
+        messages=(),
+        messages_after_sync=(),
+        committed=(),
+        reads=(),
+        written=(snapshot.index, 0),
+    )
+    await journal.write(ready)
     await journal.close()
 
 
@@ -72,7 +82,7 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
     if machine is cls or is_replicated(cls):
         machine = ServiceMachine(cls, verifies=not force)
     stored = await _read(storage, force)
-    state = await Journal(storage, stored, {}, 0).load_state(stored.snapshot)
+    state = await Journal(storage, stored, segments={}, segment_bytes=0).load_state(stored.snapshot)
     if state is not None:
         machine.load(state)
     entries = deque(entry for entry in stored.entries if entry.index > stored.snapshot.index)
@@ -90,11 +100,15 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
                     f"{error}. Salvage with the code that wrote the log, or accept the new results with --force "
                     "(force=True)"
                 ) from error
-        except Exception as error:  # the command's outcome, except that a ServiceMachine returns its outcomes
+        except Exception as error:
+            # An exception is normally just the command's outcome. A `ServiceMachine` returns those errors as values,
+            # so anything that it raises is fatal.
             if isinstance(error, UnknownCommand) or isinstance(machine, ServiceMachine):
                 raise
     if isinstance(machine, ServiceMachine) and not force:
-        await (votes := Votes(machine.ledger, storage)).load()
+        # Check the replay against the checksums of the results that this member had acknowledged.
+        votes = Votes(machine.ledger, storage)
+        await votes.load()
         if last.index < votes.index:
             raise JournalDamaged(
                 f"the journal ends before entry {votes.index}, which was acknowledged. "

@@ -40,6 +40,7 @@ _EARLY = 0.1
 _SLOW_DISK_S = 1.0
 """The disk write time, in seconds, above which the leader steps down. A slow leader delays all commands."""
 _HAND_OVER_S = 10.0
+"""The interval between attempts to step down while a write is stuck."""
 _FOUNDING_S = 1.0
 """How long the first commands of a new cluster wait for voters that have not started yet."""
 _MAX_TERM_GAP = 2**32

@@ -74,7 +74,17 @@ async def open_journal(
         term, index = stored.hard_state.term + 1, Log(stored.snapshot, stored.entries).last_index + 1
         entry = Entry(index, term, configuration=Configuration((address,)))
         stored = replace(stored, hard_state=HardState(term), entries=(*stored.entries, entry))
-        await journal.write(Ready(stored.hard_state, None, (entry,), (), (), (), (), (index, 0)))
+        ready = Ready(
+            stored.hard_state,
+            snapshot=None,
+            entries=(entry,),
+            messages=(),
+            messages_after_sync=(),
+            committed=(),
+            reads=(),
+            written=(index, 0),
+        )
+        await journal.write(ready)
         identity = StoredIdentity(address, identity.cluster, identity.final)
         await storage.replace(_FILE, msgspec.json.encode(identity))
     if identity.member != address:
@@ -83,7 +93,8 @@ async def open_journal(
             "use this member's own directory or an empty one. If all members have new addresses, create a new "
             "cluster from this directory with `rpcfw raft salvage` or rpcfw.raft.salvage"
         )
-    # A sole voter stores its ID only after its vote is synced, so a crash cannot cause this.
+    # A sole voter stores its cluster ID only after its journal is synced. An ID without a journal therefore means
+    # that files were lost, and not that the first start crashed.
     if voters == (address,) and identity.cluster and stored == first:
         raise JournalDamaged(
             f"the journal of {address} is missing, but its identity.json remains. If the cluster has "
@@ -196,10 +207,11 @@ class Identity:
     def claim(self) -> Claim:
         """The identity to send to a peer."""
         current, log = self.current, self._node.log
-        source = current, log.configuration, log.last_index > 0
+        has_log = log.last_index > 0
+        source = current, log.configuration, has_log
         if self._claim is None or self._claim[0] != source:
             members = frozenset(log.configuration.members)
-            self._claim = source, Claim(current.member, current.cluster, current.final, source[2], members)
+            self._claim = source, Claim(current.member, current.cluster, current.final, has_log, members)
         return self._claim[1]
 
     @property

@@ -42,7 +42,9 @@ class JournalContents:
             The name and content of the last file that was read, and the offset at which its valid records end.
         """
         names = [name for name in await storage.list_files() if re.fullmatch(rf"{_SEGMENT}\d+", name)]
-        name, content, end = "", b"", 0
+        name = ""
+        content = b""
+        end = 0
         for name in names:
             number = int(name.removeprefix(_SEGMENT))
             if self.segments and number - 1 not in self.segments:
@@ -220,7 +222,8 @@ class Journal:
             number = max(self._segments, default=0) + 1
             self._segments[number] = self._last_index
             self._size = 0
-            records = [self._hard_state, self._snapshot, *records]  # earlier segments may be deleted
+            # Each segment repeats these two records, because compaction deletes the earlier segments.
+            records = [self._hard_state, self._snapshot, *records]
         name = _name(max(self._segments))
         encoded = [encode(record, self._size) for record in records]
         data = b"".join([HEADER, *encoded] if begins else encoded)

@@ -126,7 +126,9 @@ class Member:
         self._voters = _validate_voters(address, voters)
         self._connect = connect
         self._secret = secret
-        self._acknowledged = 0  # a replicated service knows an entry that the journal must have
+        # A replicated service sets this to an index that it has acknowledged, so that a truncated journal is
+        # detected.
+        self._acknowledged = 0
         self._options = options or MemberOptions()
         self._stack = AsyncExitStack()
         self._parts: tuple[Driver, Snapshots, Peers] | None = None

@@ -126,7 +126,10 @@ class Monitor:
             logger.warning(
                 "Raft follower %s is not catching up: it has been behind for %g s, and has %d of %d entries; "
                 "check that it is running and reachable, and check its disk",
-                *(follower, _BEHIND_S, match, node.commit),
+                follower,
+                _BEHIND_S,
+                match,
+                node.commit,
             )
 
     @property

@@ -13,6 +13,7 @@ class PendingReads:
 
     def __init__(self) -> None:
         self._asked: dict[int, asyncio.Future[None]] = {}
+        # Confirmed reads, each with the log index that must be applied before it is served.
         self._early: list[tuple[int, asyncio.Future[None]]] = []
 
     def add(self, ticket: int) -> asyncio.Future[None]:
@@ -36,7 +37,8 @@ class PendingReads:
     async def wait_for(self, index: int, applied: int) -> None:
         """Wait until the entry with the given index has been applied."""
         if index > applied:
-            self._early.append((index, waiter := asyncio.get_running_loop().create_future()))
+            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._early.append((index, waiter))
             await waiter
 
     def on_applied(self, applied: int) -> None:

@@ -26,8 +26,8 @@ _CRC_POLYNOMIAL = 0xEDB88320
 _HARD_STATE, _ENTRY, _SNAPSHOT, _RESTORED = range(1, 5)
 _NO_DATA, _DATA, _CONFIGURATION = range(3)
 _HAS_VOTED, _IS_RECOVERING = 1, 2
-_TERM, _RECOVERY, _PLACE = struct.Struct(">QB"), struct.Struct(">Q"), struct.Struct(">QQ")
-_BEFORE_DATA = _PLACE.size + 1  # the bytes of an entry's payload that precede its data
+_TERM, _RECOVERY, _INDEX_AND_TERM = struct.Struct(">QB"), struct.Struct(">Q"), struct.Struct(">QQ")
+_BEFORE_DATA = _INDEX_AND_TERM.size + 1  # the bytes of an entry's payload that precede its data
 _pack_start = struct.Struct(">4sI").pack  # the marker and the checksum
 
 
@@ -81,6 +81,7 @@ def decode(segment: bytes, name: str, *, force: bool = False) -> tuple[list[Reco
         raise JournalDamaged(
             f"journal file {name} has unsupported format version {int(version[1])}; expected version {VERSION}"
         )
+    # Look for an intact record after the unreadable bytes. Its synced offset shows whether they had reached the disk.
     at = segment.find(_MARKER, end)
     while at >= 0 and not force:
         later = _find(segment, at)
@@ -105,9 +106,11 @@ def is_torn(segment: bytes, at: int) -> bool:
     payload = rest[_HEAD.size :]
 
     def mismatch(size: int) -> int:
+        """Return the bits in which the checksum is wrong if the payload has this size."""
         head = _HEAD.pack(_MARKER, 0, size, synced, kind)
         return int(checksum) ^ zlib.crc32(payload[:size], zlib.crc32(head[_CHECKED_FROM:]))
 
+    # The length field may itself be damaged. Also try the end of the file, the next marker, and each flipped bit.
     sizes = {length, len(payload), payload.find(_MARKER), *(length ^ 1 << bit for bit in range(32))}
     if any(0 <= size <= len(payload) and not mismatch(size) for size in sizes):
         return False  # the record is complete, and only its marker or length is wrong
@@ -115,11 +118,14 @@ def is_torn(segment: bytes, at: int) -> bool:
     has_hole = any(not any(rest[start : start + _SECTOR_BYTES]) for start in sectors)
     if length > len(payload):
         return has_hole or marker == _MARKER
-    return has_hole and not _is_one_bit(mismatch(length), _HEAD.size + length)  # the zeros may be data
+    # A sector of zeros may also be real data. If one flipped bit explains the checksum, the record is corrupt.
+    return has_hole and not _is_one_bit(mismatch(length), _HEAD.size + length)
 
 
 def _is_one_bit(mismatch: int, size: int) -> bool:
     """Return whether one flipped bit, in `size` bytes or in their CRC-32, changes the checksum by `mismatch`."""
+    # A CRC is linear, so the effect of a flipped bit depends only on its distance from the end. Each step of the
+    # CRC's shift register gives the effect of the preceding bit.
     change = 1 << 31
     for _ in range(32 + 8 * size):
         if change == mismatch:
@@ -145,16 +151,20 @@ def _find(segment: bytes, at: int) -> tuple[int, bytes, int] | None:
 
 def _encode(record: Record) -> tuple[int, bytes]:
     if isinstance(record, Entry):
-        place = _PLACE.pack(record.index, record.term)
+        place = _INDEX_AND_TERM.pack(record.index, record.term)
         if record.configuration is not None:
             return _ENTRY, place + bytes([_CONFIGURATION]) + _encode_configuration(record.configuration)
         return _ENTRY, place + bytes([_NO_DATA])
     if isinstance(record, HardState):
-        flags = _HAS_VOTED * (record.vote is not None) + _IS_RECOVERING * (record.recovery != 0)
+        flags = 0 if record.vote is None else _HAS_VOTED
+        if record.recovery:
+            flags |= _IS_RECOVERING
         recovery = _RECOVERY.pack(record.recovery) if record.recovery else b""
         return _HARD_STATE, _TERM.pack(record.term, flags) + recovery + (record.vote or "").encode()
     kind, snapshot = (_RESTORED, record.snapshot) if isinstance(record, Restored) else (_SNAPSHOT, record)
-    return kind, _PLACE.pack(snapshot.index, snapshot.term) + _encode_configuration(snapshot.configuration)
+    return kind, _INDEX_AND_TERM.pack(snapshot.index, snapshot.term) + _encode_configuration(
+        snapshot.configuration
+    )
 
 
 def _decode(kind: int, payload: bytes) -> Record:
@@ -164,8 +174,8 @@ def _decode(kind: int, payload: bytes) -> Record:
         if flags & _IS_RECOVERING:
             (recovery,), rest = _RECOVERY.unpack_from(rest), rest[_RECOVERY.size :]
         return HardState(term, rest.decode() if flags & _HAS_VOTED else None, recovery)
-    index, term = _PLACE.unpack_from(payload)
-    rest = payload[_PLACE.size :]
+    index, term = _INDEX_AND_TERM.unpack_from(payload)
+    rest = payload[_INDEX_AND_TERM.size :]
     if kind == _ENTRY:
         if rest[0] == _CONFIGURATION:
             return Entry(index, term, configuration=_decode_configuration(rest[1:]))

@@ -19,7 +19,7 @@ from rpcfw.raft.machine import StateMachine, UnknownCommand
 
 _FORMAT = 1
 _PLAIN, _OPEN, _ONCE = b"\0", b"\1", b"\2"
-_PLACE = struct.Struct(">QQ")
+_CLIENT_AND_NUMBER = struct.Struct(">QQ")
 _SESSION_BYTES = 300
 _OUTCOME_BYTES = 150
 
@@ -85,7 +85,7 @@ class Sessions:
         """
         if number < 1:
             raise ValueError(f"the command number must be at least 1, got {number}")
-        return _ONCE + _PLACE.pack(client, number) + command
+        return _ONCE + _CLIENT_AND_NUMBER.pack(client, number) + command
 
     @staticmethod
     def plain(command: bytes) -> bytes:
@@ -109,9 +109,9 @@ class Sessions:
             self._bytes += _SESSION_BYTES
             self._forget()
             return self._last_client
-        if kind != _ONCE or len(command) <= _PLACE.size:
+        if kind != _ONCE or len(command) <= _CLIENT_AND_NUMBER.size:
             raise ValueError("invalid session command; build commands with Sessions.once or Sessions.plain")
-        client, number = _PLACE.unpack_from(command, 1)
+        client, number = _CLIENT_AND_NUMBER.unpack_from(command, 1)
         known = self._clients.pop(client, None)
         if known is None:
             raise _forgotten(f"client {client} is unknown or its session has expired")
@@ -120,7 +120,7 @@ class Sessions:
             raise _forgotten(f"the result of command {number} from client {client} is no longer stored")
         if number in known.outcomes:
             return self._outcome(known.outcomes[number])
-        return self._run(known, number, command[1 + _PLACE.size :])
+        return self._run(known, number, command[1 + _CLIENT_AND_NUMBER.size :])
 
     def _run(self, client: _Client, number: int, command: bytes) -> Any:
         result, failure = None, None
@@ -150,8 +150,8 @@ class Sessions:
 
     def _forget(self) -> None:
         while self._bytes > self._max_bytes and len(self._clients) > 1:
-            quietest = self._clients.pop(next(iter(self._clients)))
-            self._bytes -= quietest.size
+            least_recent = self._clients.pop(next(iter(self._clients)))
+            self._bytes -= least_recent.size
 
     # ---------------------------------------------------------------------------------------------- outcomes
 

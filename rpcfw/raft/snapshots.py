@@ -219,4 +219,5 @@ async def pieces_of(state: bytes) -> AsyncIterator[bytes]:
     """Yield a state in pieces that are small enough to stream."""
     for start in range(0, len(state), _PIECE_BYTES):
         yield state[start : start + _PIECE_BYTES]
-        await asyncio.sleep(0)  # a fast receiver never makes the sender wait
+        # Let heartbeats run. If the receiver keeps up, sending a piece never yields to the event loop.
+        await asyncio.sleep(0)

@@ -20,16 +20,17 @@ class Election:
     def __init__(self, replica: Replica, pre_vote: bool, transfer: bool = False) -> None:
         self.pre_vote = pre_vote
         self._replica = replica
+        # Votes are stored as 1 or 0, so that `Configuration.reached` returns 1 if they form a majority.
         self._granted: dict[str, int] = {}
         self._recovering: dict[str, int] = {}
+        # A voter's entry is 1 until it rejects the request.
         self._open: dict[str, int] = {}
         if not pre_vote:
             replica.enter_term(replica.term + 1)
             replica.vote = replica.id
         log = replica.log
-        request = RequestVote(
-            replica.term + pre_vote, replica.id, log.last_index, log.last_term, pre_vote, transfer
-        )
+        term = replica.term + 1 if pre_vote else replica.term
+        request = RequestVote(term, replica.id, log.last_index, log.last_term, pre_vote, transfer)
         for voter in sorted({*log.configuration.voters, *log.configuration.outgoing}):
             self._open[voter] = 1
             if voter != replica.id:
@@ -60,9 +61,9 @@ class Election:
             return True
         recovering = self._recovering.keys()
         groups = [set(group) for group in (log.configuration.voters, log.configuration.outgoing)]
-        return all(group <= recovering | self._granted.keys() for group in groups) and (
-            log.is_new or all(len(group & recovering) * 2 <= len(group) for group in groups)
-        )
+        is_unanimous = all(group <= recovering | self._granted.keys() for group in groups)
+        at_most_half_recover = all(len(group & recovering) * 2 <= len(group) for group in groups)
+        return is_unanimous and (log.is_new or at_most_half_recover)
 
     @property
     def _has_majority(self) -> bool:

@@ -70,9 +70,11 @@ class Following:
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
         replica = self._replica
+        # The leader ends this node's recovery from data loss by repeating its number. See the `recovery` module.
         if message.recovered == replica.recovery:
             replica.recovery = 0
-        # The leader may not know yet that this disk was replaced.
+        # Only commit entries that are known to match the leader's. If this node has lost its disk, the leader may
+        # still believe that it has more.
         replica.commit_to(min(message.commit, self._agreed))
         received = max(self._agreed, replica.commit)
         match = min(received, replica.log.synced)

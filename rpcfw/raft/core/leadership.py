@@ -162,6 +162,7 @@ class Leadership:
             return None
         recoveries = self._recoveries
         if recoveries.is_new(reply.sender, reply.recovery):
+            # Append an empty entry. The member has recovered once that entry is safe and it has stored it too.
             recoveries.begin(reply.sender, reply.recovery, self._append().index, self._round)
             progress.match = 0
             progress.probe(progress.next)
@@ -225,16 +226,17 @@ class Leadership:
         replica, progress = self._replica, self.progress
         configuration = replica.log.configuration
         had_by_all = min(progress[voter].match for voter in (*configuration.voters, *configuration.outgoing))
-        is_safe = max(replica.commit, had_by_all)
+        safe_index = max(replica.commit, had_by_all)
         for member, recovery in [*self._recoveries.pending.items()]:
             if recovery.is_notified or member not in progress:
                 continue
-            if min(progress[member].match, is_safe) >= recovery.ends_at:
+            if min(progress[member].match, safe_index) >= recovery.ends_at:
                 recovery.is_notified = True
                 if member == replica.id:
                     replica.recovery = 0
                 else:
                     self._send_heartbeat(member)
+        # The leader sends no replies to itself, so it reports the end of its own recovery here, once that is on disk.
         if not replica.recovery and replica.is_durable:
             self._recoveries.hear(replica.id, 0)
 

@@ -347,6 +347,7 @@ class Node:
             self._follow(message.term, message.sender)
         if type(message) is Heartbeat:
             self._leader_pause = min(message.pause_ticks, _MAX_PAUSE_TICKS)
+        # A negative start postpones the election timeout by the pause that the leader has announced.
         self._silence, self._elapsed = 0, -self._leader_pause
         return self._following
 

@@ -135,6 +135,7 @@ class Progress:
         self.round = max(self.round, reply.round)
         self.pause_ticks = reply.pause_ticks
         self.confirmed(reply.match, reply.received)
+        # This heartbeat was sent after the last entries, so any that have not arrived are presumed lost.
         if reply.round > self._sent_in_round:
             if self.flow is Flow.PROBE:
                 self._in_flight.clear()

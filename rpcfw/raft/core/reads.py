@@ -16,6 +16,7 @@ class ReadQueue:
 
     def __init__(self) -> None:
         self._waiting: list[int] = []
+        # For each round in progress: its number, the commit index at its start, and the tickets of its reads.
         self._asked: deque[tuple[int, int, list[int]]] = deque()
 
     def add(self, ticket: int) -> None:

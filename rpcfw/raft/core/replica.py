@@ -53,7 +53,9 @@ class Replica:
 
     def enter_term(self, term: int) -> None:
         """Advance to a new election term, and clear this node's vote and known leader."""
-        self.term, self.vote, self.leader = term, None, None
+        self.term = term
+        self.vote = None
+        self.leader = None
 
     def send(self, to: str, message: Message, vouches_for: int = 0) -> None:
         """Queue a message for another node, to be sent once the state that it depends on has been synced to disk."""

@@ -1,4 +1,13 @@
-"""Holds each reply until a majority of the voters has computed the same outcomes as this member."""
+"""Holds each reply until a majority of the voters has computed the same outcomes as this member.
+
+Raft only ensures that members run the same commands. If a command is not deterministic, or its code has changed, they
+still get different results, and a client could be given one that the cluster later contradicts. Each member therefore
+keeps a checksum of each entry's outcome in its `Ledger`. A vote is the checksum that a member reports to another, and
+an entry is confirmed once a majority has the same one. The leader later records confirmed checksums in the log.
+
+The leader also logs entries whose checksum covers a part of the state. A pass is a series of those that covers all of
+it.
+"""
 
 from __future__ import annotations
 
@@ -13,30 +22,40 @@ from rpcfw.raft.driver import TICK_S
 from rpcfw.raft.member import Member
 from rpcfw.raft.services.ledger import MAX_RANGE, SIZE, Votes, conflict, matching
 from rpcfw.raft.services.roster import CALL_S, Roster
-from rpcfw.raft.services.state_machine import Record, ServiceMachine, request_in
+from rpcfw.raft.services.state_machine import RecordChecksums, ServiceMachine, request_in
 
 logger = get_logger("rpcfw_raft")
 
 _PARTNER_S = 0.1
+"""The minimum time to wait for the partner before asking all voters."""
 _DISPUTE_S = 0.2
+"""The interval between comparisons while they make no progress."""
 _PASS_S = 120.0
 _STALLED_S, _LEADERLESS_S = 5.0, 1.0
+"""How long replies are held without progress, with and without a leader."""
 
 
-class Agreement:
+class OutcomeAgreement:
     """Compares this member's checksums with those of the other voters."""
 
     def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, votes: Votes) -> None:
-        driver, self.compares_state = member._driver, member._options.compare_state_s is not None
-        self._driver, self._machine, self._roster, self._votes = driver, machine, roster, votes
+        driver = member._driver
+        self.compares_state = member._options.compare_state_s is not None
+        self._driver = driver
+        self._machine = machine
+        self._roster = roster
+        self._votes = votes
         self._ledger = machine.ledger
         self._loop = asyncio.get_running_loop()
+        # For each held reply: the entry that must be confirmed, the future, and its result.
         self._held: deque[tuple[int, asyncio.Future[Any], Any]] = deque()
         self._due = asyncio.Event()
         self._code = rpcfw.Code.UNAVAILABLE
         self._last_error = "they are behind"
         self.awaited_pass = 0  # the number of a pass over the state that the leader should not delay
-        self._generation = self._contradicted_at = 0
+        self._generation = 0  # `give_up` increments it, which invalidates the comparisons in progress
+        self._contradicted_at = 0
+        # The partner is a voter that forms a majority with this member, so it is asked first and alone.
         self._partner, self._partner_s = "", 0.0
         driver.failed.add_done_callback(lambda _: self.give_up(f"{driver.node.id} has stopped"))
 
@@ -50,16 +69,20 @@ class Agreement:
         """Wait until all entries so far are confirmed. Raises `RpcError` if they cannot be."""
         if self._driver.failed.done():
             raise rpcfw.Redirect(message=f"{self._driver.node.id} has stopped; try another member")
-        self.hold(waiter := self._loop.create_future(), None)
+        waiter = self._loop.create_future()
+        self.hold(waiter, None)
         await waiter
 
     async def verify(self) -> None:
         """Wait until a comparison of the state covers all commands so far. Raises `RpcError` if none confirms them.
 
-        A member that receives this state repeats its errors, and the two could outvote a correct member.
+        Call this before passing the state on. Two members with the same wrong state could outvote a correct one.
         """
-        machine, generation, end = self._machine, self._generation, self._loop.time() + _STALLED_S
-        commands, is_compared = machine.commands_run, self.compares_state and bool(machine.attributes.types)
+        machine = self._machine
+        generation = self._generation
+        end = self._loop.time() + _STALLED_S
+        commands = machine.commands_run
+        is_compared = self.compares_state and bool(machine.attributes.types)
         while (
             is_compared
             and machine.commands_compared < commands
@@ -76,7 +99,9 @@ class Agreement:
         if not self.compares_state:
             return
         machine, node = self._machine, self._driver.node
-        starts = self._roster.starts  # a restart could repair the follower
+        # A follower that restarts may repair its state, so a match would say nothing about the state that it had
+        # before.
+        starts = self._roster.starts
         generation = self._generation  # it changes if this member stops or replaces its state
         deadline = self._loop.time() + _PASS_S
         self.awaited_pass = number = machine.passes_begun + 1
@@ -108,14 +133,15 @@ class Agreement:
         """Whether a voter has another checksum for an entry that no majority has confirmed yet."""
         return self._contradicted_at > self._ledger.confirmed
 
-    def disputes(self, index: int, other: Record) -> bool:
+    def disputes(self, index: int, other: RecordChecksums) -> bool:
         """Return whether this member's earlier votes or its log contradict the unrecorded checksums of a state.
 
         The state follows entry `index`, so the records of those checksums come next in the log.
         """
-        log, end = self._driver.node.log, other.start + len(other.checksums) // SIZE
+        log = self._driver.node.log
+        end = other.start + len(other.checksums) // SIZE
         for request in map(request_in, log.between(max(index, log.start_index) + 1, log.last_index)):
-            if isinstance(request, Record):
+            if isinstance(request, RecordChecksums):
                 if request.start >= end:
                     break
                 if conflict(other.start, other.checksums, request.start, request.checksums):
@@ -134,12 +160,14 @@ class Agreement:
         """Fail all held replies, and abandon the comparison in progress."""
         self._generation += 1
         while self._held:
-            if not (waiter := self._held.popleft()[1]).done():
+            _, waiter, _ = self._held.popleft()
+            if not waiter.done():
                 waiter.set_exception(rpcfw.RpcError(code, why, {"outcome": "unknown"}))
 
     async def vote(self, term: int, index: int, start: int, theirs: bytes) -> bytes:
         """Return this member's checksums for the entries that another member asks about, if it has them."""
-        application, end = self._driver.application, start + len(theirs) // SIZE
+        application = self._driver.application
+        end = start + len(theirs) // SIZE
         self._driver.learn_commit(term, index)
         if self._machine.applied < end:
             await application.reads.wait_for(index, application.applied)
@@ -158,10 +186,13 @@ class Agreement:
 
     async def run(self) -> None:
         """Compare checksums whenever that is requested."""
-        ledger, driver, held = self._ledger, self._driver, self._held
+        ledger = self._ledger
+        driver = self._driver
+        held = self._held
         while True:
             await self._due.wait()
-            goal, progressed_at = ledger.last, self._loop.time()
+            goal = ledger.last
+            progressed_at = self._loop.time()
             while True:
                 before = ledger.confirmed
                 if before < ledger.last and not driver.application.obstacle:
@@ -171,7 +202,8 @@ class Agreement:
                     if not waiter.done():
                         waiter.set_result(result)
                 if ledger.confirmed > before or before >= ledger.last:
-                    progressed_at, driver.monitor.problem = self._loop.time(), ""
+                    progressed_at = self._loop.time()
+                    driver.monitor.problem = ""
                     if not held and ledger.confirmed >= min(goal, ledger.last):
                         break
                     continue
@@ -185,12 +217,16 @@ class Agreement:
 
     async def _compare(self) -> None:
         """Ask other voters about the unconfirmed entries, and act on their answers."""
-        ledger, node, generation = self._ledger, self._driver.node, self._generation
+        ledger = self._ledger
+        node = self._driver.node
+        generation = self._generation
         start = ledger.confirmed
         end = min(ledger.last, start + MAX_RANGE)
-        ours, answers = ledger.between(start, end), {node.id: self._votes.between(start, end)}
+        ours = ledger.between(start, end)
+        answers = {node.id: self._votes.between(start, end)}
         matches, applied = node.matches, self._driver.application.applied
-        if self._partner and matches.get(self._partner, applied) < applied:  # its disk is slower
+        # If the partner has not stored these entries yet, switch to the member that has stored the most.
+        if self._partner and matches.get(self._partner, applied) < applied:
             self._partner = max(self._roster.others, key=matches.__getitem__)
         if self._partner in self._roster.profiles and node.log.configuration.has_voter(self._partner):
             answers[self._partner] = await self._ask(self._partner, start, ours, self._partner_s)
@@ -214,13 +250,15 @@ class Agreement:
 
     async def _ask_all(self, start: int, ours: bytes, answers: dict[str, bytes]) -> int:
         """Collect answers until a majority agrees. If one other voter is enough, it is asked alone the next time."""
-        node, began, self._partner = self._driver.node, self._loop.time(), ""
+        node = self._driver.node
+        began = self._loop.time()
+        self._partner = ""
         voters = sorted({*node.log.configuration.voters, *node.log.configuration.outgoing} - {node.id})
         calls = {self._loop.create_task(self._ask(each, start, ours, CALL_S)): each for each in voters}
         try:
             while calls:
                 await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
-                for call in [*filter(asyncio.Task[bytes].done, calls)]:
+                for call in [each for each in calls if each.done()]:
                     address = calls.pop(call)
                     answers[address] = theirs = call.result()
                     if theirs and not matching(ours, theirs):
@@ -258,8 +296,12 @@ class Agreement:
             self.give_up(problem, self._code)
 
     async def _ask(self, address: str, start: int, ours: bytes, timeout_s: float) -> bytes:
-        driver, peer, applied = self._driver, self._roster.urgent(address, timeout_s), self._machine.applied
-        token, failures = self._roster.token(address), self._machine.failures_until(applied)
+        """Return a voter's checksums of the same entries, or b"" if it cannot provide them."""
+        driver = self._driver
+        peer = self._roster.urgent(address, timeout_s)
+        applied = self._machine.applied
+        token = self._roster.token(address)
+        failures = self._machine.failures_until(applied)
         try:
             try:
                 theirs: bytes = await peer.compare(
@@ -269,7 +311,9 @@ class Agreement:
             except rpcfw.RpcError as error:
                 if error.code is not rpcfw.Code.UNIMPLEMENTED:
                     raise
-            for _ in range(100):  # rpcfw 0.3 only counts undeclared exceptions
+            # A member on rpcfw 0.3 has no checksums, and only counts the commands that raised undeclared exceptions.
+            # Treat an equal count as agreement, and otherwise make up checksums that differ from ours.
+            for _ in range(100):
                 if (count := await peer.failures_until(applied)) is not None:
                     return ours if count == failures else bytes(byte ^ 1 for byte in ours)
                 await asyncio.sleep(TICK_S)

@@ -14,12 +14,16 @@ from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.values import LIST_HEADS, MAP_HEADS, items_of
 
 Command = tuple[str, bytes, bytes, float, list[str]]
-"""The method name, the arguments, the idempotency key, the seconds since an earlier attempt or 0, and the parameters
-that have their default values. A member may lack those parameters, as during a rolling upgrade. The last list also has
-the caller and other notes, whose names start with a colon, because earlier releases ignore them there."""
+"""A command in the log: `(name, arguments, key, age_s, defaulted)`.
+
+`key` is the idempotency key, and `age_s` is the time since an earlier attempt, or 0. `defaulted` names the parameters
+that have their default values, which a member may lack during a rolling upgrade. Earlier releases ignore unknown names
+in that list, so it also carries notes that start with a colon, such as the caller.
+"""
 DIGEST = ":digest="
-"""Marks argument digests among a command's defaulted parameters and a snapshot's attributes, where rpcfw 0.3 ignores
-them."""
+"""The prefix of the note with a digest of the arguments, which detects a key that is reused for another call.
+
+A snapshot stores the digests as an attribute with this name, which rpcfw 0.3 ignores."""
 _Entries = dict[str | bytes, tuple[msgspec.Raw, msgspec.Raw]]
 """The encoded keys and values of a map."""
 
@@ -31,7 +35,8 @@ def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str])
     plan = codec.arguments
     try:
         values: tuple[Any, ...] = plan.decode_stored(arguments)
-        # If all parameters are required, a map of their number has no further names.
+        # Fast path: a msgpack map with n < 16 entries starts with the byte 0x80 + n. If all parameters are required
+        # and the map has exactly that many entries, it cannot contain an unknown name.
         if arguments[0] - 0x80 == len(values) < 16 and not plan.type.__struct_defaults__:
             return values
         unknown = set(decode_names(arguments)).difference(plan.names, defaulted)
@@ -89,11 +94,12 @@ class _Merger:
         """Return `given` with the fields that only `own` has, at any depth."""
         if given == own:
             return given
-        first, second = memoryview(given), memoryview(own)
+        first = memoryview(given)
+        second = memoryview(own)
         if {first[0], second[0]} <= MAP_HEADS:
             return self._merge_maps(_entries(first), _entries(second))
         if {first[0], second[0]} <= LIST_HEADS:
-            return self._merge_arrays(items_of(first, 1), items_of(second, 1))
+            return self._merge_arrays(items_of(first, width=1), items_of(second, width=1))
         return given
 
     def _merge_maps(self, given: _Entries, own: _Entries) -> msgspec.Raw:
@@ -103,6 +109,7 @@ class _Merger:
                 given[name] = given_key, self.merge(given_value, value)
             elif name in self._names:
                 given[name] = key, value
+        # 0xDF starts a msgpack map with a 32-bit length.
         return msgspec.Raw(b"".join(chain([b"\xdf", len(given).to_bytes(4)], *given.values())))
 
     def _merge_arrays(self, given: list[msgspec.Raw], own: list[msgspec.Raw]) -> msgspec.Raw:
@@ -116,9 +123,10 @@ _merger_of = functools.lru_cache(maxsize=4096)(_Merger)
 
 
 def _entries(encoded: memoryview) -> _Entries:
-    items = items_of(encoded, 2)
+    items = items_of(encoded, width=2)
     entries: _Entries = {}
     for key, value in zip(items[::2], items[1::2], strict=True):
-        name = msgspec.msgpack.decode(key)  # a name has another encoding if its pydantic field is not set
+        # Compare decoded names, because rpcfw marks an unset pydantic field by encoding its name differently.
+        name = msgspec.msgpack.decode(key)
         entries[name if isinstance(name, str) else bytes(key)] = key, value
     return entries

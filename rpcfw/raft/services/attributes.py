@@ -1,4 +1,9 @@
-"""Stores the attributes of a replicated service, including those that only another version of it declares."""
+"""Stores the attributes of a replicated service, including those that only another version of it declares.
+
+A deployment may add, remove or retype attributes, and may be rolled back. Snapshots therefore keep a removed
+attribute for 30 days, and note since when each column has had its type. A column is all values at one path, such as
+`orders[].price` (see `layout`). A correction restores a detail that decoding would change (see `corrections`).
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,17 @@ class Origin(NamedTuple):
     since: float = 0.0
 
 
+class RemovedAttribute(NamedTuple):
+    """The stored value of an attribute that this version lacks, as it was after the entry `last_entry`."""
+
+    last_entry: int
+    expires_at: float
+    encoded: msgspec.Raw
+
+
 class _Notes(msgspec.Struct):
+    """The metadata in a snapshot. `kept` has the last entry and the expiry of each `RemovedAttribute`."""
+
     origins: dict[str, Origin] = {}
     kept: dict[str, tuple[int, float]] = {}
     corrections: list[Correction] = []
@@ -54,15 +69,15 @@ class Attributes:
     Attributes:
         types: the declared type of each attribute.
         origins: the origin of each column, by its path.
-        kept: for each attribute that this version lacks, the last entry that it reflects, the time at which it
-            expires, and its encoded value.
+        kept: the attributes that this version lacks.
         stale: the last entry that each attribute reflects, if the last loaded snapshot added or removed it.
         is_outdated: whether the last loaded snapshot has other attributes or types.
         is_lenient: whether a snapshot may differ from the state.
     """
 
     def __init__(self, cls: type) -> None:
-        self._cls, self.types = cls, state_of(cls)
+        self._cls = cls
+        self.types = state_of(cls)
         with clock.unavailable():
             self.instance: Any = cls()
         if different := sorted(vars(self.instance).keys() ^ self.types.keys()):
@@ -72,7 +87,7 @@ class Attributes:
         self.clock: Callable[[], float] = time.time
         self.layouts = {name: Column(name, declared) for name, declared in self.types.items()}
         self.origins = {column.path: Origin(column.kind) for each in self.layouts.values() for column in each}
-        self.kept: dict[str, tuple[int, float, msgspec.Raw]] = {}
+        self.kept: dict[str, RemovedAttribute] = {}
         self.stale: dict[str, int] = {}
         self.is_outdated = self.is_lenient = False
         self._kept_corrections: list[Correction] = []
@@ -114,18 +129,17 @@ class Attributes:
     def encoder(self) -> Callable[[], dict[str, Any]]:
         """Return a function that encodes the entries for a snapshot, and that `install` does not disturb.
 
-        Both raise `ValueError` if the state cannot be stored.
+        This method and the function raise `ValueError` if the state cannot be stored.
         """
         for name in changed_constants(self._cls):
             raise ValueError(
                 f"{self._cls.__name__}.{name} has changed, but is not part of the state; annotate it"
             )
-        self.kept = {name: kept for name, kept in self.kept.items() if kept[1] > self.clock()}
+        self.kept = {name: kept for name, kept in self.kept.items() if kept.expires_at > self.clock()}
         live = {name: getattr(self.instance, name) for name in self.types}
-        removed = {name: kept[2] for name, kept in self.kept.items()}
-        notes = _Notes(
-            {**self.origins}, {name: kept[:2] for name, kept in self.kept.items()}, self._kept_corrections
-        )
+        removed = {name: kept.encoded for name, kept in self.kept.items()}
+        kept_notes = {name: (kept.last_entry, kept.expires_at) for name, kept in self.kept.items()}
+        notes = _Notes({**self.origins}, kept_notes, self._kept_corrections)
 
         def encode() -> dict[str, Any]:
             encoded, corrections = self._encode_exactly(live)
@@ -151,8 +165,9 @@ class Attributes:
 
     def decode(self, entries: dict[str, msgspec.Raw]) -> Decoded:
         """Decode the entries of a snapshot. This does not change the state, so it can run in a thread."""
-        notes = msgspec.msgpack.decode(entries.get(_NOTES, b"\x80"), type=_Notes)
-        known, unknown = dict[str, Any](), dict[str, msgspec.Raw]()
+        notes = msgspec.msgpack.decode(entries.get(_NOTES, values.EMPTY_MAP), type=_Notes)
+        known = dict[str, Any]()
+        unknown = dict[str, msgspec.Raw]()
         for name, encoded in entries.items():
             try:
                 if name in self.types:
@@ -167,40 +182,51 @@ class Attributes:
         corrector = Corrector(known, notes.kept)
         for correction in notes.corrections:
             corrector.apply(*correction)
+        # The corrections of removed attributes go into the next snapshot, together with their encoded values.
         notes.corrections = [
-            each for each in notes.corrections if any(place[0] in unknown for place in each[2])
+            (kind, data, places)
+            for kind, data, places in notes.corrections
+            if any(place[0] in unknown for place in places)
         ]
         return Decoded(known, unknown, notes)
 
     def install(self, decoded: Decoded, applied: int) -> None:
         """Replace the state. Attributes that the snapshot does not contain get their initial values."""
         known, unknown, notes = decoded
-        now, self.stale = self.clock(), {}
+        now = self.clock()
+        self.stale = {}
         vars(self.instance).update(known if len(known) == len(self.types) else vars(self._cls()) | known)
         self._kept_corrections = notes.corrections
         for name, layout in self.layouts.items():
             if name in notes.kept or name not in known:
                 self.stale[name] = notes.kept.get(name, (0,))[0]
             for column in layout:
-                stored = notes.origins.get(column.path, Origin(""))  # snapshots of rpcfw 0.3 are not exact
+                # A snapshot of rpcfw 0.3 has no origins, and may not restore values exactly, so its columns count as
+                # new.
+                stored = notes.origins.get(column.path, Origin(""))
                 is_same = stored.layout == column.kind and name not in self.stale
                 self.origins[column.path] = stored if is_same else Origin(column.kind, now)
-        paths = [{path.replace("?", "") for path in each} for each in (notes.origins, self.origins)]
-        for owner, _, field in sorted(path.rpartition(".") for path in paths[0] - paths[1]):
-            if owner in paths[1] and field.isidentifier():
+        self._warn_about_removed_fields(notes.origins)
+        for name, encoded in unknown.items():
+            number, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))
+            if name not in self.kept or number >= self.kept[name].last_entry:
+                self.kept[name] = RemovedAttribute(number, expires_at, encoded)
+            if name not in notes.kept:
+                self.stale[name] = number
+        self.is_outdated = self.origins != notes.origins
+
+    def _warn_about_removed_fields(self, stored_origins: dict[str, Origin]) -> None:
+        # A "?" in a path marks an optional value. Making a value optional does not remove its fields.
+        stored = {path.replace("?", "") for path in stored_origins}
+        current = {path.replace("?", "") for path in self.origins}
+        for owner, _, field in sorted(path.rpartition(".") for path in stored - current):
+            if owner in current and field.isidentifier():
                 logger.warning(
                     "%s.%s has no field %r, so its stored values are discarded",
                     self._cls.__name__,
                     owner,
                     field,
                 )
-        for name, encoded in unknown.items():
-            number, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))
-            if number >= self.kept.get(name, (0,))[0]:
-                self.kept[name] = number, expires_at, encoded
-            if name not in notes.kept:
-                self.stale[name] = number
-        self.is_outdated = self.origins != notes.origins
 
 
 def _is_storable(declared: object, value: object) -> bool:

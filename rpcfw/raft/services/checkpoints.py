@@ -1,30 +1,56 @@
-"""Records the checksums of a replicated service in its log, compares its state, and takes snapshots."""
+"""Records the checksums of a replicated service in its log, compares its state, and takes snapshots.
+
+Members can differ in their state although all their results have been equal. To detect that, the leader logs
+`CompareState` entries, at which every member computes a checksum of one part of its state. A pass is a series of
+parts that covers the whole state. It is spread over time, so that it takes only a small share of the CPU.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import math
+from typing import NamedTuple
 
 from rpcfw.errors import Code, RpcError
 from rpcfw.raft.member import Member
-from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.agreement import OutcomeAgreement
 from rpcfw.raft.services.roster import Roster
 from rpcfw.raft.services.saving import BUSY_SHARE, IDLE_SHARE, Saved, Saver
-from rpcfw.raft.services.state_machine import CompareState, Record, ServiceMachine
+from rpcfw.raft.services.state_machine import CompareState, RecordChecksums, ServiceMachine
 
 _TICK_S = 0.1
-_PART_S, _PART_VALUES, _MAX_PARTS = 0.01, 10_000, 256
+_PART_S, _PART_VALUES = 0.01, 10_000
+"""The intended duration and size of one part."""
+_MAX_PARTS = 256
+_CONFIRM_TICKS = 3
+"""How long a member waits for the log to confirm its checksums before it asks the other voters."""
 _ROLLBACK_S = 3600.0
+"""How long the log is kept for a version with an attribute that this version lacks."""
+
+
+class _Events(NamedTuple):
+    """Counts the events after which the members' states may differ, so that another pass is needed."""
+
+    commands_run: int
+    term: int
+    member_starts: int
 
 
 class Checkpoints:
     """The periodic work of a member."""
 
     def __init__(
-        self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement, saver: Saver
+        self,
+        member: Member,
+        machine: ServiceMachine,
+        roster: Roster,
+        agreement: OutcomeAgreement,
+        saver: Saver,
     ) -> None:
         self._saver = saver
-        self._machine, self._roster, self._agreement = machine, roster, agreement
+        self._machine = machine
+        self._roster = roster
+        self._agreement = agreement
         self._driver, self._snapshots, _ = member._running
         self._interval_s = member._options.compare_state_s
         self._snapshots.save = self._save
@@ -32,19 +58,24 @@ class Checkpoints:
         self._started_at = machine.attributes.clock()
         self._posted = 0, 0  # the term and index of this leader's last entry
         self._part = self._parts = 0
-        self._covered: tuple[int, ...] = ()  # the events before the current pass over the state
-        self._stepped_at, self._spent_s, self._commands = -math.inf, 0.0, 0
+        self._covered: _Events | None = None  # the events before the current pass over the state
+        # The time at which the last part was logged, and `machine.comparing_s` at that time.
+        self._stepped_at = -math.inf
+        self._spent_s = 0.0
+        self._commands = 0
         self._has_tried = False
 
     async def run(self) -> None:
         """Do the work that is due, ten times per second."""
-        machine, ledger, driver = self._machine, self._machine.ledger, self._driver
-        earlier = [0] * 3
+        machine = self._machine
+        ledger = self._machine.ledger
+        driver = self._driver
+        earlier = [0] * _CONFIRM_TICKS  # `ledger.last` at each of the previous ticks
         while True:
             await asyncio.sleep(_TICK_S)
             machine.clock.follow(machine.time)
             earlier.append(ledger.last)
-            if ledger.confirmed < earlier.pop(0):  # usually, the leader's records have confirmed it by now
+            if ledger.confirmed < earlier.pop(0):
                 self._agreement.request()
             if not driver.application.is_current or driver.failed.done() or driver.monitor.problem:
                 continue
@@ -57,6 +88,7 @@ class Checkpoints:
                 and (node.term, applied) >= self._posted
             ):
                 self._lead()
+            # Take the first snapshot early, because until then the state depends on the defaults in the code.
             is_first = ledger.recorded and not (node.log.snapshot.index or self._has_tried)
             is_outdated = machine.attributes.is_outdated and applied > node.log.snapshot.index
             if (is_first or is_outdated) and not self._keeps_log:
@@ -64,7 +96,11 @@ class Checkpoints:
 
     @property
     def _keeps_log(self) -> bool:
-        """Whether only the log has recent changes of a removed attribute, as after a crash and a rollback."""
+        """Whether a snapshot would lose recent changes of an attribute that this version lacks.
+
+        That happens if a member crashes and is rolled back to an older version. The older code replays the log
+        without updating the attribute, so the newer version needs the log when it is deployed again.
+        """
         machine = self._machine
         return machine.attributes.clock() - _ROLLBACK_S < machine.unmaintained_at < self._started_at
 
@@ -75,14 +111,18 @@ class Checkpoints:
         return all(matches.get(each) and each in self._roster.profiles for each in self._roster.others)
 
     def _lead(self) -> None:
-        machine, ledger, now = self._machine, self._machine.ledger, self._loop.time()
+        """Log the confirmed checksums, and the next part of the comparison if it is due."""
+        machine = self._machine
+        ledger = self._machine.ledger
+        now = self._loop.time()
         if ledger.confirmed > (start := ledger.unrecorded):
-            self._post(Record(start, ledger.between(start, ledger.confirmed)))
+            self._post(RecordChecksums(start, ledger.between(start, ledger.confirmed)))
         if ledger.confirmed < ledger.last:
             self._agreement.request()
         share = IDLE_SHARE if machine.commands_run == self._commands else BUSY_SHARE
-        events = machine.commands_run, self._driver.node.term, self._roster.starts
-        if self._covered[1:2] != events[1:2]:  # the earlier comparisons were another leader's
+        events = _Events(machine.commands_run, self._driver.node.term, self._roster.starts)
+        # A new leader starts a new pass, and does not count the time that the previous leader's passes took.
+        if self._covered is None or self._covered.term != events.term:
             self._spent_s, self._part = machine.comparing_s, self._parts
         self._commands = machine.commands_run
         if not self._interval_s:
@@ -95,14 +135,19 @@ class Checkpoints:
             if not is_urgent and events == self._covered and now < self._stepped_at + self._interval_s:
                 return
             parts = max(machine.pass_s / _PART_S, machine.attributes.size() / _PART_VALUES)
-            self._covered, self._part, self._parts = events, 0, min(int(parts) + 1, _MAX_PARTS)
+            self._covered = events
+            self._part = 0
+            self._parts = min(int(parts) + 1, _MAX_PARTS)
         keys = machine.recent_keys() if self._parts > 1 else []
         for at, name in enumerate(machine.attributes.types):
             columns = [*machine.attributes.columns(name)]
-            self._post(CompareState(name, self._part, self._parts, not (at or self._part), columns, keys))
-        self._part, self._stepped_at, self._spent_s = self._part + 1, now, machine.comparing_s
+            is_first = at == 0 and self._part == 0
+            self._post(CompareState(name, self._part, self._parts, is_first, columns, keys))
+        self._part = self._part + 1
+        self._stepped_at = now
+        self._spent_s = machine.comparing_s
 
-    def _post(self, request: Record | CompareState) -> None:
+    def _post(self, request: RecordChecksums | CompareState) -> None:
         entry = self._driver.node.propose(self._machine.entry_for(request))
         self._posted = entry.term, entry.index
         self._driver.schedule()
@@ -135,7 +180,8 @@ class Checkpoints:
             if self._agreement.may_save:
                 return saved
         except RpcError as error:
-            if saved is None and error.code is Code.FAILED_PRECONDITION:  # another attempt would fail too
+            # The state cannot be stored, so another attempt would fail too. After any other failure, `run` retries.
+            if saved is None and error.code is Code.FAILED_PRECONDITION:
                 return None
         self._has_tried = False
         attributes.is_outdated = True

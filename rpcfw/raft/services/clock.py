@@ -129,7 +129,8 @@ class LogClock:
         """Return the clock for a member that runs on a loop."""
         if system := getattr(loop, "wall_clock", None):
             return cls(system, loop.time)
-        is_simulated = hasattr(loop, "new_rng")  # its time would outrun the system's
+        # Virtual time runs much faster than the system's clock, so as a timer it would push the log's time ahead.
+        is_simulated = hasattr(loop, "new_rng")
         return cls(time.time, time.time if is_simulated else time.monotonic)
 
     def follow(self, logged: float) -> None:

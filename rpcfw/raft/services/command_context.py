@@ -1,4 +1,8 @@
-"""The `Call` that a replicated command sees. It comes from the log entry, so it is the same on every member."""
+"""The `Call` that a replicated command sees. It comes from the log entry, so it is the same on every member.
+
+A log entry lists the parameters that have their default values (`defaulted`). Earlier releases ignore unknown names
+in that list, so it also carries notes such as the caller, without a change of format.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +20,11 @@ from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.principal import NOBODY, Principal
 
 CALLER = ":caller="
-"""Marks the caller among a command's defaulted parameters, where rpcfw 0.3 ignores it."""
+"""The prefix of the note that holds the caller."""
 CHECKS_RULES = ":rules"
-"""Marks, in the same place, a command that enforces the access rules of the functions that it calls. rpcfw 0.4 does
-not, and an entry must have the same outcome on every member and in every replay."""
+"""The note that makes a command enforce the access rules of the functions that it calls.
+
+rpcfw 0.4 does not enforce them, so the choice is logged to give every member and every replay the same outcome."""
 _encode = msgspec.msgpack.Encoder(
     enc_hook=lambda claim: dict(claim) if isinstance(claim, Mapping) else str(claim)
 ).encode
@@ -56,6 +61,7 @@ def call_of(method: MethodSpec, arguments: tuple[Any, ...], defaulted: list[str]
 def _not_replicated(name: str) -> dict[str, Any]:
     # Shared code, such as a logging filter, may use the call, so this must not raise.
     message = f"a replicated command has no {name}; if it needs such a value, use an argument or its result"
+    # Log outside the command's context, so that such a filter does not end up here again.
     contextvars.Context().run(warn_once, message)
     return {}
 
@@ -68,6 +74,8 @@ class _CommandCall(Call, frozen=True, eq=False):
 
 @dataclasses.dataclass
 class _Context:
+    """Stands in for the server's context of a call, because a replicated command has no connection."""
+
     principal: Principal
     peer = ""
     ended = orphaned = False

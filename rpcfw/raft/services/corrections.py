@@ -1,7 +1,12 @@
 """Finds what decoding a snapshot would change in a state, so that loading the snapshot can correct it.
 
-Decoding separates shared objects, runs validators again, and drops the types that an annotation does not name. The
-search walks by columns, each of which has all values at a path such as `orders[].items[]`, to keep its loops in C.
+A member that restarts from a snapshot must behave exactly like one that kept running. But decoding separates shared
+objects, runs validators again, and drops the types that an annotation does not name. So the live state is compared
+with a restored copy, and each difference is stored in the snapshot as a correction. A loss is a difference that no
+correction can undo.
+
+The search walks by columns, each of which has all values at a path such as `orders[].items[]`. A state can have
+millions of values, so the loops over a column use `map` and `compress`, which run in C.
 """
 
 from __future__ import annotations
@@ -33,12 +38,17 @@ from rpcfw.raft.services.initial_state import field_names, is_mutable
 Place = list[Any]
 """An attribute's name, and the keys, indexes and field names that lead to a value."""
 Correction = tuple[str, Any, list[Place]]
-"""`_SHARED` or the name of a type, the data that recreates the value, and the value's places."""
+"""The kind of correction, the data that recreates the value, and the value's places.
+
+The kind is `_SHARED`, or one that `_recreate` handles."""
 CORRECTIONS = ":corrections="
-"""Marks the corrections for a command's arguments among its defaulted parameters."""
-_SHARED, _DICT, _LIST = "shared", "{}", "[]"
+"""The prefix of the note in a log entry that holds the corrections for a command's arguments."""
+_SHARED = "shared"
+_DICT, _LIST = "{}", "[]"
+"""The steps from a container to its items. Any other step in a path is the name of a field."""
 _TIMES = (datetime.datetime, datetime.time)
 _BULK = 1000
+"""The length from which a column gets one correction for all its values."""
 _SEQUENCES = (list, tuple, collections.deque)
 _PLAIN, _MISSING = {type(None), bool, int, float, str, bytes}, object()
 _CONTAINERS = (*_SEQUENCES, dict, collections.Counter, collections.OrderedDict, collections.defaultdict)
@@ -46,6 +56,7 @@ _TYPES: dict[str, Any] = {cls.__name__: cls for cls in (*SCALAR_KINDS, *_CONTAIN
 
 
 def _steps(cls: Any) -> tuple[str, ...]:
+    """Return the steps that lead from an instance of a class to the values inside it."""
     if issubclass(cls, (dict, *_SEQUENCES)):
         return (_DICT if issubclass(cls, dict) else _LIST,)
     has_extra = getattr(cls, "model_config", {}).get("extra") == "allow"
@@ -59,7 +70,14 @@ def _items(owners: Iterable[Any], step: str) -> list[Any]:
 
 
 def _keys(owner: Any, step: str) -> Iterable[Any]:
-    return [*owner] if step == _DICT else range(len(owner)) if step == _LIST else (step,)
+    if step == _DICT:
+        return [*owner]
+    return range(len(owner)) if step == _LIST else (step,)
+
+
+def _instance_mask(values: list[Any], classes: set[Any]) -> list[bool]:
+    """Return, for each value, whether its exact class is one of `classes`."""
+    return [*map(operator.contains, repeat(classes), map(type, values))]
 
 
 def _is_mutable(cls: Any) -> bool:
@@ -69,6 +87,7 @@ def _is_mutable(cls: Any) -> bool:
 
 
 def _key(key: Any) -> Any:
+    """Return the form in which a `Place` stores a dict key."""
     if isinstance(key, enum.Enum):
         return _key(key.value)
     return key if type(key) in (str, int, bytes) else repr(key)
@@ -80,21 +99,25 @@ class _Column:
     def __init__(
         self, step: str, live: list[Any], restored: list[Any], parent: _Column | None = None, owners: Any = ()
     ) -> None:
-        self.live, self.restored, self.classes = live, restored, set(map(type, live))
-        self.path: str = (
-            step if parent is None else parent.path + (_LIST if step in (_DICT, _LIST) else f".{step}")
-        )
-        self._step, self._parent, self._owners = step, parent, owners
+        self.live = live
+        self.restored = restored
+        self.classes = set(map(type, live))
+        self.path: str = step
+        if parent is not None:
+            self.path = parent.path + (_LIST if step in (_DICT, _LIST) else f".{step}")
+        self._step = step
+        self._parent = parent
+        self._owners = owners
 
     @property
     def is_cyclic(self) -> bool:
         """Whether the values refer back to their containers, as an excluded `parent` field can."""
         above = self._parent
-        while above and not (
-            above.classes & self.classes and any(map(field_names, self.classes)) and above._holds(self)
-        ):
+        while above is not None:
+            if above.classes & self.classes and any(map(field_names, self.classes)) and above._holds(self):
+                return True
             above = above._parent
-        return above is not None
+        return False
 
     def _holds(self, other: _Column) -> bool:
         return not {id(each) for each in other.restored if field_names(each.__class__)}.isdisjoint(
@@ -118,12 +141,13 @@ class _Column:
                 )
             }
         for step in sorted({*chain(*steps.values())}):
-            owners = [*map({cls for cls in steps if step in steps[cls]}.__contains__, map(type, self.live))]
+            owners = _instance_mask(self.live, {cls for cls in steps if step in steps[cls]})
             live, restored = (_items(compress(side, owners), step) for side in (self.live, self.restored))
             yield _Column(step, live, restored, self, owners)
 
     @functools.cached_property
     def _slots(self) -> list[tuple[int, Any]]:
+        """For each value, the position of its container in the parent column, and its key in that container."""
         assert self._parent is not None
         owners = compress(enumerate(self._parent.live), self._owners)
         return [(at, key) for at, owner in owners for key in _keys(owner, self._step)]
@@ -147,16 +171,12 @@ class _Column:
             return
         kinds = {*map(type, self.restored)} - {type(None)}
         if int in self.classes and kinds in ({float}, {decimal.Decimal}):
-            zones, mask = [], bytes(map(operator.is_, map(type, self.live), repeat(int)))
+            zones = []
+            mask = bytes(map(operator.is_, map(type, self.live), repeat(int)))
         elif kinds == {datetime.datetime}:
-            keys = [
-                *map(
-                    getattr,
-                    map(getattr, self.live, repeat("tzinfo"), repeat(None)),
-                    repeat("key"),
-                    repeat(None),
-                )
-            ]
+            time_zones = map(getattr, self.live, repeat("tzinfo"), repeat(None))
+            keys = [*map(getattr, time_zones, repeat("key"), repeat(None))]
+            # A zone's number must fit in a byte. Values in further zones get individual corrections.
             zones = sorted(filter(None, {*keys}))[:255]
             mask = bytes(map({zone: at for at, zone in enumerate(zones, 1)}.get, keys, repeat(0)))
         else:
@@ -170,6 +190,10 @@ class _Column:
         yield from self._in_bulk()
         for at, (kind, data) in self._changes():
             yield kind, data, [self.place(at)]
+        yield from self._key_corrections()
+
+    def _key_corrections(self) -> Iterator[Correction]:
+        """Yield the corrections for the order and the types of dict keys, which are compared like a list attribute."""
         dicts = (
             [*map(isinstance, self.live, repeat(dict))]
             if any(issubclass(cls, dict) for cls in self.classes)
@@ -179,7 +203,8 @@ class _Column:
         if ours == theirs and not (ours and any(corrections_for({"keys": ours}, {"keys": theirs}))):
             return
         for at in compress(range(len(dicts)), dicts):
-            live, restored = self.live[at], self.restored[at]
+            live = self.live[at]
+            restored = self.restored[at]
             if len(live) != len(restored):
                 raise ValueError(f"{self.path} would have other keys")
             held = {key: key for key in restored}
@@ -193,7 +218,9 @@ class _Column:
                 raise ValueError(f"{self.path} would have other keys")
 
     def _changes(self) -> Iterator[tuple[int, tuple[str, Any]]]:
+        """Yield the position and the correction of each value that differs."""
         measures = {cls: _measure(cls) for cls in self.classes}
+        # Usually nothing differs, so first try to compare the whole column at once.
         if all(map(operator.is_, map(type, self.live), map(type, self.restored))):
             if self.classes <= _PLAIN and self.live == self.restored:
                 return
@@ -207,13 +234,14 @@ class _Column:
             measure = measures[type(live)]
             is_other = type(live) is not type(restored) or measure(live) != measure(restored)
             if is_other and (found := self._correction(live, restored)):
+                # This replaces a whole container. Apply it now, so that the child columns have matching items.
                 if found[0] == "data":
                     self.restored[at] = _recreate(*found, restored)
                 yield at, found
 
-    def _correction(self, live: Any, restored: Any) -> tuple[str, Any] | None:  # one for each kind
+    def _correction(self, live: Any, restored: Any) -> tuple[str, Any] | None:
+        """Return the kind and data of a correction, or None if none is needed. Raises ValueError for a loss."""
         cls, other = live.__class__, restored.__class__
-        factory = getattr(live, "default_factory", None) if cls is collections.defaultdict else None
         if restored is _MISSING:
             raise ValueError(f"{self.path} is not a field of its class, so a snapshot omits it")
         if cls in _TIMES:
@@ -221,19 +249,12 @@ class _Column:
         if cls in SCALAR_KINDS:
             return cls.__name__, msgspec.msgpack.encode(live)
         if issubclass(cls, enum.Enum) and (cls is other or "<locals>" not in cls.__qualname__):
-            return "enum", (live.value, *(() if cls is other else (cls.__module__, cls.__qualname__)))
+            class_path = () if cls is other else (cls.__module__, cls.__qualname__)
+            return "enum", (live.value, *class_path)
         if cls is other and is_secret_class(cls):
             return "secret", live.get_secret_value()
-        if (
-            cls in _CONTAINERS
-            and _steps(cls) == _steps(other)
-            and len(live) == len(restored)
-            and factory in (None, *_TYPES.values())
-        ):
-            return cls.__name__, factory.__name__ if factory else getattr(live, "maxlen", None)
-        if cls in (list, tuple, dict) and not field_names(other):
-            with contextlib.suppress(TypeError, OverflowError):
-                return "data", (msgspec.msgpack.encode(live), cls.__name__)
+        if cls in _CONTAINERS and (found := _container_correction(live, restored)):
+            return found
         if (
             isinstance(live, str | int | float | tuple) or class_kind_of(cls) == "model"
         ) and live == restored:
@@ -242,13 +263,26 @@ class _Column:
         raise ValueError(f"{self.path} holds a {cls.__name__}, but a snapshot {result}")
 
 
+def _container_correction(live: Any, restored: Any) -> tuple[str, Any] | None:
+    """Return a correction that converts a container to its live class, or else replaces it. None if neither works."""
+    cls, other = live.__class__, restored.__class__
+    factory = getattr(live, "default_factory", None) if cls is collections.defaultdict else None
+    has_same_shape = _steps(cls) == _steps(other) and len(live) == len(restored)
+    if has_same_shape and factory in (None, *_TYPES.values()):
+        return cls.__name__, factory.__name__ if factory else getattr(live, "maxlen", None)
+    if cls in (list, tuple, dict) and not field_names(other):
+        with contextlib.suppress(TypeError, OverflowError):
+            return "data", (msgspec.msgpack.encode(live), cls.__name__)
+    return None
+
+
 def _measure(cls: Any) -> Callable[[Any], Any]:
     """Return a function whose results are equal for identical values of a class, apart from their items and fields."""
     measures: list[tuple[object, Callable[[Any], Any]]] = [
         (cls in _TIMES, _moment),
         (cls is float, float.hex),  # NaN differs from itself
         (cls in SCALAR_KINDS and cls is not decimal.Decimal, same),
-        (cls in SCALAR_KINDS, str),  # `==` ignores the exponent
+        (cls in SCALAR_KINDS, str),  # Decimal("1.0") equals Decimal("1.00")
         (cls is collections.deque, lambda value: (len(value), value.maxlen)),
         (issubclass(cls, (dict, *_SEQUENCES)), len),
         (issubclass(cls, enum.Enum), id),
@@ -269,7 +303,8 @@ def _state(value: Any) -> Any:
 def _moment(value: Any) -> tuple[str, str | None, int]:
     zone = value.tzinfo
     key = zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None
-    # pytz fixes the offset.
+    # A zone whose offset varies can only be restored by name. pytz's zones, which have `localize`, are exempt because
+    # they give each datetime a fixed offset.
     if zone and not key and zone.utcoffset(None) is None and not hasattr(zone, "localize"):
         raise ValueError(f"a snapshot cannot store the time zone {zone!r}, which is not a ZoneInfo")
     return value.isoformat(), key, value.fold
@@ -277,7 +312,9 @@ def _moment(value: Any) -> tuple[str, str | None, int]:
 
 def corrections_for(live: dict[str, Any], restored: dict[str, Any]) -> tuple[list[Correction], list[str]]:
     """Return the corrections that turn restored attributes into the live ones, and the differences that remain."""
-    corrections, losses, mutable = list[Correction](), list[str](), list[_Column]()
+    corrections = list[Correction]()
+    losses = list[str]()
+    mutable = list[_Column]()
     pending = [_Column(name, [live[name]], [restored[name]]) for name in restored]
     while pending:
         column = pending.pop()
@@ -365,6 +402,9 @@ class Corrector:
                 if kind != _SHARED:
                     self._put(place, _recreate(kind, data, value))
                 elif shared is not value and type(shared) is type(value):
+                    # While an attribute was kept unchanged, its objects may have changed in the other attributes.
+                    # Share the current object again, unless its path has a list index, which may now refer to another
+                    # item.
                     is_outdated = place[0] in self._outdated
                     if not self._outdated or shared == value or (is_outdated and not self._has_index(first)):
                         self._put(place, shared)
@@ -390,7 +430,8 @@ class Corrector:
         return value
 
     def _put(self, place: Place, value: Any) -> None:
-        owner, key = self._get(place[:-1]), place[-1]
+        owner = self._get(place[:-1])
+        key = place[-1]
         if isinstance(owner, tuple):
             self._put(place[:-1], getattr(owner, "_make", tuple)((*owner[:key], value, *owner[key + 1 :])))
         else:
@@ -405,6 +446,7 @@ def _setter(cls: Any) -> Callable[[Any, Any, Any], None]:
 
 
 def _converted(values: list[Any], zones: list[str], mask: bytes) -> list[Any]:
+    """Apply a bulk correction. Byte 0 in `mask` keeps a value, and n selects the nth zone, or `int` without zones."""
     converters: list[Any] = [
         operator.methodcaller("astimezone", zoneinfo.ZoneInfo(zone)) for zone in zones
     ] or [int]
@@ -413,10 +455,11 @@ def _converted(values: list[Any], zones: list[str], mask: bytes) -> list[Any]:
 
 def _with_column(attribute: Any, steps: list[str], zones: list[str], mask: bytes) -> Any:
     """Correct all values at a path in place, and return the attribute."""
-    values, owners = [attribute], []
+    values = [attribute]
+    owners = []
     for step in steps:
         classes = {cls for cls in {*map(type, values)} if step in _steps(cls)}
-        owners = [*compress(values, map(classes.__contains__, map(type, values)))]
+        owners = [*compress(values, _instance_mask(values, classes))]
         values = _items(owners, step)
     slots = ((owner, key) for owner in owners for key in _keys(owner, steps[-1]))
     for (owner, key), value in compress(zip(slots, _converted(values, zones, mask), strict=True), mask):
@@ -425,23 +468,38 @@ def _with_column(attribute: Any, steps: list[str], zones: list[str], mask: bytes
 
 
 def _recreate(kind: str, data: Any, restored: Any) -> Any:
+    """Return the live value, given a correction and the decoded value."""
     if kind == "enum":
-        found: Any = operator.attrgetter(data[2])(sys.modules[data[1]]) if data[1:] else restored.__class__
-        return found(data[0]) if issubclass(found, enum.Enum) else restored
-    if kind in ("keys", "column"):
-        return _with_keys(restored, *data) if kind == "keys" else _with_column(restored, *data)
-    if kind in ("secret", "data"):
-        return (
-            restored.__class__(data)
-            if kind == "secret"
-            else msgspec.msgpack.decode(data[0], type=_TYPES[data[1]])
-        )
+        return _enum_member(restored, *data)
+    if kind == "keys":
+        return _with_keys(restored, *data)
+    if kind == "column":
+        return _with_column(restored, *data)
+    if kind == "secret":
+        return restored.__class__(data)
+    if kind == "data":
+        encoded, type_name = data
+        return msgspec.msgpack.decode(encoded, type=_TYPES[type_name])
+    return _as_builtin(kind, data, restored)
+
+
+def _enum_member(restored: Any, value: Any, module: str | None = None, qualname: str = "") -> Any:
+    cls: Any = restored.__class__ if module is None else operator.attrgetter(qualname)(sys.modules[module])
+    return cls(value) if issubclass(cls, enum.Enum) else restored
+
+
+def _as_builtin(kind: str, data: Any, restored: Any) -> Any:
+    """Apply a correction whose kind is the name of a scalar or container type."""
     cls: Any = _TYPES[kind]
     if cls in _TIMES:
-        moment, zone, fold = cls.fromisoformat(data[0]), data[1], data[2]
+        moment = cls.fromisoformat(data[0])
+        zone = data[1]
+        fold = data[2]
         return moment.replace(tzinfo=zoneinfo.ZoneInfo(zone), fold=fold) if zone else moment
-    if kind in ("defaultdict", "deque"):
-        return cls(restored, data) if kind == "deque" else cls(_TYPES.get(data), restored)
+    if kind == "deque":
+        return cls(restored, maxlen=data)
+    if kind == "defaultdict":
+        return cls(_TYPES.get(data), restored)
     return cls(restored) if cls in _CONTAINERS else msgspec.msgpack.decode(data, type=cls)
 
 
@@ -450,13 +508,15 @@ def _with_keys(mapping: Any, order: list[Any], changes: list[Correction]) -> Any
     held = {_key(key): key for key in mapping}
     keys = [held[name] for name in order if name in held]
     if changes and len(keys) == len(order):
-        values, corrector = [*map(mapping.pop, keys)], Corrector({"keys": keys}, ())
+        values = [*map(mapping.pop, keys)]
+        corrector = Corrector({"keys": keys}, ())
         for change in changes:
             corrector.apply(*change)
         mapping.update(dict(zip(keys, values, strict=True)))
     for key in keys:
         if isinstance(mapping, collections.OrderedDict):
-            mapping.move_to_end(key)  # unlike a new insertion, this keeps the order that encoders see
+            # Encoders read the underlying dict, whose order `move_to_end` leaves alone, as it did in the live state.
+            mapping.move_to_end(key)
         else:
             mapping[key] = mapping.pop(key)
     return mapping

@@ -37,7 +37,9 @@ C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])
 
 _STATE = "__rpcfw_state__"
+# The classes that a snapshot can store without further checks.
 _STORED = (enum.Enum, msgspec.Raw, msgspec.UnsetType, msgspec.msgpack.Ext, *ADDRESSES_AND_PATHS)
+# An attribute of these types starts empty or at zero if it has no default.
 _EMPTY = (dict, list, int, float, bool, str, bytes)
 
 
@@ -154,7 +156,7 @@ def _check_stored(node: Node) -> None:
             if isinstance(node, PydanticClass):
                 _check_arbitrary_types(cls)
         case _ if not (issubclass(cls, _STORED) or hasattr(cls, "__attrs_attrs__")):
-            Describer(NO_NAMES).describe(cls)
+            Describer(NO_NAMES).describe(cls)  # raises if the class cannot be serialized
 
 
 def _check_arbitrary_types(cls: Any) -> None:
@@ -185,11 +187,12 @@ def _risks(kind: Any) -> Iterator[str]:
                 f"__post_init__ runs when a snapshot is loaded, and may reset {kind.__name__}.{name}; "
                 "use a default or a property instead"
             )
-    if kind in SETS and kind not in (set, frozenset):  # those are rejected
+    if kind in SETS and kind not in (set, frozenset):  # `_check_repeatable` rejects those two
         yield "a snapshot may change the order of a set; use a dict or a list instead"
 
 
 def _check_repeatable(name: str, declared: Any) -> None:
+    """Reject or warn about a type whose values may behave differently on another member, or at a later time."""
     parts = [*node_of(declared).walk()]
     if any(part.cls.__name__ in ("FutureDate", "FutureDatetime") for part in parts):
         warn_once(
@@ -209,7 +212,8 @@ def _check_repeatable(name: str, declared: Any) -> None:
 
 def _marked(cls: type, method: MethodSpec) -> MethodSpec:
     """Validate a method, and return its description with the `Replicated` marker."""
-    name, function = f"{cls.__name__}.{method.attribute}", getattr(cls, method.attribute)
+    name = f"{cls.__name__}.{method.attribute}"
+    function = getattr(cls, method.attribute)
     if method.kind is not CallKind.UNARY or not inspect.iscoroutinefunction(function):
         raise InterfaceError(f"{name} must be an `async def` method without streams to be replicated")
     if not method.marker(Reads):

@@ -73,7 +73,8 @@ async def check_determinism(
         ```
     """
     members: Any = _Members(service)  # takes the place of a `Replica`
-    front, transports = _front(service, members.running, members), default_transports()
+    front = _front(service, members.running, members)
+    transports = default_transports()
     try:
         async with (
             rpcfw.serve(
@@ -94,17 +95,23 @@ class _Members:
     """Handles the calls of a scenario, and keeps the first difference and the history before it."""
 
     def __init__(self, service: type) -> None:
-        self._service, self.running = service, ServiceMachine(service, has_callers=False)
+        self._service = service
+        self.running = ServiceMachine(service, has_callers=False)
         self.error: Exception | None = None
         label = "the initial state"
         self._restarted, self._state = _restart(label, self.running)
         _compare(label, self._state, _restart(label, ServiceMachine(service))[1], "on another member")
+        # For each step: its description, its log entry, and the state and result that a replay must produce.
         self._history = [(label, b"", self._state)]
 
     def command(self, codec: MethodCodec) -> Callable[..., Awaitable[Any]]:
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
-            call, values, number = rpcfw.current_call(), (*args, *kwargs.values()), len(self._history)
-            name, caller, given = codec.spec.name, caller_text(call.principal), call.metadata.get(KEY)
+            call = rpcfw.current_call()
+            values = (*args, *kwargs.values())
+            number = len(self._history)
+            name = codec.spec.name
+            caller = caller_text(call.principal)
+            given = call.metadata.get(KEY)
             key = repr((given, name, caller)).encode() if isinstance(given, str) else b""
             command = name, codec.encode_arguments(values), key, 0.0, [caller]
             entry = HEADER.pack(FORMAT, time.time(), number) + msgspec.msgpack.encode(command)
@@ -134,7 +141,8 @@ class _Members:
         raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, str(self.error))
 
     def _apply(self, label: str, entry: bytes) -> Outcome:
-        outcome, other = self.running.apply(entry), self._restarted.apply(entry)
+        outcome = self.running.apply(entry)
+        other = self._restarted.apply(entry)
         _, self._state = _restart(label, self.running)
         self._restarted, state = _restart(label, self._restarted)
         expected = self._state | _result(outcome)
@@ -146,10 +154,8 @@ class _Members:
         """Replay the history in new processes, which may find an earlier difference."""
         for seed in hash_seeds:
             with tempfile.TemporaryDirectory() as folder:
-                file, name = (
-                    Path(folder, "history"),
-                    f"{self._service.__module__}:{self._service.__qualname__}",
-                )
+                file = Path(folder, "history")
+                name = f"{self._service.__module__}:{self._service.__qualname__}"
                 file.write_bytes(msgspec.msgpack.encode((name, self._history)))
                 command = [sys.executable, "-c", _REPLAY, str(file), *sys.path]
                 environment = {**os.environ, "PYTHONHASHSEED": str(seed)}
@@ -169,7 +175,8 @@ class _Members:
 def _replay(path: str) -> None:
     """Replay the history in a file, and replace it with the first difference, if there is one."""
     name, history = msgspec.msgpack.decode(Path(path).read_bytes())
-    machine, found = ServiceMachine(pkgutil.resolve_name(name), has_callers=False), b""
+    machine = ServiceMachine(pkgutil.resolve_name(name), has_callers=False)
+    found = b""
     where = f"in a new process with a later clock and PYTHONHASHSEED={os.environ['PYTHONHASHSEED']}"
     for number, (label, entry, expected) in enumerate(history):
         result = _result(machine.apply(entry)) if entry else {}
@@ -183,29 +190,28 @@ def _replay(path: str) -> None:
 
 def _restart(label: str, machine: ServiceMachine) -> tuple[ServiceMachine, _Observed]:
     """Return a new member that has loaded a snapshot of another, and its attributes."""
-    cls, seen = type(machine.instance), dict[int, Any]()
+    cls = type(machine.instance)
+    seen = dict[int, Any]()
     if changed := changed_constants(cls):
         raise Diverged(
             f"{label}: {cls.__name__}.{changed[0]} changed, but is not part of the state; annotate it"
         )
-    restarted, names = (
-        ServiceMachine(cls, has_callers=False),
-        {name: f"{cls.__name__}.{name}" for name in state_of(cls)},
-    )
+    restarted = ServiceMachine(cls, has_callers=False)
+    names = {name: f"{cls.__name__}.{name}" for name in state_of(cls)}
     try:
         restarted.load(machine.save())
         for name, path in names.items():
             check_restored(path, getattr(machine.instance, name), getattr(restarted.instance, name), seen)
-        state = msgspec.msgpack.decode(
-            msgspec.msgpack.decode(restarted.save())[2], type=dict[str, msgspec.Raw]
-        )
+        _format, _service, attributes, *_ = msgspec.msgpack.decode(restarted.save())
+        state = msgspec.msgpack.decode(attributes, type=dict[str, msgspec.Raw])
     except Exception as error:
         raise Diverged(f"{label}: a snapshot cannot store the state: {error}") from error
     return restarted, {path: _text(bytes(state[name])) for name, path in names.items()}
 
 
 def _result(outcome: Outcome) -> _Observed:
-    return {"the result": outcome[0].replace(RPC_ERROR, "RpcError") + _text(outcome[1])}
+    kind, value = outcome
+    return {"the result": kind.replace(RPC_ERROR, "RpcError") + _text(value)}
 
 
 def _text(encoded: bytes) -> str:
@@ -227,5 +233,6 @@ def _compare(label: str, expected: _Observed, actual: _Observed, where: str) -> 
     for name, text in expected.items():
         if text != actual[name]:
             start = max(0, _first_difference(text, actual[name]) - 60)
-            first, second = ("..." * bool(start) + each[start : start + 120] for each in (text, actual[name]))
+            ellipsis = "..." if start else ""
+            first, second = (ellipsis + each[start : start + 120] for each in (text, actual[name]))
             raise Diverged(f"{label}: {name} is {first}, but {second} {where}")

@@ -27,9 +27,8 @@ class _Difference(Exception):
 def record_constants(cls: type, annotated: Container[str]) -> None:
     """Remember the mutable class attributes that have no annotation. Raise `InterfaceError` for an empty one."""
     constants = {}
-    for name, value in {
-        name: value for base in cls.__mro__[::-1] for name, value in vars(base).items()
-    }.items():
+    attributes = {name: value for base in cls.__mro__[::-1] for name, value in vars(base).items()}
+    for name, value in attributes.items():
         is_container = isinstance(value, MutableMapping | MutableSequence | MutableSet)
         may_change = is_container or (is_mutable(value.__class__) and field_names(value.__class__))
         if may_change and name not in annotated and not name.startswith("__"):
@@ -55,6 +54,7 @@ def _contents(value: Any, parents: tuple[int, ...] = ()) -> Any:
     if isinstance(value, MutableSet | bytearray):
         return copy.copy(value)
     if id(value) in parents or (parts := _parts(value)) is None:
+        # Lists compare their items by identity first, so that even NaN equals itself.
         return [value]
     return [(key, _contents(part, (*parents, id(value)))) for key, part in parts]
 

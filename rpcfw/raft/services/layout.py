@@ -1,4 +1,12 @@
-"""Splits a type into columns, so that different versions of a service can compare the columns that they share."""
+"""Splits a type into columns, so that different versions of a service can compare the columns that they share.
+
+Members compare checksums of their state to detect divergence. During a rolling upgrade, one may have a field that
+another lacks, so a checksum of the whole value would always differ. A column is all values at one path, such as
+`orders[].price`. In a path, `[]` stands for list items or dict values, `{}` for dict keys, and `?` for an optional
+value that is not None.
+
+The same tree of columns also divides a large value into pieces, so that checking it does not block the event loop.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +29,13 @@ from rpcfw._core.tree.unions import is_untagged, member_names
 from rpcfw.raft.services.values import LISTS, MAPS, comparable
 
 _Pieces = Iterator[tuple["Column", Any]]
-_MAX_REPEATS, _VALUE_BYTES = 3, 256
+_MAX_REPEATS = 3
+"""How often one type is split. Types that refer to each other would otherwise have endless paths."""
+_VALUE_BYTES = 256
+"""The length of text that counts as one scalar in a size."""
 _PIECE_VALUES = 4000
 _RECENT_ITEMS, _RECENT_PIECES, _RECENT_BYTES = 8, 256, 4096
+"""Limits for the recently changed values in a checksum: items per collection, values in total, and size of each."""
 
 
 def description_of(declared: object) -> str:
@@ -102,15 +114,15 @@ class Column:
         self._declared = declared
         self._type = node.declared
         self._by_class: dict[Any, Column] = {}
-        self._parts: list[Column] = []
+        self._children: list[Column] = []
         self.kind = ""
         seen = [] if seen is None else seen
-        is_repeated = seen.count(self._type) >= _MAX_REPEATS  # related types have countless paths
+        is_repeated = seen.count(self._type) >= _MAX_REPEATS
         if not (is_repeated or isinstance(node, Custom)):
             is_wrapped = class_of(declared) is not class_of(self._type)
             if isinstance(node, Record) or (is_wrapped and node.arguments):  # an alias can recur too
                 seen.append(self._type)
-            self.kind, self._parts = self._split(node, seen)
+            self.kind, self._children = self._split(node, seen)
         self.kind = self.kind or _description_of_column(node)
 
     def _split(self, node: Node, seen: list[Any]) -> tuple[str, list[Column]]:
@@ -135,22 +147,30 @@ class Column:
         return "", []
 
     def __iter__(self) -> Iterator[Column]:
-        return chain([self], *self._parts)
+        return chain([self], *self._children)
 
     def _inside(self, value: Any) -> Column | None:
         """Return a layout that splits a value by its class, if the declared type does not, as for `Any` or a union."""
-        cls = (
-            dict if isinstance(value, dict) else list if isinstance(value, list | tuple) else value.__class__
-        )
+        cls = value.__class__
+        if isinstance(value, dict):
+            cls = dict
+        elif isinstance(value, list | tuple):
+            cls = list
         if cls not in self._by_class:
             self._by_class[cls] = Column(self.path, cls if cls in (dict, list) or class_kind_of(cls) else Any)
+            # The declared type has no such columns, so they all count as this one, and share its cache.
             for column in self._by_class[cls]:
                 column.path, column._by_class = self.path, self._by_class
-        return self._by_class[cls] if self._by_class[cls]._parts else None
+        return self._by_class[cls] if self._by_class[cls]._children else None
 
     def _of(self, records: Iterable[Any]) -> list[Any]:
+        """Return this column's field of each record."""
         assert self._field is not None
         return [*map(operator.attrgetter(self._field.attribute or self._field.name), records)]
+
+    def _within(self, parent: Any) -> Any:
+        """Return this column's field of a record. If the parent column is optional, that is the value itself."""
+        return self._of([parent])[0] if self._field else parent
 
     def _columns(self, values: list[Any]) -> Iterator[tuple[Column, list[Any]]]:
         """Yield this column and those inside it, each with its values."""
@@ -164,11 +184,11 @@ class Column:
             elif self.kind == "optional":
                 inside = [[each for each in values if each is not None]]
             else:
-                inside = [part._of(values) for part in self._parts]
+                inside = [part._of(values) for part in self._children]
         except (AttributeError, TypeError):  # a value does not match its annotation
             yield Column(self.path, Any), values
             return
-        for part, column in zip(self._parts, inside, strict=True):
+        for part, column in zip(self._children, inside, strict=True):
             yield from part._columns(column)
 
     def size(self, value: Any, samples: int = 32) -> float:
@@ -176,12 +196,10 @@ class Column:
         with contextlib.suppress(Exception):  # the value is empty, or does not match its annotation
             if self.kind in ("dict", "list"):
                 last = [*islice(reversed(value.values() if self.kind == "dict" else value), samples)]
-                sizes = [1 + self._parts[-1].size(each, samples // len(last)) for each in last]
+                sizes = [1 + self._children[-1].size(each, samples // len(last)) for each in last]
                 return len(value) * sum(sizes) / len(last)
-            if self._parts:
-                return sum(
-                    each.size(each._of([value])[0] if each._field else value, samples) for each in self._parts
-                )
+            if self._children:
+                return sum(each.size(each._within(value), samples) for each in self._children)
             inside = self._inside(value)
             return inside.size(value, samples) if inside else 1 + operator.length_hint(value) / _VALUE_BYTES
         return 1
@@ -193,9 +211,9 @@ class Column:
             yield self.path, self._declared, value
         elif self.kind in ("dict", "list"):
             yield from self._slices(value, int(len(value) * _PIECE_VALUES / size))
-        elif self._parts:
-            for each in self._parts:
-                yield from each.pieces(each._of([value])[0] if each._field else value)
+        elif self._children:
+            for each in self._children:
+                yield from each.pieces(each._within(value))
         elif inside := self._inside(value):
             yield from inside.pieces(value)
         else:
@@ -208,9 +226,9 @@ class Column:
         items = [*collection.values()] if is_dict else [*collection]
         if not length:
             for key in keys:
-                yield from self._parts[0].pieces(key)
+                yield from self._children[0].pieces(key)
             for item in items:
-                yield from self._parts[-1].pieces(item)
+                yield from self._children[-1].pieces(item)
             return
         for start in range(0, len(items), length):
             part = slice(start, start + length)
@@ -220,7 +238,10 @@ class Column:
                 yield self.path, self._type, items[part]
 
     def used_fields(self, value: Any) -> Iterator[str]:
-        """Yield the paths of the fields that differ from their defaults in a value. Generated defaults never do."""
+        """Yield the paths of the fields that differ from their defaults in a value.
+
+        A field whose default is generated, such as a random ID, cannot be compared and counts as unused.
+        """
         for column, values in self._columns([value]):
             if column._is_used(values):
                 yield column.path
@@ -229,8 +250,9 @@ class Column:
         field = self._field
         if field is None:
             return False
-        if self.kind == "record" and field.factory is self._type:  # its own fields may be generated
-            return any(part._is_used(part._of(values)) for part in self._parts)
+        # The default is a new instance of the record, which may have generated fields, so compare field by field.
+        if self.kind == "record" and field.factory is self._type:
+            return any(part._is_used(part._of(values)) for part in self._children)
         default = field.factory() if isinstance(field.factory, type) else field.default
         if default is UNKNOWN:
             return False
@@ -251,7 +273,9 @@ class Column:
         crc = 0
         for column, values in chain.from_iterable(each._columns(held) for each, held in pieces.items()):
             if column.path in paths and column.kind != "record":
-                if column._parts:
+                if column._children:
+                    # The child columns cover the contents, so only add the structure: the lengths, or which values
+                    # are None.
                     summary = (
                         (each is None for each in values)
                         if column.kind == "optional"
@@ -263,53 +287,58 @@ class Column:
         return crc
 
     def _part(self, value: Any, part: int, parts: int) -> _Pieces:
+        """Yield the pieces in part number `part` of a value that is divided into `parts`."""
         is_collection = self.kind in ("dict", "list")
         if parts == 1 or value is None:
             yield self, value
         elif is_collection and 0 < (size := len(value)) < parts:  # several parts share each item
             key = at = part % size
             if self.kind == "dict":
-                yield self._parts[0], (key := next(islice(value, at, None)))
-            yield from self._parts[-1]._part(value[key], part // size, len(range(at, parts, size)))
+                key = next(islice(value, at, None))
+                yield self._children[0], key
+            parts_of_item = len(range(at, parts, size))
+            yield from self._children[-1]._part(value[key], part // size, parts_of_item)
         elif is_collection or self._type in (bytes, str):
-            start, end = len(value) * part // parts, len(value) * (part + 1) // parts
+            start = len(value) * part // parts
+            end = len(value) * (part + 1) // parts
             yield self, dict(islice(value.items(), start, end)) if self.kind == "dict" else value[start:end]
-        elif self._parts:
-            for each in self._parts:
-                yield from each._part(each._of([value])[0] if each._field else value, part, parts)
+        elif self._children:
+            for each in self._children:
+                yield from each._part(each._within(value), part, parts)
         elif inside := self._inside(value):
             yield from inside._part(value, part, parts)
         elif not part:
             yield self, value
 
     def _recent(self, value: Any, paths: Container[str], keys: Sequence[Any]) -> _Pieces:
+        """Yield the pieces that recent commands may have changed: the last items, and those with one of `keys`."""
         if self.path not in paths or value is None:
             return
         if self.kind == "dict":
             for key in dict.fromkeys(
-                [*self._parts[0]._among(keys, value), *islice(reversed(value), _RECENT_ITEMS)]
+                [*self._children[0]._among(keys, value), *islice(reversed(value), _RECENT_ITEMS)]
             ):
-                yield self._parts[0], key
-                yield from self._parts[1]._recent(value[key], paths, keys)
+                yield self._children[0], key
+                yield from self._children[1]._recent(value[key], paths, keys)
         elif self.kind == "list":
             indexes = range(len(value))
             for at in [
                 *(key for key in keys if type(key) is int and key in indexes),
                 *indexes[-_RECENT_ITEMS:],
             ]:
-                yield from self._parts[0]._recent(value[at], paths, keys)
-        elif self._parts:
-            for each in self._parts:
-                yield from each._recent(each._of([value])[0] if each._field else value, paths, keys)
+                yield from self._children[0]._recent(value[at], paths, keys)
+        elif self._children:
+            for each in self._children:
+                yield from each._recent(each._within(value), paths, keys)
         elif inside := self._inside(value):
             yield from inside._recent(value, paths, keys)
         elif operator.length_hint(value) < _RECENT_BYTES:
             yield self, value
 
     def _among(self, keys: Sequence[Any], mapping: Container[Any]) -> Iterator[Any]:
+        """Yield the keys that a mapping contains, after converting them to this column's type."""
         for key in keys:
             with contextlib.suppress(Exception):
-                if (
-                    typed := key if self._type in (int, str) else msgspec.convert(key, self._type)
-                ) in mapping:
+                typed = key if self._type in (int, str) else msgspec.convert(key, self._type)
+                if typed in mapping:
                     yield typed

@@ -33,7 +33,10 @@ def matching(ours: bytes, theirs: bytes) -> int:
     size = min(len(ours), len(theirs))
     if ours != theirs:
         for at in range(0, size, SIZE):
-            one, other = ours[at : at + SIZE], theirs[at : at + SIZE]
+            one = ours[at : at + SIZE]
+            other = theirs[at : at + SIZE]
+            # Unequal checksums only conflict if they have the same tag (bytes 0 to 2) or another kind of outcome
+            # (byte 3).
             if one != other and UNKNOWN not in (one, other) and (one[:3] == other[:3] or one[3] != other[3]):
                 return at // SIZE
     return size // SIZE
@@ -41,7 +44,8 @@ def matching(ours: bytes, theirs: bytes) -> int:
 
 def conflict(start: int, ours: bytes, their_start: int, theirs: bytes) -> bool:
     """Return whether two ranges of checksums differ where they overlap."""
-    ours, theirs = ours[max(0, their_start - start) * SIZE :], theirs[max(0, start - their_start) * SIZE :]
+    ours = ours[max(0, their_start - start) * SIZE :]
+    theirs = theirs[max(0, start - their_start) * SIZE :]
     return matching(ours, theirs) * SIZE < min(len(ours), len(theirs))
 
 
@@ -61,7 +65,8 @@ class Ledger:
 
     def restore(self, applied: int, recorded: int, checksums: bytes) -> None:
         """Continue from a snapshot."""
-        self.checksums, self.recorded = bytearray(checksums), recorded
+        self.checksums = bytearray(checksums)
+        self.recorded = recorded
         self.start = self.confirmed = applied - len(checksums) // SIZE
         self.last = applied if any(checksums) else self.start
 
@@ -123,7 +128,9 @@ class Votes:
 
     def __init__(self, ledger: Ledger, storage: Storage) -> None:
         self._ledger, self._storage = ledger, storage
-        self._start, self._earlier, self._end = 0, b"", 0
+        self._start = 0
+        self._earlier = b""
+        self._end = 0
         self.index = 0
         self._file: io.FileIO | None = None
         self._writing = asyncio.Lock()
@@ -136,12 +143,16 @@ class Votes:
             checksums = content[_FILE_HEADER.size :][:size]
             if version == 1 and zlib.crc32(checksums, zlib.crc32(b"%d %d" % (index, start))) == crc:
                 self.index = index
-                self._start, self._earlier, self._end = start, checksums, start + size // SIZE
+                self._start = start
+                self._earlier = checksums
+                self._end = start + size // SIZE
 
     def between(self, start: int, end: int) -> bytes:
         """Return this member's votes for the entries after `start`, up to and including `end`."""
-        votes, offset = self._ledger.between(start, end), (self._start - start) * SIZE
-        first, last = max(0, offset), min(len(votes), offset + len(self._earlier))
+        votes = self._ledger.between(start, end)
+        offset = (self._start - start) * SIZE
+        first = max(0, offset)
+        last = min(len(votes), offset + len(self._earlier))
         if first >= last:
             return votes
         return votes[:first] + self._earlier[first - offset : last - offset] + votes[last:]
@@ -164,7 +175,9 @@ class Votes:
         votes = self.between(start, end)
         crc = zlib.crc32(votes, zlib.crc32(b"%d %d" % (index, start)))
         content = _FILE_HEADER.pack(1, index, start, len(votes), crc) + votes
-        if isinstance(self._storage, FileStorage):  # without a sync, this is much faster than a thread
+        # Replies wait for this write. It is not synced, so doing it here is much faster than using the storage's
+        # thread.
+        if isinstance(self._storage, FileStorage):
             if self._file is None:
                 path = self._storage._directory.path / _FILE
                 path.touch(0o600)

@@ -1,19 +1,25 @@
-"""The stored outcomes of commands, and the keys of those that were evicted. Both prevent duplicates."""
+"""Remembers which commands have run, so that a retry does not run one again.
+
+A retry normally gets the stored outcome. Once that has been evicted, the start of its key is kept for a while longer,
+so that the retry can at least be rejected. A stub generates a random key for each call, unless the caller chooses
+one.
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict
 
-Stored = tuple[float, str, bytes]
+StoredOutcome = tuple[float, str, bytes]
 """The time of a command, and its `Outcome`."""
 _OUTCOME_BYTES = 200
+"""The approximate memory overhead of a stored outcome."""
 _KEY_BYTES = 8
 _BUCKETS = 4096
 _GENERATED_BYTES, _CHOSEN_BYTES = 256 * _KEY_BYTES, 1024 * _KEY_BYTES
 """The size of a bucket of evicted keys. Keys that a caller chose or retried have their own, larger buckets."""
 
 
-class Outcomes:
+class StoredOutcomes:
     """The outcomes of recent commands, by idempotency key.
 
     Members can know different digests and evicted keys, so these may affect a reply or a proposal, but never the state.
@@ -21,33 +27,38 @@ class Outcomes:
     Attributes:
         digests: the digest of each command's arguments, if the caller chose or retried its key.
         evicted: the first bytes of evicted keys, in buckets. A set would take ten times as much memory.
-        sizes: the sizes that rpcfw 0.3 counts for results, which it encodes differently.
+        sizes: the size of a result as rpcfw 0.3 encodes it. Members must count the same sizes to evict alike.
         evicted_until: the time of the last evicted outcome.
     """
 
     def __init__(
         self,
-        stored: dict[bytes, Stored],
+        stored: dict[bytes, StoredOutcome],
         digests: dict[bytes, str],
         evicted: dict[int, bytearray],
         sizes: dict[bytes, int],
         until: float,
     ) -> None:
         self.stored = OrderedDict(stored)
-        self.digests, self.evicted, self.evicted_until = digests, evicted, until
+        self.digests = digests
+        self.evicted = evicted
+        self.evicted_until = until
         self.sizes = sizes
         self._bytes = sum(_OUTCOME_BYTES + sizes.get(key, len(each[2])) for key, each in stored.items())
 
-    def add(self, key: bytes, outcome: Stored, max_bytes: int) -> None:
+    def add(self, key: bytes, outcome: StoredOutcome, max_bytes: int) -> None:
         """Store an outcome, and evict the oldest ones that exceed the limit."""
         self.stored[key] = outcome
         self._bytes += _OUTCOME_BYTES + self.sizes.get(key, len(outcome[2]))
         while self._bytes > max_bytes:
             key, (self.evicted_until, _, value) = self.stored.popitem(last=False)
             self._bytes -= _OUTCOME_BYTES + self.sizes.pop(key, len(value))
-            at, limit = key[-1] << 4 | key[0] & 15, _GENERATED_BYTES
+            # Keys are hashes, so any 12 of their bits select one of the 4,096 buckets evenly.
+            at = key[-1] << 4 | key[0] & 15
+            limit = _GENERATED_BYTES
             if self.digests.pop(key, ""):
-                at, limit = at + _BUCKETS, _CHOSEN_BYTES
+                at = at + _BUCKETS
+                limit = _CHOSEN_BYTES
             bucket = self.evicted.get(at) or self.evicted.setdefault(at, bytearray())
             bucket += key[:_KEY_BYTES]
             if len(bucket) > limit:
@@ -59,5 +70,7 @@ class Outcomes:
             return True
         if not (evicted := self.evicted):
             return False
-        at, start = key[-1] << 4 | key[0] & 15, key[:_KEY_BYTES]
+        # This is the same bucket as in `add`.
+        at = key[-1] << 4 | key[0] & 15
+        start = key[:_KEY_BYTES]
         return evicted.get(at, b"").find(start) >= 0 or evicted.get(at + _BUCKETS, b"").find(start) >= 0

@@ -2,12 +2,17 @@
 
 That is the case if a replay has other outcomes, if the log has a command that this version lacks, or if a deployment
 added an attribute, which each member would otherwise start to maintain at another point in the log.
+
+Members describe their code and state to each other in a `Profile`. Its `origins` say since when each field of the
+state has had its type, so members with equal origins have comparable states. A member is settled once it has decided
+which state to use. An obstacle is an error that prevents it from applying its log.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator
 
 import rpcfw
@@ -15,7 +20,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.driver import TICK_S
 from rpcfw.raft.machine import Diverged, UnknownCommand
 from rpcfw.raft.member import Member
-from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.agreement import OutcomeAgreement
 from rpcfw.raft.services.roster import Profile, Roster
 from rpcfw.raft.services.saving import Saver
 from rpcfw.raft.services.state_machine import ServiceMachine, last_time_in
@@ -35,14 +40,22 @@ class Repair:
     """Decides which state a member uses. The member applies no entries until the first decision."""
 
     def __init__(
-        self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement, saver: Saver
+        self,
+        member: Member,
+        machine: ServiceMachine,
+        roster: Roster,
+        agreement: OutcomeAgreement,
+        saver: Saver,
     ) -> None:
         self._saver = saver
-        self._machine, self._roster, self._agreement = machine, roster, agreement
+        self._machine = machine
+        self._roster = roster
+        self._agreement = agreement
         self._driver, self._snapshots, _ = member._running
         self._application = self._driver.application
         self._due = asyncio.Event()
-        self._repaired, roster.started_from = 0, machine.time
+        self._repaired = 0
+        roster.started_from = machine.time
         self._unusable: dict[str, float] = {}  # when to ask again after a failed copy
         self._declined: set[str] = set()  # the members whose state was disputed during the current decision
         # The log's time can be ahead of the clock.
@@ -79,7 +92,8 @@ class Repair:
                 timer.cancel()
 
     async def _settle(self) -> None:
-        application, loop = self._application, asyncio.get_running_loop()
+        application = self._application
+        loop = asyncio.get_running_loop()
         end = loop.time() + _GIVE_UP_S
         self._declined.clear()
         while True:
@@ -102,38 +116,41 @@ class Repair:
         peers = self._roster.reachable
         alike = [each for each in (own, *peers.values()) if _layouts(each) == _layouts(own)]
 
-        def rank(profile: Profile) -> tuple[object, ...]:
-            """Prefer the state that most members serve, then the one that was upgraded first."""
-            holders = [each for each in alike if each.origins == profile.origins and each.has_snapshot]
-            settled = sum(each.is_settled for each in holders)
-            progress = 0 if settled else max((sum(each.reflects.values()) for each in holders), default=0)
-            return -settled, -len(holders), -progress, sorted(profile.origins.items())
+        rank = functools.partial(_rank, alike=alike)
 
         ranked = sorted(peers, key=lambda at: (rank(peers[at]), at == self._driver.node.leader))
         if self._application.obstacle:
             return ranked
         ranked = [at for at in ranked if peers[at].has_snapshot and at not in self._declined]
+        # This member would replay the log on top of the defaults in its own code, which may have changed since the
+        # log began. Without state comparisons nothing would detect that, so any snapshot is safer.
         if not (self._agreement.compares_state or own.is_settled or self._machine.applied):
             return ranked  # nothing would detect that the defaults have changed since the log began
         if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
             return better
-        # Members that stop together save at different entries, and new code must not run the commands in between.
+        # Members that stop together take their last snapshots at different entries. Copy the latest, so that a new
+        # version of the code does not have to replay the commands in between.
         newer = [at for at in ranked if peers[at].started_from > self._machine.time]
         if newer and own.has_snapshot and not own.is_settled:
             return [max(newer, key=lambda at: peers[at].started_from)]
+        return self._with_fresher_attributes({at: peers[at] for at in ranked})
+
+    def _with_fresher_attributes(self, peers: dict[str, Profile]) -> list[str]:
+        """Return the settled members with newer values of the added or removed attributes, best first."""
         stale = self._machine.attributes.stale.items()
-        gains = {at: sum(peers[at].reflects.get(name, 0) - number for name, number in stale) for at in ranked}
-        return sorted(
-            (at for at in ranked if gains[at] > 0 and peers[at].is_settled), key=lambda at: -gains[at]
-        )
+        gains = {at: sum(peers[at].reflects.get(name, 0) - number for name, number in stale) for at in peers}
+        ahead = [at for at in peers if gains[at] > 0 and peers[at].is_settled]
+        return sorted(ahead, key=lambda at: -gains[at])
 
     async def _copy(self, address: str) -> bool:
         """Replace the state with another member's, and return whether that succeeded."""
         application, roster = self._application, self._roster
         application.pause()
         index = max(application.failed_at, application.applied, application.skips_until)
-        theirs = roster.profiles.get(address, own := roster.own)
-        # A snapshot is enough to skip old commands, and has none of the errors of an unverified replay.
+        own = roster.own
+        theirs = roster.profiles.get(address, own)
+        # If the only aim is to skip old commands, ask for the stored snapshot. The other member's current state
+        # includes a replay that may not have been verified yet.
         stored = theirs.started_from > self._machine.time and theirs.origins == own.origins
         stored = stored and not (application.obstacle or self._machine.attributes.stale)
         try:
@@ -143,7 +160,8 @@ class Repair:
             async with self._snapshots.pause(len(state)), self._machine.prepared(state) as unrecorded:
                 if index < application.applied:  # a snapshot arrived in the meantime
                     return False
-                # A member that stops saves without a vote, and may then have been outvoted.
+                # A stopping member saves its state without waiting for confirmation, so a majority may have
+                # acknowledged other results.
                 if not application.obstacle and self._agreement.disputes(index, unrecorded):
                     raise rpcfw.RpcError(rpcfw.Code.ABORTED, "its results differ from acknowledged ones")
                 if application.obstacle:
@@ -152,7 +170,8 @@ class Repair:
                         address,
                         str(application.obstacle).split(". ")[0],
                     )
-                self._repaired += isinstance(application.obstacle, Diverged)
+                if isinstance(application.obstacle, Diverged):
+                    self._repaired += 1
                 application.adopt(index, state)
         except (rpcfw.RpcError, ValueError) as error:
             if (code := getattr(error, "code", None)) is rpcfw.Code.ABORTED:
@@ -180,7 +199,9 @@ class Repair:
 
     async def _check_replay(self, wait_s: float) -> None:
         """Raise `RpcError` if this member has diverged. After a start, its log may soon reveal that."""
-        application, node, loop = self._application, self._driver.node, asyncio.get_running_loop()
+        application = self._application
+        node = self._driver.node
+        loop = asyncio.get_running_loop()
         end = loop.time() + wait_s
         while not isinstance(application.obstacle, Diverged):
             if loop.time() >= end or (node.leader and node.log.term_at(application.applied) == node.term):
@@ -201,12 +222,25 @@ class Repair:
         try:
             async with asyncio.timeout(_REFRESH_S):
                 await self._agreement.verify()
-        except TimeoutError:  # the other members may all be waiting for this copy
+        except TimeoutError:
+            # The other members cannot verify the state if they are all waiting for this copy. Send it anyway, unless
+            # one has contradicted it.
             if self._agreement.is_contradicted:
                 raise rpcfw.RpcError(
                     rpcfw.Code.FAILED_PRECONDITION, "another member has a different state"
                 ) from None
         return index, state
+
+
+def _rank(profile: Profile, alike: list[Profile]) -> tuple[object, ...]:
+    """Return a sort key that prefers the state that most members serve, then the one that was upgraded first.
+
+    `alike` has the members whose attributes have the same types as this member's.
+    """
+    holders = [each for each in alike if each.origins == profile.origins and each.has_snapshot]
+    settled = sum(each.is_settled for each in holders)
+    progress = 0 if settled else max((sum(each.reflects.values()) for each in holders), default=0)
+    return -settled, -len(holders), -progress, sorted(profile.origins.items())
 
 
 def _layouts(profile: Profile) -> dict[str, str]:

@@ -1,4 +1,7 @@
-"""Handles the calls of a replicated service on one member, and forwards them to the leader if necessary."""
+"""Handles the calls of a replicated service on one member, and forwards them to the leader if necessary.
+
+`arguments.Command` describes the form in which a call is logged, including the notes in its list `defaulted`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.tree import node_of
 from rpcfw.middleware.idempotency.digest import digest_of, given_arguments
 from rpcfw.raft.member import Member
-from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.agreement import OutcomeAgreement
 from rpcfw.raft.services.arguments import DIGEST, Command, completed
 from rpcfw.raft.services.checkpoints import Checkpoints
 from rpcfw.raft.services.clock import LogClock
@@ -40,8 +43,10 @@ from rpcfw.raft.services.state_machine import (
     ServiceMachine,
     result_of,
 )
+from rpcfw.raft.services.values import EMPTY_MAP
 
 T = TypeVar("T")
+_GENERATED_KEY_BYTES = 16
 _CATCH_UP_S = 0.002
 _REDIRECT_S = 0.05
 
@@ -66,7 +71,7 @@ _encode = msgspec.msgpack.Encoder().encode
 class Replica:
     """The service that the members of a replicated service call on each other."""
 
-    _agreement: Agreement
+    _agreement: OutcomeAgreement
     _repair: Repair
     _saver: Saver
     _has_issuers = False
@@ -122,15 +127,16 @@ class Replica:
     def command(self, codec: MethodCodec) -> Callable[..., Awaitable[Any]]:
         """Return the method that handles calls of a command."""
         name, record = codec.spec.name, codec.arguments.type
-        # Such arguments need no checks.
-        exact = [each.declared in EXACT and each.declared for each in node_of(record).children]
+        # Arguments of exactly these types survive encoding unchanged, so they can skip `_encode_arguments`.
+        # False stands for any other type, and matches no argument.
+        exact = [each.declared if each.declared in EXACT else False for each in node_of(record).children]
         optional = [
             (at, each) for at, each in enumerate(codec.spec.parameters) if each.default is not REQUIRED
         ]
 
         async def handle(_: object, /, *args: Any, **kwargs: Any) -> Any:
             call = current_call()
-            metadata = _decode_metadata(call.metadata_bytes or b"\x80")
+            metadata = _decode_metadata(call.metadata_bytes or EMPTY_MAP)
             values = (*args, *kwargs.values()) if kwargs else args
             principal = call.principal
             defaulted = [caller_text(principal)]
@@ -146,8 +152,10 @@ class Replica:
                 hasher = _KEY_HASHER.copy()  # much cheaper than creating one
                 hasher.update(_encode((metadata.key, name, principal.name)))
                 key = hasher.digest()
-                # A stub never reuses its random keys.
-                if metadata.chosen or type(metadata.key) is str or len(metadata.key) != 16:
+                # A caller may reuse its own key with other arguments, which a digest of them detects. The random keys
+                # that stubs generate need no digest.
+                if metadata.chosen or type(metadata.key) is str or len(metadata.key) != _GENERATED_KEY_BYTES:
+                    # Users of different token issuers may have the same name.
                     if self._has_issuers:
                         key = blake2b(
                             key + ascii(principal.claims.get("iss")).encode(), digest_size=16
@@ -162,20 +170,7 @@ class Replica:
             except rpcfw.Redirect as redirect:
                 if metadata.redirects:
                     raise
-                token = self._roster.token(redirect.to or "")
-                outcome = await self._forward(
-                    redirect, lambda leader: leader.propose(_encode(command), token)
-                )
-                if (
-                    key
-                    and not outcome[0]
-                    and not self._roster.is_uniform(self._member._driver.node.log.configuration)
-                ):
-                    # The leader's version may have another result type.
-                    with contextlib.suppress(rpcfw.RpcError):
-                        await self._catch_up()
-                        await self.confirmed()
-                        outcome = self._machine.outcomes.stored.get(key, (0.0, *outcome))[1:]
+                outcome = await self._forward_command(redirect, command, key)
             return result_of(codec, outcome)
 
         return handle
@@ -197,6 +192,7 @@ class Replica:
                 await self.confirmed()
                 raise
             if ledger.confirmed < ledger.last:
+                # Copy the result, because commands may change the state while this read waits.
                 result = detach(rpcfw.current_call(), result)
                 await self.confirmed()
             return result
@@ -222,7 +218,9 @@ class Replica:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the member. The block fails if this member's state diverges from the majority's."""
-        member, machine, roster = self._member, self._machine, self._roster
+        member = self._member
+        machine = self._machine
+        roster = self._roster
         loop = asyncio.get_running_loop()
         machine.attributes.clock = getattr(loop, "wall_clock", time.time)
         machine.clock = LogClock.of(loop)
@@ -232,13 +230,14 @@ class Replica:
         try:
             async with member, asyncio.TaskGroup() as tasks:
                 application = member._driver.application
-                self._agreement = agreement = Agreement(member, machine, roster, votes)
+                self._agreement = agreement = OutcomeAgreement(member, machine, roster, votes)
                 self._saver = saver = Saver(member, machine, roster, agreement)
                 self._repair = repair = Repair(member, machine, roster, agreement, saver)
                 checkpoints = Checkpoints(member, machine, roster, agreement, saver)
                 application.proposals.hold, machine.timer = agreement.hold, application.clock
                 machine.upcoming = application.backlog
-                member._running[1].prepared = machine.prepared
+                _, snapshots, _ = member._running
+                snapshots.prepared = machine.prepared
                 work = [tasks.create_task(each.run()) for each in (agreement, repair, checkpoints, saver)]
                 yield
                 await member.hand_over()
@@ -254,7 +253,8 @@ class Replica:
     async def _catch_up(self) -> None:
         """Wait until the state reflects every acknowledged command."""
         driver = self._member._driver
-        application, index = driver.application, 0
+        application = driver.application
+        index = 0
         try:
             await self._member.read()
         except rpcfw.Redirect as redirect:
@@ -290,8 +290,31 @@ class Replica:
         while True:
             entry = machine.entry(command, self._rng.getrandbits(64), self._roster.checks_rules)
             outcome: Outcome = await driver.propose(entry)
-            if outcome is not TOO_LATE or machine.is_duplicate(command[2], command[3]):
+            if outcome is not TOO_LATE:
                 return outcome
+            # An eviction while the entry was in flight also makes it too late. It has not run, so propose it again.
+            _, _, key, age_s, _ = command
+            if machine.is_duplicate(key, age_s):
+                return outcome
+
+    async def _forward_command(self, redirect: rpcfw.Redirect, command: Command, key: bytes) -> Outcome:
+        """Have the leader propose a command, and return its outcome."""
+        token = self._roster.token(redirect.to or "")
+        outcome = await self._forward(redirect, lambda leader: leader.propose(_encode(command), token))
+        error_kind, _ = outcome
+        if (
+            key
+            and not error_kind
+            and not self._roster.is_uniform(self._member._driver.node.log.configuration)
+        ):
+            # The leader's version may have another result type, so prefer the result that this member computes.
+            with contextlib.suppress(rpcfw.RpcError):
+                await self._catch_up()
+                await self.confirmed()
+                if key in self._machine.outcomes.stored:
+                    _time, kind, value = self._machine.outcomes.stored[key]
+                    return kind, value
+        return outcome
 
     async def _forward(self, redirect: rpcfw.Redirect, send: Callable[[Replica], Awaitable[T]]) -> T:
         if redirect.to is None:

@@ -1,4 +1,9 @@
-"""Connects a member of a replicated service to the others, and tracks which version of the service each one runs."""
+"""Connects a member of a replicated service to the others, and tracks which version of the service each one runs.
+
+During a rolling upgrade, the leader must not log a command that another member cannot apply. Members therefore
+exchange profiles, which describe types as columns: paths such as `order.items[].price`, where `?` marks an optional
+value (see `layout`).
+"""
 
 from __future__ import annotations
 
@@ -90,7 +95,10 @@ class Roster:
         self.starts, self.started_from = 0, 0.0
         self.is_saving = False
         self.checks_rules = True
-        self._member, self._machine, self._connect, self._service = member, machine, connect, service
+        self._member = member
+        self._machine = machine
+        self._connect = connect
+        self._service = service
         self._clients: dict[str, rpcfw.Client] = {}
         self.urgent = functools.lru_cache(self._urgent)
         self._signatures: dict[str, int] = {}
@@ -152,8 +160,10 @@ class Roster:
         """This member's profile."""
         driver, attributes = self._member._driver, self._machine.attributes
         reflects = dict.fromkeys(attributes.types, self._machine.applied)
-        reflects |= {name: kept[0] for name, kept in attributes.kept.items()} | attributes.stale
-        has_snapshot, is_settled = driver.node.log.snapshot.index > 0, not driver.application.is_paused
+        reflects |= {name: kept.last_entry for name, kept in attributes.kept.items()} | attributes.stale
+        has_snapshot = driver.node.log.snapshot.index > 0
+        is_settled = not driver.application.is_paused
+        # The extra bit gives the number the same encoded size in every process.
         string_hash = hash("rpcfw") & 0xFFFF | 0x10000
         return Profile(
             rpcfw.spec_of(type(self._machine.instance)).name,
@@ -175,7 +185,8 @@ class Roster:
         self.unreachable.discard(address)
         self.legacy.discard(address)
         self._note_releases()
-        self.starts += not profile.is_settled
+        if not profile.is_settled:
+            self.starts += 1
         if not self._has_warned and profile.string_hash != self.own.string_hash:
             self._has_warned = True
             logger.warning(
@@ -209,7 +220,9 @@ class Roster:
     async def check_new(self, address: str) -> None:
         """Raise `RpcError` if a member that is about to join runs another service."""
         await self._introduce(address)
-        if (other := self.profiles.get(address, own := self.own).service) != own.service:
+        own = self.own
+        other = self.profiles.get(address, own).service
+        if other != own.service:
             del self.profiles[address]
             message = f"{address} runs the service {other}, not {own.service}; check the address"
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message, executed=False)
@@ -234,20 +247,25 @@ class Roster:
                 raise _too_early(address, name, "it has no such command")
             if profile and profile.fields[name] != self._fields[name]:
                 known = {path.replace("?", "") for path in profile.fields[name]}
-                records = {path.rpartition(".")[0] for path in known} | {""}  # a union has no columns
+                # A field only counts as unknown if the member lists other fields of its parent. That excludes a
+                # parent that is a union there, whose fields are not listed. "" is the parent of the parameters.
+                records = {path.rpartition(".")[0] for path in known} | {""}
                 values = self._machine.commands[name].arguments.decode_stored(arguments)
                 for layout, value in zip(self._layouts[name], values, strict=True):
-                    for path in () if layout.path in defaulted else (layout.path, *layout.used_fields(value)):
-                        if (plain := path.replace("?", "")) not in known and plain.rpartition(".")[
-                            0
-                        ] in records:
+                    if layout.path in defaulted:
+                        continue
+                    for path in (layout.path, *layout.used_fields(value)):
+                        plain = path.replace("?", "")
+                        parent, _, _ = plain.rpartition(".")
+                        if plain not in known and parent in records:
                             raise _too_early(address, name, f"it does not know {plain}")
 
     async def submit(self, command: Command) -> Command:
         """Let the members that run another version validate a command, and add the defaults that only they know."""
         name, arguments, key, age_s, defaulted = command
         for address in self.others:
-            profile, peer = self.profiles.get(address), self.urgent(address)
+            profile = self.profiles.get(address)
+            peer = self.urgent(address)
             if address in self.unreachable or (
                 profile and profile.signatures.get(name) == self._signatures[name]
             ):
@@ -258,7 +276,10 @@ class Roster:
                     completed = await peer.complete(probe, adds_parameters=True)
                     with contextlib.suppress(rpcfw.RpcError):
                         _, arguments, _, _, defaulted = self._machine.check(completed)
-                else:  # a follower validates the command and redirects it, and its age keeps a leader from running it
+                else:
+                    # Use `propose` only for its validation. A follower then redirects the call. If the member has
+                    # become the leader, the infinite age makes it treat the command as a retry that is too late to
+                    # run.
                     await peer.propose(probe, self.token(address))
             except rpcfw.Redirect:
                 pass

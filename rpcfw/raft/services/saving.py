@@ -17,7 +17,7 @@ from rpcfw._core.call import outside_call
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw._core.text.logs import get_logger
 from rpcfw.raft.member import Member
-from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.agreement import OutcomeAgreement
 from rpcfw.raft.services.roster import Roster
 from rpcfw.raft.services.state_machine import ServiceMachine
 
@@ -51,7 +51,9 @@ class Saver:
         is_stopping: whether the member is about to stop, and so must not wait for others.
     """
 
-    def __init__(self, member: Member, machine: ServiceMachine, roster: Roster, agreement: Agreement) -> None:
+    def __init__(
+        self, member: Member, machine: ServiceMachine, roster: Roster, agreement: OutcomeAgreement
+    ) -> None:
         self._agreement = agreement
         self.is_stopping = False
         self._machine = machine
@@ -169,7 +171,7 @@ class Saver:
     async def run(self) -> None:
         """Check the state piece by piece after it has changed, and try to save it whenever the findings change.
 
-        A piece can fail only because it lacks its surroundings, so the complete attempt decides what is reported.
+        A piece may fail alone although the whole state can be stored, so only a real save reports an error.
         """
         application = self._application
         checked = 0, 0
@@ -183,7 +185,9 @@ class Saver:
             suspects = await self._find_suspects()
             may_be_corrected = application.snapshot_error and not suspects
             if suspects != known or may_be_corrected:
-                if suspects == known and self._loop.time() < retry_at:  # no piece shows the error
+                # The last save failed although every piece passes. Only another save can show a fix, so limit their
+                # rate.
+                if suspects == known and self._loop.time() < retry_at:
                     continue
                 try:
                     await self.save()

@@ -67,8 +67,10 @@ def serve(  # noqa: PLR0913  # independent options
     storage = FileStorage(data) if isinstance(data, str | os.PathLike) else data
     voters = () if join else peers or [address]
     member = Member(address, machine, storage, voters=voters, connect=connect, options=options, secret=secret)
-    replica, admin = Replica(member, machine, connect), Admin(member)
-    admin._replica, replica._has_issuers = replica, has_several_issuers(middleware)
+    replica = Replica(member, machine, connect)
+    admin = Admin(member)
+    admin._replica = replica
+    replica._has_issuers = has_several_issuers(middleware)
     # Commands wait for calls between the members, so the two must not compete for one limit.
     limits = (AdaptiveLimit, ConcurrencyLimit, RateLimit)
     middleware = [only_for(service, each) if isinstance(each, limits) else each for each in middleware]
@@ -100,7 +102,11 @@ def serve(  # noqa: PLR0913  # independent options
 
 
 class _Served(Replicated, middleware=""):
-    """Replaces `Replicated`, which servers reject at startup. A middleware that accepted it would slow every call."""
+    """Replaces the `Replicated` marker on the methods that are served.
+
+    A server rejects that marker at startup unless a middleware handles it, which prevents serving the class without
+    Raft. Adding such a middleware here would slow every call.
+    """
 
     _is_enforced = True
 
@@ -111,7 +117,8 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
     served = dict(spec.methods)
     by_owner: dict[str, dict[str, Any]] = {}
     for name, method in spec.methods.items():
-        # If only the implementation marks a read, it remains a command for the entries that rpcfw 0.3 logged.
+        # If `@reads` is on the implementation but not on the interface, `machine.commands` still has the method,
+        # because rpcfw 0.3 logged its calls. New calls are served as reads.
         is_read = any(isinstance(each, Reads) for each in markers_of(method.attribute, service))
         codec = None if is_read else machine.commands.get(name)
         handle = replica.command(codec) if codec else replica.read(method.attribute)
@@ -120,11 +127,9 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
         markers = tuple(_Served() if isinstance(each, Replicated) else each for each in method.markers)
         served[name] = dataclasses.replace(method, markers=markers)
     front = service
-    # A server finds a wrapped method much faster in a class of the same name.
-    for (
-        owner,
-        handlers,
-    ) in by_owner.items():
+    # Each handler has the qualified name of the method that it wraps. Put it in a class with the matching name,
+    # because the server otherwise needs a slow search for the original method at startup.
+    for owner, handlers in by_owner.items():
         front = type(service.__name__, (front,), {**handlers, "__qualname__": owner})
     attributes: dict[str, Any] = {name: _outside_state(name) for name in machine.attributes.types}
     attributes[SERVICE_ATTRIBUTE] = dataclasses.replace(spec, methods=served)
@@ -132,7 +137,7 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
 
 
 def _outside_state(name: str) -> property:
-    """Return a property that keeps a provider from reading a default in place of the state."""
+    """Return a property that stops a `Depends` provider from mistaking a class default for the replicated state."""
 
     def fail(_: object) -> None:
         raise AttributeError(

@@ -1,6 +1,10 @@
 """The state machine of a replicated service: it runs commands, deduplicates retries and writes snapshots.
 
 Everything here must be deterministic. The clock and the random seed come from the log entry.
+
+Each entry also adds a checksum of its outcome to the `Ledger`, which members compare to detect divergence. Two kinds
+of control entry support that: `RecordChecksums` and `CompareState`. They are disguised as commands that rpcfw 0.3
+skips, so that it can share a cluster with this release. `arguments.Command` describes the fields of a command.
 """
 
 from __future__ import annotations
@@ -42,8 +46,8 @@ from rpcfw.raft.services.corrections import CORRECTIONS, corrected_arguments
 from rpcfw.raft.services.declaration import Reads
 from rpcfw.raft.services.layout import description_of, union_names
 from rpcfw.raft.services.ledger import DECLARED, NOT_RUN, SIZE, UNKNOWN, Ledger, pack
-from rpcfw.raft.services.outcomes import Outcomes, Stored
-from rpcfw.raft.services.values import canonical, joined
+from rpcfw.raft.services.outcomes import StoredOutcome, StoredOutcomes
+from rpcfw.raft.services.values import EMPTY_MAP, canonical, joined
 
 logger = get_logger("rpcfw_raft")
 
@@ -55,25 +59,28 @@ MAX_OUTCOME_BYTES = 16 * 1024 * 1024
 """The memory limit for stored outcomes. Changing it requires a new format, because members must evict alike."""
 RESULT, RPC_ERROR = "", "."
 RETRIED = "-"
-"""The digest of a retry whose key was generated."""
+"""Stands in for the digest of the arguments when a stub retries with a generated key, so the key is kept longer."""
 _HISTORY = ":history"
 _CONTROL = b"\xc1"
-"""The first byte of a `Record` or `CompareState` in place of arguments. Valid msgpack never starts with it."""
+"""The first byte of a control entry's request, in place of the arguments. Valid msgpack never starts with it."""
 EXACT = (None, type(None), bool, int, str, bytes)
 """The types whose values are not changed by encoding and decoding them."""
 _MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
 _CONTROL_HEADER = HEADER.pack(FORMAT, 0, 0)
 _AFTER_HEADER = slice(HEADER.size, None)
 _REPLAY_S = 1.0
+"""The time spent on comparisons after which a member that is behind skips outdated ones."""
 _CLOCK_SKEW_S = 1.0
 _MAX_FAILURES = 1000
 
 Outcome = tuple[str, bytes]
 """`RESULT`, `RPC_ERROR` or the name of a declared error, and the encoded value."""
-_Snapshot = tuple[int, str, memoryview, int, float, float, dict[bytes, Stored], int, list[int]]
+# The format, the service's name, its attributes, `applied`, `time`, the time of the last evicted outcome, the stored
+# outcomes, the number of earlier failures, and the entries of the recent ones.
+_Snapshot = tuple[int, str, memoryview, int, float, float, dict[bytes, StoredOutcome], int, list[int]]
 
 
-class Record(msgspec.Struct, tag=1, array_like=True):
+class RecordChecksums(msgspec.Struct, tag=1, array_like=True):
     """A log entry with the majority's checksums of the entries after `start`."""
 
     start: int
@@ -100,7 +107,7 @@ class _History(msgspec.Struct):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_control = msgspec.msgpack.Decoder(Record | CompareState).decode
+_decode_control = msgspec.msgpack.Decoder(RecordChecksums | CompareState).decode
 _decode_command = msgspec.msgpack.Decoder(Command).decode
 
 
@@ -127,8 +134,11 @@ class ServiceMachine:
 
     def __init__(self, cls: type, *, verifies: bool = True, has_callers: bool = True) -> None:
         self.attributes = Attributes(cls)
-        self._cls, self._state, self._verifies = cls, self.attributes.types, verifies
-        self.instance, self.attributes.is_lenient = self.attributes.instance, not verifies
+        self._cls = cls
+        self._state = self.attributes.types
+        self._verifies = verifies
+        self.instance = self.attributes.instance
+        self.attributes.is_lenient = not verifies
         methods = rpcfw.spec_of(cls).methods
         self.commands = {
             name: codec_of(each, stored=True) for name, each in methods.items() if not each.marker(Reads)
@@ -144,28 +154,32 @@ class ServiceMachine:
         self.rng: Random | None = None
         self.timer: Callable[[], float] = monotonic
         self.on_load: Callable[[], None] = lambda: None
-        self.ledger, self.outcomes = Ledger(), Outcomes({}, {}, {}, {}, 0.0)
-        self._tags, self._normalized = dict[str, int](), set[str]()
+        self.ledger = Ledger()
+        self.outcomes = StoredOutcomes(stored={}, digests={}, evicted={}, sizes={}, until=0.0)
+        self._tags = dict[str, int]()
+        self._normalized = set[str]()
         for name, codec in self.commands.items():
             types = [*annotations_in(codec.spec.result)]
-            # An untyped result may show the state's fields.
+            # Results are only compared between members with the same version of their type. An untyped result may
+            # contain objects from the state, so its version includes the state's types.
             is_untyped = any(each in types for each in (Any, object, dict, list, tuple))
             version = (
                 description_of(codec.spec.result) + union_names(codec.spec.result),
                 is_untyped and sorted(self.attributes.origins.items()),
             )
             self._tags[name] = self.ledger.tag(f"the outcome of {codec.path}", version)
-            if float in types and "model" not in map(
-                class_kind_of, types
-            ):  # `==` would compare private attributes
+            # One member may return 0 where another returns 0.0, so such results are decoded before they are compared.
+            # That relies on `==`, which for pydantic models also compares private attributes that are not encoded.
+            if float in types and "model" not in map(class_kind_of, types):
                 self._normalized.add(name)
         self._exact = {name for name, codec in self.commands.items() if codec.spec.result in EXACT}
         self._failures: list[int] = []
         self._earlier_failures = 0
-        self._name, self._last_command = rpcfw.spec_of(cls).name, ""
-        self._call: Any = None
+        self._name = rpcfw.spec_of(cls).name
+        self._last_command = ""
+        self._call: Any = None  # the method, arguments and `defaulted` list of the running command
         self._recent: deque[bytes] = deque(maxlen=_MAX_KEYS)
-        self._prepared: dict[int, tuple[Callable[[], None], Record]] = {}
+        self._prepared: dict[int, tuple[Callable[[], None], RecordChecksums]] = {}
 
     def current_call(self) -> rpcfw.Call:
         """Return the call of the running command."""
@@ -215,17 +229,21 @@ class ServiceMachine:
         time = self.clock.next(self.time)
         if checks_rules:
             defaulted = with_defaulted(defaulted, CHECKS_RULES)
-        # Only the leader looks up evicted keys. It passes on its decision as an age, which rpcfw 0.3 also obeys.
+        # Members may remember different evicted keys, so the leader decides for all whether this is a duplicate. It
+        # expresses that through `age_s`, which rpcfw 0.3 also obeys: `apply` skips a command whose first attempt is
+        # older than the last evicted outcome.
         if self.is_duplicate(key, age_s):
             age_s = math.inf
         elif key:
-            # Too late only if an entry that is still in flight, which may be a duplicate, is evicted first.
+            # No applied entry has this key, but one in flight might. Date the first attempt just after the last
+            # applied entry, so that the command is only skipped if a later outcome is evicted before it runs.
             age_s = time - self.time - _CLOCK_SKEW_S - STEP_S / 2
         return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
 
     def recent_keys(self) -> list[Any]:
         """Return arguments of the commands since the last call that could be keys of the items that they changed."""
-        pending, keys = deque[Any](), dict[Any, None]()
+        pending = deque[Any]()
+        keys = dict[Any, None]()
         while self._recent:
             with contextlib.suppress(msgspec.DecodeError, TypeError, RecursionError):
                 pending.append(msgspec.msgpack.decode(self._recent.pop()))
@@ -237,13 +255,14 @@ class ServiceMachine:
                 keys[value] = None
         return [*keys]
 
-    def entry_for(self, request: Record | CompareState) -> bytes:
+    def entry_for(self, request: RecordChecksums | CompareState) -> bytes:
         """Return the log entry for a request. To rpcfw 0.3, it is a retry that is too late to run."""
         name = self._last_command if self._last_command in self.commands else next(iter(self.commands))
         return _CONTROL_HEADER + _encode((name, _CONTROL + _encode(request), b"", math.inf, []))
 
     def apply(self, command: bytes) -> Outcome:
         """Run a command and return its outcome, or return the stored outcome of a retried command."""
+        # Every member runs this for every command, so the path of a successful command stays in one function.
         if not command or command[0] != FORMAT:
             raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
         _, time, self.seed = HEADER.unpack_from(command)
@@ -251,7 +270,9 @@ class ServiceMachine:
         if not time and arguments[:1] == _CONTROL:
             self._control(_decode_control(arguments[1:]))
             return TOO_LATE
-        codec, outcomes, ledger = self.commands.get(name), self.outcomes, self.ledger
+        codec = self.commands.get(name)
+        outcomes = self.outcomes
+        ledger = self.ledger
         if codec is None:
             raise UnknownCommand(f"{self._cls.__name__} has no command {name!r}; upgrade this member")
         ledger.last = self.applied = self.applied + 1
@@ -260,7 +281,8 @@ class ServiceMachine:
         if key in outcomes.stored or (age_s and time - age_s - _CLOCK_SKEW_S <= outcomes.evicted_until):
             ledger.checksums += pack(self._tags[name] | NOT_RUN, 0)
             return self._repeat(codec, key, _digest_in(defaulted))
-        self.rng, self._last_command = None, name
+        self.rng = None
+        self._last_command = name
         self.commands_run += 1
         if len(arguments) < _MAX_SEARCHED_BYTES:
             self._recent.append(arguments)
@@ -276,20 +298,18 @@ class ServiceMachine:
         except Exception:
             with contextlib.suppress(Exception):  # the cause may be a logging filter
                 logger.exception("the replicated command %s raised an undeclared exception", codec.path)
-            outcome, result = self._fail(codec), None
+            outcome = self._fail(codec)
+            result = None
         finally:
             replicating.reset(token)
             self._call = None
         kind, value = outcome
-        if kind == RPC_ERROR:  # a deployment may reword an error, so only its code or class is compared
-            ledger.checksums += pack(self._tags[name] | 1 + value[1] % (DECLARED - 1), 0)
-        elif kind:
-            tag = ledger.tag(f"the outcome of {codec.path}", sorted(codec.errors))
-            ledger.checksums += pack(tag | DECLARED, crc32(kind.encode()))
+        if kind:
+            ledger.checksums += self._error_checksum(codec, name, outcome)
+        elif name in self._exact:
+            ledger.checksums += pack(self._tags[name], crc32(value))
         else:
-            compared = (
-                value if name in self._exact else self._compared(codec, result, value, b"" if age_s else key)
-            )
+            compared = self._compared(codec, result, value, key, age_s)
             ledger.checksums += pack(self._tags[name], crc32(compared))
         if key:
             if defaulted and DIGEST in defaulted[-1]:
@@ -297,16 +317,27 @@ class ServiceMachine:
             outcomes.add(key, (self.time, kind, value), MAX_OUTCOME_BYTES)
         return outcome
 
-    def _compared(self, codec: MethodCodec, result: Any, encoded: bytes, legacy_key: bytes) -> bytes:
+    def _error_checksum(self, codec: MethodCodec, name: str, outcome: Outcome) -> bytes:
+        """Return the checksum of an error's code or class. Its text is left out, because a deployment may reword it."""
+        kind, value = outcome
+        if kind == RPC_ERROR:
+            code = value[1]  # the first item of the msgpack array from `_rpc_error`
+            return pack(self._tags[name] | (1 + code % (DECLARED - 1)), 0)
+        tag = self.ledger.tag(f"the outcome of {codec.path}", sorted(codec.errors))
+        return pack(tag | DECLARED, crc32(kind.encode()))
+
+    def _compared(self, codec: MethodCodec, result: Any, encoded: bytes, key: bytes, age_s: float) -> bytes:
         """Return the form of a result that members compare, and note its size if a leader on rpcfw 0.3 stores it."""
-        if legacy_key:  # that leader expects all members to evict the same outcomes
+        # Only such a leader logs a key without an age. It expects all members to evict the same outcomes.
+        if key and not age_s:
             with contextlib.suppress(Exception):
-                self.outcomes.sizes[legacy_key] = len(joined(codec_of(codec.spec).result.encode(result)))
+                self.outcomes.sizes[key] = len(joined(codec_of(codec.spec).result.encode(result)))
         return canonical(codec.result, result, encoded) if codec.spec.name in self._normalized else encoded
 
     def _repeat(self, codec: MethodCodec, key: bytes, digest: str) -> Outcome:
         """Return the outcome of a command that must not run again."""
-        stored, digests = self.outcomes.stored.get(key), self.outcomes.digests
+        stored = self.outcomes.stored.get(key)
+        digests = self.outcomes.digests
         if stored is None:
             return TOO_LATE
         if digest == RETRIED:
@@ -320,34 +351,42 @@ class ServiceMachine:
             return _rpc_error(rpcfw.Code.INVALID_ARGUMENT, message, {})
         return stored[1:]
 
-    def _control(self, request: Record | CompareState) -> None:
-        ledger, checksum = self.ledger, UNKNOWN
-        if isinstance(request, Record):
+    def _control(self, request: RecordChecksums | CompareState) -> None:
+        ledger = self.ledger
+        checksum = UNKNOWN
+        if isinstance(request, RecordChecksums):
             ledger.record(request.start, request.checksums, verifies=self._verifies)
         else:
-            checksum, ledger.last = self._compare(request), self.applied + 1
+            checksum = self._compare(request)
+            ledger.last = self.applied + 1
         self.applied += 1
         ledger.checksums += checksum
 
     def _compare(self, request: CompareState) -> bytes:
         """Return the checksum of a part of an attribute. A long replay only repeats its last complete pass."""
-        name, began, self.commands_compared = request.attribute, self.timer(), self.commands_run
+        name = request.attribute
+        began = self.timer()
+        self.commands_compared = self.commands_run
         columns = self.attributes.columns(name)
         if name in self.attributes.kept and self.commands_run:
             self.unmaintained_at = self.time
         if request.is_first:
             self.passes_begun += 1
+            # If two more passes begin in the backlog, the first of them is complete, so this one is redundant.
             later = islice(filter(_begins_pass, self.upcoming), 1, None)
-            self.pass_s, self._skips_pass = 0.0, self.comparing_s > _REPLAY_S and any(later)
+            self.pass_s = 0.0
+            self._skips_pass = self.comparing_s > _REPLAY_S and any(later)
         is_last_attribute = [name] == list(self._state)[-1:]
         if is_last_attribute and request.part == request.parts - 1:
             self.last_complete_pass = self.passes_begun
         if self._skips_pass or not {*request.columns} <= columns.keys():
             return UNKNOWN
-        paths, value = {columns[each] for each in request.columns}, getattr(self.instance, name, None)
+        paths = {columns[each] for each in request.columns}
+        value = getattr(self.instance, name, None)
         crc = self.attributes.layouts[name].checksum(value, paths, request.part, request.parts, request.keys)
         spent_s = self.timer() - began
-        self.comparing_s, self.pass_s = self.comparing_s + spent_s, self.pass_s + spent_s
+        self.comparing_s = self.comparing_s + spent_s
+        self.pass_s = self.pass_s + spent_s
         return pack(self.ledger.tag(f"the attribute {name!r}", ""), crc)
 
     def failures_until(self, number: int) -> int | None:
@@ -383,9 +422,9 @@ class ServiceMachine:
         self.on_load()
 
     @contextlib.asynccontextmanager
-    async def prepared(self, state: bytes) -> AsyncIterator[Record]:
+    async def prepared(self, state: bytes) -> AsyncIterator[RecordChecksums]:
         """Decode a snapshot in a thread, so that `load` is fast inside the block. Yields its unrecorded checksums."""
-        unrecorded = Record(0, b"")
+        unrecorded = RecordChecksums(0, b"")
         with contextlib.suppress(ValueError), outside_call():  # `load` reports the error
             self._prepared[id(state)] = await asyncio.to_thread(self._decode, state)
             unrecorded = self._prepared[id(state)][1]
@@ -394,8 +433,9 @@ class ServiceMachine:
         finally:
             self._prepared.pop(id(state), None)
 
-    def _decode(self, state: bytes) -> tuple[Callable[[], None], Record]:
+    def _decode(self, state: bytes) -> tuple[Callable[[], None], RecordChecksums]:
         """Decode a snapshot. Return a function that makes it the current state, and its unrecorded checksums."""
+        # The format is the first item of a msgpack array, whose header takes one byte.
         if state[1:2] != _FORMAT_BYTE:
             raise ValueError("the snapshot was not written by this version of rpcfw.raft.replicated")
         _, name, values, applied, time, evicted, stored, earlier, failures = msgspec.msgpack.decode(
@@ -408,10 +448,10 @@ class ServiceMachine:
             )
         entries = decode_names(values)
         attributes = self.attributes.decode(entries)
-        history = msgspec.msgpack.decode(entries.get(_HISTORY, b"\x80"), type=_History)
-        outcomes = Outcomes(
+        history = msgspec.msgpack.decode(entries.get(_HISTORY, EMPTY_MAP), type=_History)
+        outcomes = StoredOutcomes(
             stored,
-            msgspec.msgpack.decode(entries.get(DIGEST, b"\x80")),
+            msgspec.msgpack.decode(entries.get(DIGEST, EMPTY_MAP)),
             history.evicted,
             history.sizes,
             evicted,
@@ -422,17 +462,19 @@ class ServiceMachine:
             self.attributes.install(attributes, applied)
             self.unmaintained_at = -math.inf
             self.ledger.restore(applied, history.recorded, history.checksums)
-            self.applied, self.time, self.outcomes = applied, time, outcomes
-            self._earlier_failures, self._failures, self._last_command = (
-                earlier,
-                failures,
-                history.last_command,
-            )
+            self.applied = applied
+            self.time = time
+            self.outcomes = outcomes
+            self._earlier_failures = earlier
+            self._failures = failures
+            self._last_command = history.last_command
 
-        return install, Record(applied - len(history.checksums) // SIZE, history.checksums)
+        return install, RecordChecksums(applied - len(history.checksums) // SIZE, history.checksums)
 
     def _run(self, codec: MethodCodec, values: tuple[Any, ...]) -> tuple[Outcome, Any]:
-        method, attributes, result = codec.spec, self.instance.__dict__, None
+        method = codec.spec
+        attributes = self.instance.__dict__
+        result = None
         if len(attributes) != len(self._state):  # a read has cached a value, which this command may outdate
             self._drop_other_attributes()
         function = getattr(self.instance, method.attribute)
@@ -443,9 +485,11 @@ class ServiceMachine:
         else:
             running = function(*values)
         try:
+            # A command cannot await, so its coroutine finishes in the first step.
             running.send(None)
         except StopIteration as returned:
-            outcome = _outcome_of(codec, result := returned.value)
+            result = returned.value
+            outcome = _outcome_of(codec, result)
         except method.raises as error:
             name = next(kind.__name__ for kind in type(error).__mro__ if kind in method.raises)
             outcome = name, codec.errors[name].encode(error)
@@ -495,18 +539,21 @@ def _outcome_of(codec: MethodCodec, result: Any) -> Outcome:
         encoded = codec.result.encode(result)
         return RESULT, encoded if type(encoded) is bytes else joined(encoded)
     except Exception:
-        _encode(result)  # rpcfw 0.3 counts a failure only if this raises too, and members compare the counts
+        # If plain msgpack cannot encode the result either, let that error count as a failure of the command. rpcfw
+        # 0.3 counts exactly those cases, and its count must match this member's.
+        _encode(result)
         logger.exception("the result of the replicated command %s does not match its annotation", codec.path)
         return _rpc_error(
             rpcfw.Code.INTERNAL, f"{codec.path} returned an invalid result; see the server's log", {}
         )
 
 
-def request_in(entry: Entry) -> Record | CompareState | None:
+def request_in(entry: Entry) -> RecordChecksums | CompareState | None:
     """Return the request that a log entry has in place of a command, if any."""
     if entry.data is None or not entry.data.startswith(_CONTROL_HEADER):
         return None
-    request: Record | CompareState = _decode_control(_decode_command(entry.data[_AFTER_HEADER])[1][1:])
+    _, arguments, *_ = _decode_command(entry.data[_AFTER_HEADER])
+    request: RecordChecksums | CompareState = _decode_control(arguments[len(_CONTROL) :])
     return request
 
 
@@ -520,7 +567,8 @@ def last_time_in(log: Log) -> float:
 
 
 def _begins_pass(entry: Entry) -> bool:
-    return isinstance(request := request_in(entry), CompareState) and request.is_first
+    request = request_in(entry)
+    return isinstance(request, CompareState) and request.is_first
 
 
 def _digest_in(defaulted: list[str]) -> str:

@@ -1,4 +1,9 @@
-"""Encodes the values of a replicated service, and handles large ones in parts that do not block the event loop."""
+"""Encodes the values of a replicated service, and handles large ones in parts that do not block the event loop.
+
+Snapshots are encoded in a thread, but msgspec holds the GIL for a whole call. A large collection is therefore handled
+in slices, whose msgpack headers are replaced to join or split them. Each value is wrapped in a map `{name: value}`,
+so that errors name the attribute.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,10 @@ MAPS, LISTS = (dict, Mapping, MutableMapping), (list, Sequence, MutableSequence)
 MAP_HEADS = frozenset((*range(0x80, 0x90), 0xDE, 0xDF))
 LIST_HEADS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 """The bytes with which a msgpack map or array can start."""
+EMPTY_MAP = b"\x80"
+_MAP_OF_ONE = b"\x81"
+_MAP_32, _ARRAY_32 = b"\xdf", b"\xdd"
+"""The first byte of a msgpack map or array whose length follows in four bytes."""
 _decode_items = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
@@ -50,7 +59,7 @@ def encode(name: str, declared: Any, value: Any) -> msgspec.Raw:
         encoded = joined(plan.encode((value,)))
     except Exception as error:
         raise ValueError(str(plan.encoding_error(error, (value,)))) from error
-    return msgspec.Raw(memoryview(encoded)[1 + len(msgspec.msgpack.encode(name)) :])
+    return msgspec.Raw(memoryview(encoded)[len(_MAP_OF_ONE) + len(msgspec.msgpack.encode(name)) :])
 
 
 def encode_in_parts(name: str, declared: Any, value: Any) -> msgspec.Raw:
@@ -59,7 +68,7 @@ def encode_in_parts(name: str, declared: Any, value: Any) -> msgspec.Raw:
         return encode(name, declared, value)
     is_dict = isinstance(value, dict)
     items = iter(value.items() if is_dict else value)
-    whole = bytearray((b"\xdf" if is_dict else b"\xdd") + len(value).to_bytes(4))
+    whole = bytearray((_MAP_32 if is_dict else _ARRAY_32) + len(value).to_bytes(4))
     try:
         while part := value.__class__(islice(items, _PART_ITEMS)):
             view = memoryview(encode(name, declared, part))
@@ -86,7 +95,8 @@ def _is_plain_collection(declared: object, value: object) -> bool:
 
 def decode(name: str, declared: Any, encoded: Any) -> Any:
     """Decode an attribute. Raises `ValueError` with the location of an invalid value."""
-    plan, data = _plan(name, declared), b"".join((b"\x81", msgspec.msgpack.encode(name), encoded))
+    plan = _plan(name, declared)
+    data = b"".join((_MAP_OF_ONE, msgspec.msgpack.encode(name), encoded))
     try:
         return plan.decode_stored(data)[0]
     except Exception as error:
@@ -98,11 +108,13 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
     node = node_of(declared)
     kind = None if node.wrapped else node.cls  # its metadata may constrain the whole collection
     view = memoryview(encoded)
-    is_map, is_list = view[0] in MAP_HEADS, view[0] in LIST_HEADS
+    is_map = view[0] in MAP_HEADS
+    is_list = view[0] in LIST_HEADS
     if len(view) <= _PART_BYTES or not ((is_map and kind in MAPS) or (is_list and kind in LISTS)):
         return decode(name, declared, view)
     types = node.arguments or (Any, Any)
-    width, items = 1 + is_map, items_of(view, 1 + is_map)
+    width = 2 if is_map else 1
+    items = items_of(view, width)
     whole: Any = {} if is_map else []
     start, count = 0, 1
     while part := items[start : start + count * width]:
@@ -114,15 +126,24 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
             item = decode_in_parts(name, types[-1], part[-1])
             decoded = {decode(name, types[0], part[0]): item} if is_map else [item]
         else:
-            head = (b"\xdf" if is_map else b"\xdd") + (len(part) // width).to_bytes(4)
+            head = (_MAP_32 if is_map else _ARRAY_32) + (len(part) // width).to_bytes(4)
             decoded = decode(name, declared, head + b"".join(part))
-        (whole.update if is_map else whole.extend)(decoded)
+        if is_map:
+            whole.update(decoded)
+        else:
+            whole.extend(decoded)
+        # Free the encoded items gradually too.
         items[start : start + len(part)] = [None] * len(part)
-        start, count = start + len(part), max(1, min(2 * count, count * _PART_BYTES // (size + size // 8)))
+        start += len(part)
+        # Aim a little below the size limit with the next part, and at most double the number of items.
+        count = max(1, min(2 * count, count * _PART_BYTES // (size + size // 8)))
     return whole
 
 
 def _head_bytes(view: memoryview) -> int:
+    """Return the size of the header of a msgpack map or array."""
+    # Below 0xA0, the first byte includes the length. 0xDC and 0xDE have a 16-bit length, and 0xDD and 0xDF a 32-bit
+    # one.
     if view[0] < 0xA0:
         return 1
     return 5 if view[0] & 1 else 3
@@ -132,7 +153,7 @@ def items_of(view: memoryview, width: int) -> list[Any]:
     """Return the encoded items of a msgpack array, or the alternating keys and values of a map."""
     head = _head_bytes(view)
     count = view[0] & 0xF if head == 1 else int.from_bytes(view[1:head])
-    array = bytearray(b"\xdd" + (count * width).to_bytes(4))
+    array = bytearray(_ARRAY_32 + (count * width).to_bytes(4))
     for start in range(head, len(view), _PART_BYTES):
         array += view[start : start + _PART_BYTES]
     return _decode_items(array)
