@@ -25,4 +25,5 @@ __all__ = [
     "unbind",
 ]
 
+# Keep these modules loaded even if a test restores an earlier `sys.modules`.
 _keeper.keep(__name__)

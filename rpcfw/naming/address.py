@@ -44,8 +44,9 @@ def _endpoint(url: str, text: str, scheme: str, labels: dict[str, str]) -> Endpo
     host, colon, port = text.rpartition(":")
     if not colon or text.endswith("]"):
         host, port = text, str(DEFAULT_PORT)
-    bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
-    is_bad = not bare or (":" in bare and bare is host)
+    has_brackets = host.startswith("[") and host.endswith("]")
+    bare = host[1:-1] if has_brackets else host
+    is_bad = not bare or (":" in bare and not has_brackets)  # an IPv6 address needs brackets
     if is_bad or not (port.isascii() and port.isdigit() and 0 < int(port) < 65536):
         raise ValueError(
             f"invalid address {text!r} in {url!r}; expected host:port, "

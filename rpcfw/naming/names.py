@@ -162,7 +162,7 @@ async def unbind(url: str) -> None:
     registry, name = _open_registry(url)
     async with _closing(registry):
         if not any(await registry.ask(lambda asked: asked.unbind(name))):
-            raise await _not_found(registry, name, 0.0)
+            raise await _not_found(registry, name, settling_s=0.0)
 
 
 async def names(url: str) -> dict[str, Registration]:
@@ -213,7 +213,8 @@ async def lookup(  # noqa: PLR0913  # the arguments of a client
     """
     registry, name = _open_registry(url, transports)
     async with _closing(registry):
-        found = await _find(registry, name, endpoints_of(url)[2])
+        _, _, registry_timeout_s = endpoints_of(url)
+        found = await _find(registry, name, registry_timeout_s)
     spec = spec_of(interface)
     if found.service != spec.name:
         raise RpcError(

@@ -12,7 +12,7 @@ import math
 import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from rpcfw._client.client import Client
 from rpcfw._core.endpoint import Endpoint
@@ -45,6 +45,14 @@ _OPTIONS = ConnectionOptions(
     max_backoff_s=0.5,
     busy_poll_turns=0,
 )
+
+
+class _Responses(NamedTuple):
+    """How the registries have responded to one registration or name binding so far."""
+
+    is_accepted: bool
+    refusals: list[Refusal]
+    more_may_come: bool
 
 
 class NamingRegistry:
@@ -107,6 +115,7 @@ class NamingRegistry:
             for address, endpoint in endpoints.items()
         ]
         for replica in self._replicas:
+            # Mark the client as internal, so that it emits no `ResourceWarning` if it is never closed.
             replica.client.is_callers = False
 
     @classmethod
@@ -237,7 +246,7 @@ class NamingRegistry:
             self._notifier.notify()  # the previous block for this name may still be waiting
         self._desired_changed()
         try:
-            await self._until_kept(entry)
+            await self._until_accepted(entry)
         except BaseException:
             if self._desired.drop(entry):
                 self._desired_changed()
@@ -249,7 +258,7 @@ class NamingRegistry:
                 self._desired_changed()
                 await self._until_confirmed()
 
-    async def _until_kept(self, entry: DesiredEntry) -> None:
+    async def _until_accepted(self, entry: DesiredEntry) -> None:
         """Wait until at least one registry has accepted a registration or name binding.
 
         After the first registry accepts the entry, the others get up to `SLOWER_S` seconds to respond. Raises
@@ -259,32 +268,37 @@ class NamingRegistry:
         ends_at = loop.time() + self._timeout_s
         others_until = math.inf
         while True:
-            answered = [replica for replica in self._replicas if replica.confirmed >= entry.number]
-            refusals = [replica.refused[entry.what] for replica in answered if entry.what in replica.refused]
+            is_accepted, refusals, more_may_come = self._responses_to(entry)
             taken = [refusal.message for refusal in refusals if refusal.code == Code.ALREADY_EXISTS]
             if entry.lost or taken:
                 raise RpcError(Code.ALREADY_EXISTS, entry.lost or taken[0], executed=False)
-            is_kept = len(answered) > len(refusals)
-            may_answer = any(replica not in answered and not replica.problem for replica in self._replicas)
             now = loop.time()
-            if is_kept and others_until == math.inf:
-                others_until = now + SLOWER_S
-            if is_kept and (not may_answer or now >= min(others_until, ends_at)):
-                return
-            if now >= ends_at or (refusals and not is_kept and not may_answer) or self._hub.closed:
-                raise RpcError(Code.UNAVAILABLE, self._why_not_kept(entry, refusals), executed=False)
+            if is_accepted:
+                others_until = min(others_until, now + SLOWER_S)
+                if not more_may_come or now >= min(others_until, ends_at):
+                    return
+            is_rejected_by_all = bool(refusals) and not more_may_come
+            if now >= ends_at or is_rejected_by_all or self._hub.closed:
+                raise RpcError(Code.UNAVAILABLE, self._why_not_accepted(entry, refusals), executed=False)
             await self._notifier.changes_before(min(ends_at, others_until))
 
-    def _why_not_kept(self, entry: DesiredEntry, refusals: Sequence[Refusal]) -> str:
+    def _responses_to(self, entry: DesiredEntry) -> _Responses:
+        answered = [replica for replica in self._replicas if replica.confirmed >= entry.number]
+        refusals = [replica.refused[entry.what] for replica in answered if entry.what in replica.refused]
+        more_may_come = any(replica not in answered and not replica.problem for replica in self._replicas)
+        return _Responses(len(answered) > len(refusals), refusals, more_may_come)
+
+    def _why_not_accepted(self, entry: DesiredEntry, refusals: Sequence[Refusal]) -> str:
+        _, key = entry.what
         if self._hub.closed:
-            return f"failed to register {entry.what[1]}: the registry was closed"
+            return f"failed to register {key}: the registry was closed"
         if refusals:
-            return f"failed to register {entry.what[1]}: {refusals[0].message}"
+            return f"failed to register {key}: {refusals[0].message}"
         reasons = [
             replica.problem or replica.fault or f"the registry {replica.url} did not respond"
             for replica in self._replicas
         ]
-        return f"failed to register {entry.what[1]} within {self._timeout_s:g} s: {'; '.join(reasons)}"
+        return f"failed to register {key} within {self._timeout_s:g} s: {'; '.join(reasons)}"
 
     async def _until_confirmed(self) -> None:
         """Wait up to `LEAVING_S` seconds for all working registries to confirm this process's latest changes."""

@@ -2,6 +2,8 @@
 
 The session detects whether the registry is available. Whenever a session starts, the client registers everything again,
 so a restarted registry is repopulated immediately. `NamingRegistry` combines several of these connections.
+
+The registrations and names of this process are divided into shards, each with its own lease (see `desired_state`).
 """
 
 from __future__ import annotations
@@ -97,6 +99,7 @@ class RegistryReplica:
         self.is_up = False
         self.problem = ""
         self.confirmed = -1
+        # The keys are `(is_name, key)`, as in `DesiredEntry.what`.
         self.refused: dict[tuple[bool, str], Refusal] = {}
         self.lease_s = LEASE_S
         self._faults: dict[str, str] = {}
@@ -180,6 +183,8 @@ class RegistryReplica:
                 # The hint may come from the remote registry, so validate it.
                 hint = error.details.get("retry_after_s")
                 retry_after_s = min(hint, _MAX_RETRY_HINT_S) if isinstance(hint, float) and hint > 0 else 0.0
+                # While the client waits to reconnect, it fails calls without trying. Keep the reason from the last
+                # real attempt.
                 was_tried = error.origin is not Origin.CONNECTION or not retry_after_s
                 reason = self.describe(error) if was_tried or not self.problem else self.problem
             except Exception as error:  # a bug here must not end the registrations of this process
@@ -205,7 +210,9 @@ class RegistryReplica:
 
     def _session_ended(self, reason: str) -> None:
         self._stop_tasks()
-        self.is_up, self.problem, self.confirmed = False, reason, -1
+        self.is_up = False
+        self.problem = reason
+        self.confirmed = -1
         self._faults.clear()
         self._unavailable.clear()
         self._observer.status_changed(self)
@@ -235,7 +242,10 @@ class RegistryReplica:
         return False
 
     def _set_fault(self, what: str, fault: str, *, is_unavailable: bool = False) -> None:
-        (self._unavailable.add if is_unavailable else self._unavailable.discard)(what)
+        if is_unavailable:
+            self._unavailable.add(what)
+        else:
+            self._unavailable.discard(what)
         if self._faults.get(what, "") != fault:
             if fault:
                 self._faults[what] = fault
@@ -273,13 +283,15 @@ class RegistryReplica:
         number = self._desired.number
         shards = dict.fromkeys([*self._desired.changed_since(self.confirmed), *self._refusals])
         await _for_each(shards, self._register_shard)
-        if len(shards) > 1:  # a request may have overtaken the one that frees its name or quota
+        # The requests run concurrently, so one may have been rejected before another freed its name or quota.
+        if len(shards) > 1:
             await _for_each([*self._refusals], self._register_shard)
         self.confirmed = number
         self._report()
 
     async def _register_shard(self, shard: Shard) -> None:
-        number, (registrations, claims) = shard.number, shard.wanted()
+        number = shard.number
+        registrations, claims = shard.wanted()
         try:
             granted = await self.stub.register(shard.lease, number, registrations, claims)
         except RpcError as error:

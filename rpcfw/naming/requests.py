@@ -14,6 +14,7 @@ from rpcfw.registry.registration import Registration, from_network
 
 MAX_AT_ONCE = 1000
 """The largest number of registrations, and of names, under one lease."""
+# Matches the port in a peer's description, which may be followed by a certificate's subject in parentheses.
 _PORT = re.compile(r":\d+(?= \(|$)")
 
 

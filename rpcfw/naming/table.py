@@ -174,11 +174,11 @@ class LeaseTable:
         lease = self._leases.get(lease_id)
         if lease is None or lease.number != number:
             return None
-        self._leases[lease_id] = self._leases.pop(lease_id)
+        self._leases[lease_id] = self._leases.pop(lease_id)  # move it to the end of the expiry order
         lease.ends_at = now + self._lease_s
         for key, (text, registration) in lease.declared.items():
             of_service = self._by_service.get(registration.service)
-            # The process that had taken over the registration is gone.
+            # If another process replaced this registration and has since removed it, restore this lease's version.
             if of_service is None or key not in of_service.entries:
                 self._put(now, lease, text, registration)
         return lease.refusals()
@@ -319,7 +319,8 @@ class LeaseTable:
 
     def _next_revision(self, changed: Registration, of_service: ServiceEntries) -> None:
         of_service.history.append((of_service.revision, changed.endpoint.address))
-        while len(of_service.history) > len(of_service.entries):  # the complete list would be shorter
+        # Keep no more changes than there are entries. A watcher that is further behind gets the complete list.
+        while len(of_service.history) > len(of_service.entries):
             of_service.history.popleft()
         self._revision += 1
         of_service.revision = self._revision

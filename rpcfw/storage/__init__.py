@@ -10,4 +10,5 @@ from rpcfw.storage.protocol import Storage
 
 __all__ = ["FileStorage", "Storage"]
 
+# Keep these modules loaded even if a test restores an earlier `sys.modules`.
 _keeper.keep(__name__)

@@ -82,7 +82,8 @@ def _run_steps(steps: Steps[T], done: asyncio.Future[T]) -> None:
         outcome, settle = error, _fail
     with contextlib.suppress(RuntimeError):  # the loop is closed
         done.get_loop().call_soon_threadsafe(settle, done, outcome)
-    del outcome  # an error's traceback refers to this frame
+    # An error's traceback refers to this frame, so keeping the error here would create a reference cycle.
+    del outcome
 
 
 def _succeed(done: asyncio.Future[Any], result: Any) -> None:
@@ -143,7 +144,8 @@ class _Directory:
     def sync(self, name: str) -> None:
         file = self._unsynced.pop(name, None)
         if file is None:
-            file = os.open(self.path / name, os.O_RDWR | BINARY)  # text mode would remove a final Ctrl-Z
+            # On Windows, opening a file for writing in text mode removes a final Ctrl-Z byte.
+            file = os.open(self.path / name, os.O_RDWR | BINARY)
         try:
             _sync_data(file)
         finally:

@@ -117,7 +117,8 @@ class SteppedStorage:
     def _sync(self, name: str) -> Steps[None]:
         yield "sync"
         self._files.sync(name)
-        if name not in self._durable_names:  # it may have been created by a process that crashed before this
+        # Sync the directory entry once, even for an existing file: its creator may have crashed before doing so.
+        if name not in self._durable_names:
             yield from self._sync_names()
             self._durable_names.add(name)
 

@@ -68,4 +68,5 @@ __all__ = [
 if not TYPE_CHECKING:
     __getattr__ = submodule_getter(__name__)
 
+# Keep these modules loaded even if a test restores an earlier `sys.modules`.
 _keeper.keep(__name__)

@@ -134,10 +134,15 @@ class Host:
         self._life: Life | None = None
         self._paused = False
         self._armed: dict[str, list[asyncio.Future[None]]] = {}
-        self._rate, self._true_from, self._local_from = 1.0, START_S, START_S
+        # The clock's rate, and the global and local times at which it was last changed.
+        self._rate = 1.0
+        self._true_from = START_S
+        self._local_from = START_S
 
     def __repr__(self) -> str:
-        state = "down" if self._life is None else "paused" if self._paused else "up"
+        state = "paused" if self._paused else "up"
+        if self._life is None:
+            state = "down"
         return f"<Host {self.name} ({self._address}), {state}>"
 
     @property
@@ -170,7 +175,9 @@ class Host:
         if not rate > 0:
             raise ValueError(f"rate must be a positive number, got {rate!r}")
         now = self._loop.global_time()
-        self._local_from, self._true_from, self._rate = self.local(now), now, rate
+        self._local_from = self.local(now)
+        self._true_from = now
+        self._rate = rate
         if self._life is not None:
             self._loop.clock_changed(self._life)
 
@@ -239,7 +246,8 @@ class Host:
         self._disk.powered = False  # code on other hosts must not use the disk either
         closing = [_forget(task) for task in tasks]
         life.mains.clear()
-        del tasks  # so that no other reference is left
+        # `discard` can only skip the finalizers of objects to which it holds the last reference.
+        del tasks
         discard(closing, kept)
         for result in [*life.results]:
             if not result.done():  # a finished task is only removed in the next iteration
@@ -247,7 +255,8 @@ class Host:
                 result.exception()  # mark the exception as retrieved
 
     def _cut_power(self, life: Life) -> None:
-        gc.collect()  # finalizers of earlier garbage may still run
+        # Collect existing garbage while its finalizers can still run, because `discard` would skip them.
+        gc.collect()
         self._watcher.saw("crash", self.name)
         life.dead = True
         life.left += [*self._network.cut(self.name), *self._loop.bury(life)]
@@ -334,7 +343,8 @@ class Host:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        gc.collect()  # finalizers may still run at the end of a process
+        # Unlike a crash, a graceful stop runs finalizers.
+        gc.collect()
         self._watcher.saw("stop", self.name)
         self._life, life.dead = None, True
         discard([], [*self._network.cut(self.name), *self._loop.bury(life)])

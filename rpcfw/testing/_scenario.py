@@ -170,7 +170,8 @@ def _import(where: str) -> ModuleType:
             raise ScenarioError(
                 f"module {error.name!r} not found in {Path.cwd()} or the installed packages"
             ) from error
-        raise ScenarioError(f"{where} cannot be imported: {in_words(error).partition(chr(10))[0]}") from error
+        summary, _, _ = in_words(error).partition("\n")
+        raise ScenarioError(f"{where} cannot be imported: {summary}") from error
     found = Path(module.__file__ or "").resolve()
     if path is not None and found not in (path, path / "__init__.py"):
         raise ScenarioError(

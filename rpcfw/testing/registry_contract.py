@@ -359,7 +359,9 @@ async def a_dead_servers_registration_goes(place: Leases) -> None:
 
 async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
     """Check that a restarted server replaces its old registration, and stays listed when the old one would expire."""
-    old, new, other = registration(weight=100), registration(weight=10), registration(7002)
+    old = registration(weight=100)
+    new = registration(weight=10)
+    other = registration(7002)
     async with opened(place) as server, watching(place) as (_, watch):
         dying, witness = place.open(), place.open()
         ended = contextlib.AsyncExitStack()
@@ -449,7 +451,9 @@ async def what_is_left_during_an_outage_does_not_come_back(place: Outages) -> No
 
 async def registering_during_an_outage_is_unavailable(place: Outages) -> None:
     """Check that registering a server while the backend is down fails promptly and has no later effect."""
-    unwanted, one, two = registration(7001), registration(7002), registration(7003)
+    unwanted = registration(7001)
+    one = registration(7002)
+    two = registration(7003)
     async with opened(place) as server:
         await place.stop_backend()
         try:

@@ -35,6 +35,7 @@ SEEDS_PER_PROCESS = 500
 LIMIT_S = 300.0
 """The default wall-clock timeout for one simulation, in seconds. Slow scenarios take about 10 seconds."""
 _LATE_S = 0.01
+"""Added to a wait, so that the time limit has passed when it ends."""
 _STARTUP_S = 60.0
 """The extra time that a new worker process has to start and import the scenario."""
 _HASH_SEEDS = ("1", "271828")
@@ -102,7 +103,9 @@ class Sweep:
                     yield outcome
                 for worker in [worker for worker in self._workers.values() if worker.took_s() > self.limit_s]:
                     self._workers.pop(worker.connection).end()
-                    yield SeedOutcome(worker.seed, f"timed out after {self.limit_s:g} s", "", 0, 0.0)
+                    yield SeedOutcome(
+                        worker.seed, f"timed out after {self.limit_s:g} s", digest="", events=0, virtual_s=0.0
+                    )
         finally:
             for worker in self._workers.values():
                 worker.end()
@@ -261,7 +264,7 @@ class _Worker:
             raise RuntimeError(
                 f"a worker process exited before it could run {self._target} ({how}); see stderr for details"
             )
-        return SeedOutcome(self.seed, f"the worker process died: {how}", "", 0, 0.0)
+        return SeedOutcome(self.seed, f"the worker process died: {how}", digest="", events=0, virtual_s=0.0)
 
 
 @contextlib.contextmanager

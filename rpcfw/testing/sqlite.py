@@ -207,6 +207,7 @@ def _as_sqlite3(error: apsw.Error) -> sqlite3.Error:
     code = getattr(error, "extendedresult", None)
     if code is None:  # an error of apsw itself: a closed connection, or missing parameters
         return sqlite3.ProgrammingError(str(error))
+    # The low byte of an extended result code is the primary code.
     converted = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(str(error))
     converted.sqlite_errorcode = code
     return converted

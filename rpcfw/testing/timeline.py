@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib.resources
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -158,14 +159,14 @@ def as_html(trace: Trace, *, title: str = "Timeline") -> str:
         "down": dict(DOWN),
         "up": sorted(UP),
     }
-    return _page().replace("@DATA@", _inert(data), 1)
+    return _page().replace("@DATA@", _json_for_html(data), 1)
 
 
 def _page() -> str:
     return importlib.resources.files("rpcfw.testing").joinpath(_TEMPLATE).read_text(encoding="utf-8")
 
 
-def _inert(data: object) -> str:
+def _json_for_html(data: object) -> str:
     """Encode data as ASCII JSON that is safe to embed in HTML. NaN and infinity become strings."""
     try:
         text = json.dumps(data, separators=(",", ":"), allow_nan=False)
@@ -179,7 +180,7 @@ def _finite(value: Any) -> Any:
         return {name: _finite(member) for name, member in value.items()}
     if isinstance(value, (list, tuple)):
         return [_finite(member) for member in value]
-    return str(value) if isinstance(value, float) and value - value != 0 else value
+    return str(value) if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def _is_message(event: Event) -> bool:
@@ -189,7 +190,9 @@ def _is_message(event: Event) -> bool:
 def _class(event: Event) -> str:
     if _is_message(event):
         return "message"
-    return "fault" if event.kind in FAULTS else "cure" if event.kind in CURES else "note"
+    if event.kind in FAULTS:
+        return "fault"
+    return "cure" if event.kind in CURES else "note"
 
 
 def _lanes(event: Event, lanes: dict[str, int], columns: int, down: set[str]) -> str:
@@ -200,7 +203,7 @@ def _lanes(event: Event, lanes: dict[str, int], columns: int, down: set[str]) ->
         source, target = event.host, str(event.details["peer"])
         if event.kind == RECEIVE:
             source, target = target, source
-        _way(drawn, lanes[source], lanes[target], event.kind)
+        _draw_arrow(drawn, lanes[source], lanes[target], event.kind)
     elif event.host in lanes:
         drawn[lanes[event.host]] = {"fault": "◆", "cure": "▲", "note": "■"}[_class(event)]
     else:
@@ -208,7 +211,7 @@ def _lanes(event: Event, lanes: dict[str, int], columns: int, down: set[str]) ->
     return "".join(drawn)
 
 
-def _way(drawn: list[str], source: int, target: int, kind: str) -> None:
+def _draw_arrow(drawn: list[str], source: int, target: int, kind: str) -> None:
     step = 1 if target > source else -1
     if source == target:
         drawn[source] = {SEND: "●", RECEIVE: "◀", LOST: "✗"}[kind]

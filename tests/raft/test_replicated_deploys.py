@@ -14,7 +14,7 @@ from examples.ports import free_url
 from rpcfw import raft
 from rpcfw.auth import Login, StaticTokens, hash_token
 from rpcfw.grpc import Grpc
-from rpcfw.raft.services.agreement import Agreement
+from rpcfw.raft.services.agreement import OutcomeAgreement
 from rpcfw.raft.services.replica import Replica
 from rpcfw.storage import FileStorage
 from rpcfw.testing import SimStorage, simulate
@@ -372,7 +372,7 @@ async def outvote_the_last_member(cluster, command):
     await cluster.call("add", 1)
     await cluster.deploy(version(price=20), *upgraded)
     await cluster.deploy(old, last)
-    with mock.patch.object(Agreement, "_judge"):
+    with mock.patch.object(OutcomeAgreement, "_judge"):
         await command()
         await asyncio.sleep(0.01)
         await cluster.hosts[last].call(cluster.servers.pop(last).close)

@@ -558,7 +558,10 @@ async def test_each_absence_of_an_unknown_shard_gets_the_whole_wait(tmp_path, mo
         app, _ = coordinator(tmp_path, [registry := MemoryRegistry()])
         async with registry.register(Registration("Shop.Transactions", b.server.endpoint)), app:
             undo = types.SimpleNamespace(gid="order", branch=new_id(), method="Shop/pay", action="undo")
-            place, steps = _link.Place(server=b.address * has_address), b.transactions._participant.steps
+            place, steps = (
+                _link.Destination(server=b.address * has_address),
+                b.transactions._participant.steps,
+            )
             for minute, known in enumerate([steps, {}, steps]):
                 monkeypatch.setattr(_link, "now_ms", lambda after_s=0, at=minute: 1000 * (60 * at + after_s))
                 b.transactions._participant.steps = known

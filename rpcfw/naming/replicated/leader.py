@@ -80,6 +80,7 @@ class Leader(RegistryLeader):
         self._beginning = asyncio.Lock()
         self._ends: dict[str, float] = {}  # in expiry order, since all leases have the same duration
         self._expiring: set[str] = set()
+        # The commands that are being proposed. Each key starts with the command's lease ID.
         self._in_progress: dict[tuple[Any, ...], asyncio.Task[Any]] = {}
 
     # ------------------------------------------------------------------------------------------- requests
@@ -90,7 +91,10 @@ class Leader(RegistryLeader):
         If a client sends the same request to several members, it is written to the Raft log only once.
         """
         await self._lead()
-        lease, number, texts, names = request.lease, request.number, request.registrations, request.names
+        lease = request.lease
+        number = request.number
+        texts = request.registrations
+        names = request.names
         if lease not in self._expiring and self._machine.table.is_kept(lease, number, texts, names):
             self._grant(lease)
             return Granted(self._lease_s)
@@ -196,7 +200,8 @@ class Leader(RegistryLeader):
                     self._term = _NO_TERM
                     self._ends.clear()
                     continue
-                # After a pause, renewals that arrived in the meantime are still unread.
+                # After this process was paused, renewals are still unread, so all leases are extended. That never
+                # happens twice in a row, or a leader that is always late would never expire a lease.
                 is_lenient = loop.time() - due > _PAUSE_S and not is_lenient
                 with contextlib.suppress(RpcError):  # retried by the next check or the next leader
                     await self._lead()

@@ -192,6 +192,8 @@ class RegistryMember(NameService):
                     self._is_current = await self._is_up_to_date()
             elif now - last_contact_at > _ALONE_S:
                 self._is_current = False
+            # Clients treat a list as incomplete for one lease duration, so an isolated member repeats its status
+            # sooner.
             lasts_s = self._machine.table.lease_s / 2
             if self._is_current != was_current or (not self._is_current and now - notified_at > lasts_s):
                 notified_at = now

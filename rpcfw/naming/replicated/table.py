@@ -169,11 +169,10 @@ class ReplicatedTable(LeaseTable):
             service: _restored_service(of_service, [leases[entry.lease] for entry in of_service.entries])
             for service, of_service in saved.services.items()
         }
-        self._names = {
-            name: NameEntry(lease.claims[name].registration, one.bound_at, lease)
-            for name, one in saved.names.items()
-            for lease in [leases[one.lease]]
-        }
+        self._names = {}
+        for name, saved_name in saved.names.items():
+            lease = leases[saved_name.lease]
+            self._names[name] = NameEntry(lease.claims[name].registration, saved_name.bound_at, lease)
         self._declared = sum(len(lease.declared) for lease in leases)
         self._leases_of = Counter(lease.client for lease in leases)
         self._declared_of, self._names_of = Counter(), Counter()
@@ -186,7 +185,7 @@ class ReplicatedTable(LeaseTable):
 
 
 def _restored(saved: SavedLease) -> Lease:
-    lease = Lease(saved.lease, saved.client, saved.number, 0.0, lost=saved.lost)
+    lease = Lease(saved.lease, saved.client, saved.number, ends_at=0.0, lost=saved.lost)
     for text in saved.declared:
         registration = Registration.from_json(text)
         lease.declared[registration.key] = text, registration

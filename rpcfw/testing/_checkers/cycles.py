@@ -18,16 +18,18 @@ RW = 4
 RT = 8
 """Real-time dependency: the second transaction started after the first returned."""
 ORDER = WW | RT
+"""The edge types that a G0 cycle may contain."""
 FLOW = WW | WR | RT
+"""All edge types except anti-dependencies."""
 
 
 class CycleKind(enum.StrEnum):
     """The types of dependency cycle that make transactions non-serializable, from most to least severe."""
 
-    G0 = "G0"
-    G1C = "G1c"
-    G_SINGLE = "G-single"
-    G2 = "G2"
+    G0 = "G0"  # dirty write
+    G1C = "G1c"  # circular information flow
+    G_SINGLE = "G-single"  # read skew
+    G2 = "G2"  # write skew
 
 
 @dataclass(frozen=True)
@@ -62,12 +64,13 @@ class Graph:
 
     def _cycles_in(self, scc: list[int]) -> Iterator[Cycle]:
         found = False
-        for kind, mask, needed, allowed in (
+        # Each cycle has one edge of the type `needed` and of no type in `unless`. Its other edges are in `mask`.
+        for kind, mask, needed, unless in (
             (CycleKind.G0, ORDER, WW, 0),
             (CycleKind.G1C, FLOW, WR, ORDER),
             (CycleKind.G_SINGLE, FLOW, RW, FLOW),
         ):
-            cycle = self._shortest(kind, self._closing(scc, mask, needed, allowed), set(scc), mask)
+            cycle = self._shortest(kind, self._closing(scc, mask, needed, unless), set(scc), mask)
             if cycle is not None:
                 found = True
                 yield cycle

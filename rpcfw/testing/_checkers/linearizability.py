@@ -137,33 +137,37 @@ _MAX_SHOWN = 30
 
 def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int) -> Counterexample:
     """Reduce a non-linearizable history to a counterexample that contains only the conflicting operations."""
-    budget = [max_steps]
+    steps_left = max_steps
 
-    def wrong(known: list[Operation], free: list[Operation]) -> bool:
+    def conflicts(known: list[Operation], free: list[Operation]) -> bool:
+        """Return whether the results of `known` are impossible, whatever the outcomes of `free` were."""
+        nonlocal steps_left
         weak = [replace(operation, status="unknown", result=None) for operation in free]
-        search = Search([*known, *weak], model, MAX_CONFIGURATIONS, budget[0])
+        search = Search([*known, *weak], model, MAX_CONFIGURATIONS, steps_left)
         linearizable = search.run()
-        budget[0] = int(search.steps_left)
+        steps_left = int(search.steps_left)
         return linearizable is False
 
     by_return = sorted((operation for operation in part if operation.status == "ok"), key=return_time)
     # The first `high` returns have no valid order; the first `low - 1` may have one.
     low, high = 1, len(by_return)
-    while low < high and budget[0] > 0:
+    while low < high and steps_left > 0:
         middle = (low + high) // 2
-        if wrong(*_prefix(part, by_return, middle)):
+        if conflicts(*_prefix(part, by_return, middle)):
             high = middle
         else:
             low = middle + 1
     needed, free = _prefix(part, by_return, high)
     culprit = needed.pop()
-    needed.sort(key=model.only_reads, reverse=True)  # writes explain more than further reads
+    # Drop operations in ever smaller chunks while the conflict remains. Try the reads first, because a counterexample
+    # with the writes is easier to understand.
+    needed.sort(key=model.only_reads, reverse=True)
     chunk = max(1, len(needed) // 2)
-    while needed and budget[0] > 0:
+    while needed and steps_left > 0:
         start = 0
-        while start < len(needed) and budget[0] > 0:
+        while start < len(needed) and steps_left > 0:
             trial = needed[:start] + needed[start + chunk :]
-            if wrong([*trial, culprit], free + needed[start : start + chunk]):
+            if conflicts([*trial, culprit], free + needed[start : start + chunk]):
                 needed, free = trial, free + needed[start : start + chunk]
             else:
                 start += chunk
@@ -171,7 +175,7 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
             break
         chunk //= 2
     needed = sorted([*needed, culprit], key=lambda operation: operation.called)
-    return Counterexample(key, tuple(needed), len(free), budget[0] > 0, _describe(key, needed, free, model))
+    return Counterexample(key, tuple(needed), len(free), steps_left > 0, _describe(key, needed, free, model))
 
 
 def _prefix(

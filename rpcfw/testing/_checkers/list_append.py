@@ -144,6 +144,7 @@ class _Check:
         self.keys: dict[Key, _KeyRecord] = defaultdict(_KeyRecord)
         self.committed = [operation.status == "ok" for operation in operations]
         self.graph = Graph(len(operations))
+        # For each edge `(first, second, kind)`: the key and the two elements that explain it.
         self.reasons: dict[tuple[int, int, int], tuple[Key, Hashable, Hashable]] = {}
         for number, operation in enumerate(operations):
             self._record(number, _read_steps(operation))
@@ -262,8 +263,10 @@ class _Check:
             for element, number in record.writer.items()
             if element not in place and self.committed[number]
         ]
-        for element, number in unread if chain else ():
-            self._add(chain[-1][1], number, WW, (key, chain[-1][0], element))
+        if chain:  # committed appends that were never read must come after all that were
+            last_element, last_writer = chain[-1]
+            for element, number in unread:
+                self._add(last_writer, number, WW, (key, last_element, element))
         following = _following(record)
         updaters: dict[int, dict[int, None]] = defaultdict(dict)
         for read in record.reads:
@@ -340,12 +343,13 @@ class _Check:
             self.reasons.setdefault((first, second, kind), reason)
 
     def _reason(self, one: str, other: str, edge: tuple[int, int, int]) -> str:
-        if edge[2] == RT:
+        _, _, kind = edge
+        if kind == RT:
             return f"{one} had returned when {other} was called"
         key, first, second = self.reasons[edge]
-        if edge[2] == WW:
+        if kind == WW:
             return f"in {key}, {other}'s {second!r} comes after {one}'s {first!r}"
-        if edge[2] == WR:
+        if kind == WR:
             return f"{other} read {key} up to {one}'s {first!r}"
         before = "empty" if first is None else f"up to {first!r}"
         return f"{one} read {key} {before}, without {other}'s {second!r}"

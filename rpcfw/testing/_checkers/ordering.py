@@ -93,7 +93,7 @@ class Search:
 
     def run(self, keep_longest: bool = False) -> bool | None:
         """Return whether a valid order exists, or None if the search exceeded its limits."""
-        start = _Configuration(0, 0, 0, self.model.initial(), False, None)
+        start = _Configuration(base=0, window=0, taken=0, state=self.model.initial(), last=False, before=None)
         seen: dict[_Configuration, list[int]] = {}
         remembered = 0
         stack = [self._moves(start)]
@@ -111,6 +111,7 @@ class Search:
                 return True
             taken = configuration.taken
             tried = seen.setdefault(configuration._replace(taken=0), [])
+            # Skip this state if it was already reached with a subset of these operations with unknown outcomes.
             if any(not fewer & ~taken for fewer in tried):
                 continue
             if remembered >= self.max_configurations or self.steps_left <= 0:
@@ -161,6 +162,7 @@ class Search:
             if operation.called > first_return:
                 break
             twin = self._twin[index]
+            # Skip an operation that is already ordered, or whose identical predecessor is not.
             if at.taken >> index & 1 or (twin >= 0 and not at.taken >> twin & 1):
                 continue
             after = self._step(at.state, operation)

@@ -169,7 +169,9 @@ class Disk:
             if losses:
                 lost.append(f"{name}: {', '.join(losses)}")
             names[name] = Inode(inode.durable)
-        self._names, self._durable_names, self._unsynced = names, dict(names), []
+        self._names = names
+        self._durable_names = dict(names)
+        self._unsynced = []
         self.life += 1
         for shared in self.shared.values():
             shared.power_lost()

@@ -22,7 +22,9 @@ class Write(NamedTuple):
 
     def apply(self, content: bytearray) -> None:
         """Apply the write, filling any gap before it with zeros."""
-        offset, data, size = self.offset, self.data, len(content)
+        offset = self.offset
+        data = self.data
+        size = len(content)
         if offset > size:
             content.extend(bytes(offset - size))
         if offset >= size:

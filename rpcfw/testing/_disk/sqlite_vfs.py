@@ -70,6 +70,7 @@ class DiskVFS(apsw.VFS):
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> _File:  # type: ignore[override]
         """Open a file, or a temporary file if there is no name."""
+        # apsw passes `[requested flags, granted flags]`, and expects the second item to be filled in.
         flags[1] = flags[0]
         if name is None:
             return _File(self, Disk(random.Random(0)), "temporary", flags[0])
@@ -148,7 +149,9 @@ class _File:
         try:
             self._file.pwrite(data, offset)
         except OSError as error:
-            if not self._is_log and not self._vfs.has_power():  # only transactions write to the log
+            # After a crash, ignore the writes of a closing connection. A write to the WAL is a transaction, and must
+            # fail.
+            if not self._is_log and not self._vfs.has_power():
                 return
             raise _sqlite_error(apsw.SQLITE_IOERR_WRITE, error) from error
 

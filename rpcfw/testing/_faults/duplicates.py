@@ -71,6 +71,7 @@ class Duplicates:
         await asyncio.sleep(after_s)
         ends_at = asyncio.get_running_loop().time() + _PATIENCE_S
         call = msgspec.structs.replace(call, deadline=ends_at)
+        # A new client calls `around_attempts`. The flag keeps this one from duplicating the duplicate.
         self._is_sender = True
         try:
             client = Client([peer], retry=None)

@@ -162,17 +162,18 @@ class _Injection:
         self._paused: set[str] = set()
 
     async def begin(self, fault: Fault) -> None:
-        self._record(fault, fault.kind, fault.columns()[3])
+        _, _, _, duration = fault.columns()
+        self._record(fault, fault.kind, duration)
         self._active.append(fault)
         if fault.kind in ("partition", "one_way"):
-            self._part(fault)
+            self._partition(fault)
             return
         if fault.point:
             for host in fault.hosts:
                 if host not in self._down:
                     self._waiting.add(host)
                     cast("FaultTargetWithPoints", self._cluster).crash_at(host, fault.point)
-        await self._settle(fault)
+        await self._update(fault)
 
     async def end(self, fault: Fault) -> None:
         self._record(fault, HEAL, f"{fault.kind} is over")
@@ -182,21 +183,21 @@ class _Injection:
             # Hosts that two partitions separate stay separated until both have ended.
             for other in self._active:
                 if other.kind in ("partition", "one_way") and not set(fault.hosts).isdisjoint(other.hosts):
-                    self._part(other)
+                    self._partition(other)
         else:
-            await self._settle(fault)
+            await self._update(fault)
 
     async def end_all(self) -> None:
         """Revert all active faults in reverse order, and restart any hosts that are still down."""
         for fault in reversed(self._active.copy()):
             await self.end(fault)
         for host in sorted(self._down | self._waiting):
-            await self._settle_power(host)
+            await self._update_power(host)
 
-    def _part(self, fault: Fault) -> None:
+    def _partition(self, fault: Fault) -> None:
         self._cluster.partition(*fault.groups, fault.kind == "one_way")
 
-    async def _settle(self, fault: Fault) -> None:
+    async def _update(self, fault: Fault) -> None:
         """Update the hosts or network affected by this fault to reflect all currently active faults."""
         if fault.kind == "lossy":
             self._cluster.lossy(self._value(fault.kind, None, usual=0.0))
@@ -210,10 +211,10 @@ class _Injection:
             elif fault.kind == "drift":
                 self._cluster.drift(host, self._value(fault.kind, host, usual=1.0))
             elif fault.kind == "crash":
-                await self._settle_power(host)
-            self._settle_pause(host)
+                await self._update_power(host)
+            self._update_pause(host)
 
-    async def _settle_power(self, host: str) -> None:
+    async def _update_power(self, host: str) -> None:
         crashes = [fault for fault in self._active if fault.kind == "crash" and host in fault.hosts]
         if host not in self._down and any(not fault.point for fault in crashes):
             self._down.add(host)
@@ -228,7 +229,7 @@ class _Injection:
             self._down.remove(host)
             await self._cluster.restart(host)
 
-    def _settle_pause(self, host: str) -> None:
+    def _update_pause(self, host: str) -> None:
         wanted = self._holds("pause", host) and host not in self._down
         if wanted and host not in self._paused:
             self._paused.add(host)
@@ -246,7 +247,8 @@ class _Injection:
 
     def _record(self, fault: Fault, kind: str, text: str) -> None:
         if fault.kind in ("partition", "one_way"):
-            self._cluster.record(kind, "", f"{fault.columns()[2]}  {text}")
+            _, _, groups, _ = fault.columns()
+            self._cluster.record(kind, "", f"{groups}  {text}")
         else:
             for host in fault.hosts or ("",):
                 self._cluster.record(kind, host, text)

@@ -47,7 +47,8 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
     for index in range(len(faults)):
         faults = _with_fewer_hosts(faults, index, oracle)
     longer: Faults = ()
-    while faults != longer:  # often a fault only has to last longer than another one
+    # Repeat until nothing changes: if one fault only has to outlast another, shortening that one helps both.
+    while faults != longer:
         longer = faults
         for index in range(len(faults)):
             faults = _shorter(faults, index, oracle)

@@ -77,7 +77,7 @@ def true_time_of(host: SimHost, local_s: float) -> float:
     Rounding up prevents a timer from firing slightly early and being rescheduled for the same time forever.
     """
     true_s = host.true(local_s)
-    step_s = max(abs(true_s), 1.0) * 2.0**-52
+    step_s = max(abs(true_s), 1.0) * 2.0**-52  # about the smallest step that changes this float
     while host.local(true_s) < local_s:
         true_s += step_s
         step_s *= 2.0

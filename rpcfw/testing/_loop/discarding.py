@@ -20,7 +20,9 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
 
     Call `gc.collect()` first. Otherwise, the finalizers of unrelated unreachable objects are skipped too.
     """
-    trace, profile, hook = sys.gettrace(), sys.getprofile(), sys.unraisablehook
+    trace = sys.gettrace()
+    profile = sys.getprofile()
+    hook = sys.unraisablehook
     sys.settrace(None)  # a debugger's trace functions could not run either, and Python would remove them
     if callable(profile):  # cProfile's profiler is written in C and could not be restored
         sys.setprofile(None)
@@ -37,6 +39,7 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
 def _at_the_limit(steps: Sequence[Step]) -> None:
     """Call each function at the maximum recursion depth, which prevents Python-level finalizers from running."""
     try:
+        # Test whether C code can still call a Python function, as it does for a finalizer. If so, recurse further.
         max((0,), key=_nothing)
     except RecursionError:
         for step in steps:

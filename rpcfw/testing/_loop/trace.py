@@ -11,7 +11,7 @@ import hashlib
 import re
 from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
-from typing import NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -61,6 +61,7 @@ _Fields: TypeAlias = tuple[int, float, str, str, str, Mapping[str, Detail]]
 """The fields of an event. The `Event` object is only created when it is read."""
 _Message: TypeAlias = tuple[int, float, str, str, str, int, str]
 """The fields of a network message event, with the message ID and the peer in place of the details."""
+_MESSAGE_FIELDS: Final = 7
 
 
 class Trace:
@@ -117,7 +118,8 @@ class Trace:
     def _update_digest(self) -> None:
         """Feed the events that have not been hashed yet into the trace's SHA-256 hash."""
         facts = [
-            event if len(event) == 7 else (*event[:5], sorted(event[5].items())) for event in self._unhashed
+            event if len(event) == _MESSAGE_FIELDS else (*event[:5], sorted(event[5].items()))
+            for event in self._unhashed
         ]
         try:
             encoded = b"".join(map(_encode, facts))
@@ -170,6 +172,6 @@ def _encode_any(facts: object) -> bytes:
 
 
 def _event(fields: _Fields | _Message) -> Event:
-    if len(fields) == 7:
+    if len(fields) == _MESSAGE_FIELDS:
         return Event(*fields[:5], {"message": fields[5], "peer": fields[6]})
     return Event(*fields)

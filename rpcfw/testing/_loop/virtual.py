@@ -95,7 +95,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._rested_at = 0  # the last iteration in which the loop waited
         self._timers = Timers()
         self._held: dict[SimHost, list[asyncio.Handle]] = {}
-        self._buried = False
+        self._has_dead_hosts = False
         self._late: list[asyncio.Handle] = []  # handles of crashed hosts
         self._rngs = 0
         self._order = self.rng("order") if permute else None
@@ -208,7 +208,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Remove and return the pending callbacks and timers of a crashed host."""
         # `host.dead` must already be True. The caller must pass the result to `discard`, which destroys the objects
         # without running finalizers.
-        self._buried = True
+        self._has_dead_hosts = True
         return [*self._held.pop(host, ()), *self._timers.take(host)]
 
     def drop_timers(self, host: SimHost) -> None:
@@ -219,9 +219,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Return the unfinished tasks of one host, or of all hosts, in creation order."""
         tasks = _in_creation_order(asyncio.all_tasks(self))
         hosts = ((task, getattr(task, "host", None)) for task in tasks)
-        return [
-            task for task, its in hosts if (its is host if host is not None else its is None or not its.dead)
-        ]
+        if host is not None:
+            return [task for task, owner in hosts if owner is host]
+        return [task for task, owner in hosts if owner is None or not owner.dead]
 
     # ------------------------------------------------------------------------------------------------ turns
 
@@ -267,6 +267,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         busy_turns = turns - self._rested_at
         if busy_turns and not busy_turns % _BUSY_TURNS:
             self._handle_busy_loop(busy_turns)
+        # At each multiple of the shortest interval, collect the oldest generation that is due.
         if not turns % _COLLECTED_EVERY[-1][0]:
             gc.collect(next(generation for every, generation in _COLLECTED_EVERY if not turns % every))
         timers = self._timers
@@ -279,7 +280,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
             handle = ready.popleft()
             if handle._cancelled:
                 continue
-            if not ((self._held or self._buried) and self._holds_back(handle)):
+            if not ((self._held or self._has_dead_hosts) and self._holds_back(handle)):
                 handle._run()
 
     def _holds_back(self, handle: asyncio.Handle) -> bool:

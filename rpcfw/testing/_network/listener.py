@@ -120,6 +120,7 @@ class SimServer(asyncio.AbstractServer):
 
     def _accept(self, socket: TcpSocket) -> None:
         """Accept a new connection, and schedule the creation of its protocol on the server's simulated host."""
+        # The stack calls this method through `changed`, so reset that to avoid accepting the socket twice.
         socket.changed = lambda: None
         context = self._context.copy()
         self._loop.call_soon(self._create_link, socket, context, context=context)

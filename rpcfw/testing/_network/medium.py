@@ -156,16 +156,16 @@ class Medium:
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
         """The event loop that was running when this network was first used."""
-        return self._loop or self._settle()
+        return self._loop or self._bind_to_loop()
 
-    def _settle(self) -> asyncio.AbstractEventLoop:
+    def _bind_to_loop(self) -> asyncio.AbstractEventLoop:
         loop = self._loop = asyncio.get_running_loop()
         self.now = getattr(loop, "global_time", loop.time)
         self._call_at = getattr(loop, "call_at_global", None) or _call_at_in(loop)
         return loop
 
     def _first_now(self) -> float:
-        self._settle()
+        self._bind_to_loop()
         return self.now()
 
     def later(self, delay_s: float, callback: Callable[..., object], *args: object) -> asyncio.TimerHandle:
@@ -200,17 +200,26 @@ class Medium:
             if why or target is None:
                 self._lose(message, parcel, target, why)
                 return Trip(departs, departs)
-        copies = 1
-        if parcel.datagram and conditions.duplicate and self.rng.random() < conditions.duplicate:
-            copies = 2
+        if parcel.datagram:
+            latencies = self._datagram_latencies(conditions, slowness)
+        else:
+            latencies = [conditions.draw_latency(self.rng) * slowness]
         arrives = departs
-        for _ in range(copies):
-            trip_s = conditions.draw_latency(self.rng) * slowness
-            if parcel.datagram and conditions.reorder_s:
-                trip_s += self.rng.uniform(0, conditions.reorder_s)
+        for trip_s in latencies:
             arrives = max(departs + trip_s, parcel.not_before)
             self._call_at(arrives, self._arrive, message, parcel, target, arrive)
         return Trip(departs, arrives)
+
+    def _datagram_latencies(self, conditions: Conditions, slowness: float) -> list[float]:
+        """Return the latency of each copy of a datagram, which may be duplicated and reordered."""
+        is_duplicated = conditions.duplicate and self.rng.random() < conditions.duplicate
+        latencies = []
+        for _ in range(2 if is_duplicated else 1):
+            latency_s = conditions.draw_latency(self.rng) * slowness
+            if conditions.reorder_s:
+                latency_s += self.rng.uniform(0, conditions.reorder_s)
+            latencies.append(latency_s)
+        return latencies
 
     def _depart(self, parcel: Parcel, target: NetHost, bytes_s: float, slowness: float) -> float:
         """Return the time at which the packet's last byte leaves its host, or `math.inf` if the queue is full."""

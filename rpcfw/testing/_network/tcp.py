@@ -129,14 +129,14 @@ class TcpSocket:
         self._wire = wire
         self._medium = wire.medium
         self._dials = dials
-        self._orphan = False
+        self._orphan = False  # whether the process has closed the socket
         self._unsent = ByteQueue()
         self._sent: deque[_SentSegment] = deque()
         self._next = self._acked = 0
-        self._edge = 1
+        self._edge = 1  # the sequence number at which the peer's window ends
         self._fin_wanted = self._fin_sent = False
         self._expected = 0  # 0 until the peer's SYN arrives
-        self._early: dict[int, Segment] = {}
+        self._out_of_order: dict[int, Segment] = {}
         self._inbox = ByteQueue()
         self._advertised_edge = 0
         self._fin_received = False
@@ -146,6 +146,7 @@ class TcpSocket:
         self._due = self._timer_at = 0.0
         self._progress_at = 0.0
         self._attempts = 0
+        # `_next` at the last timeout. An acknowledgement below it shows that the following segment was lost too.
         self._recover = 0
         self._round_trips = RoundTrips()
         self._expiry: asyncio.TimerHandle | None = None
@@ -200,18 +201,18 @@ class TcpSocket:
             self.reset()
         else:
             self.shut()
-            self._settle()
+            self._finish_closing()
 
     def reset(self) -> None:
         """Abort the connection, discarding undelivered data."""
         if not self.gone and self._expected:
             self._wire.send(Segment(self._next, self._expected, rst=True), "RST")
-        self._over(None)
+        self._terminate(None)
 
     def vanish(self) -> None:
         """Drop the connection silently, after the host has lost power."""
         self.changed = _nothing
-        self._over(None)
+        self._terminate(None)
 
     # ---------------------------------------------------------------------------------------- the system
 
@@ -230,7 +231,7 @@ class TcpSocket:
         if self._unsent.size or self._fin_wanted:
             self._pump()
         if self._orphan:
-            self._settle()
+            self._finish_closing()
 
     def _take_ack(self, segment: Segment) -> None:
         self._edge = max(self._edge, segment.ack + segment.window)
@@ -264,14 +265,14 @@ class TcpSocket:
             self._round_trips.add(round_trip_s)
 
     def _take(self, segment: Segment) -> None:
-        in_order = news = segment.number == self._expected and not self._early
+        in_order = has_advanced = segment.number == self._expected and not self._out_of_order
         if in_order:
             self._append(segment)
         elif segment.number >= self._expected:
-            self._early[segment.number] = segment
-            while (following := self._early.pop(self._expected, None)) is not None:
+            self._out_of_order[segment.number] = segment
+            while (following := self._out_of_order.pop(self._expected, None)) is not None:
                 self._append(following)
-                news = True
+                has_advanced = True
         if self._orphan and self._inbox.size:
             self.reset()  # the process has closed the socket and will never read the data
             return
@@ -281,7 +282,7 @@ class TcpSocket:
             self._schedule_ack(len(segment.data), in_order)
         if not self.open:
             self._check_open()
-        if news:
+        if has_advanced:
             self.changed()
 
     def _append(self, segment: Segment) -> None:
@@ -315,22 +316,22 @@ class TcpSocket:
 
     def _refused(self) -> None:
         if self._fin_received and self._fin_sent:
-            self._over(None)  # both sides have closed it, and the peer has removed it already
+            self._terminate(None)  # both sides have closed it, and the peer has removed it already
         elif self._dials and not self.open:
-            self._over(ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED)))
+            self._terminate(ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED)))
         else:
-            self._over(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
+            self._terminate(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
 
-    def _settle(self) -> None:
+    def _finish_closing(self) -> None:
         """Remove the connection from the TCP stack if the socket is closed and both sides have sent a FIN."""
         if not self._orphan or self.gone or not self._fin_sent or self._sent:
             return
         if self._fin_received:
-            self._over(None)
+            self._terminate(None)
         elif self._expiry is None:
-            self._expiry = self._medium.later(_FIN_WAIT_S, self._over, None)
+            self._expiry = self._medium.later(_FIN_WAIT_S, self._terminate, None)
 
-    def _over(self, error: OSError | None) -> None:
+    def _terminate(self, error: OSError | None) -> None:
         if self.gone:
             return
         self.gone, self.broken = True, error
@@ -340,7 +341,7 @@ class TcpSocket:
         self._timer = self._expiry = self._ack_timer = None
         self._unsent.clear()
         self._sent.clear()
-        self._early.clear()
+        self._out_of_order.clear()
         self._wire.forget()
         self.changed()
 
@@ -424,7 +425,7 @@ class TcpSocket:
         times_out_at = self._progress_at + patience_s
         if now >= self._due:
             if now >= times_out_at:
-                self._over(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+                self._terminate(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
                 return
             self._attempts += 1
             if self._sent:
@@ -529,6 +530,7 @@ class _SegmentPath:
     def send(self, segment: Segment, text: str) -> float:
         """Send a segment to the peer, and return the time at which it leaves the host."""
         label = f"{self._label} {text}" if text else ""
+        # Bare acknowledgements have no text. They are not traced, and need not wait for earlier segments.
         not_before = self._arrives if text else 0.0
         size = len(segment.data)
         parcel = Parcel(self._stack._host, self._remote[0], label, size, not_before, False, segment.rst)
