@@ -81,7 +81,7 @@ def pytest_collection() -> Iterator[None]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop() -> Iterator[None]:
-    """Collect old garbage between tests only: that stops the process for a second, and timeouts would see it."""
+    """Run full garbage collections only between tests, because the pause could trigger timeouts."""
     usual = gc.get_threshold()
     gc.set_threshold(*usual[:2], 1_000_000)
     try:
@@ -148,7 +148,7 @@ def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Fail a test that hangs, with the stacks of its threads and tasks, and go on with the next one."""
+    """Fail a hanging test with the stacks of its threads and tasks, then continue with the next test."""
     marker = item.get_closest_marker("time_limit")
     limit_s = float(marker.args[0]) if marker is not None else TIME_LIMIT_S
     stderr = item.config.stash[real_stderr]
@@ -189,7 +189,7 @@ def expect_every_warning(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def leave_no_module_behind(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Forget what a test has imported from its `tmp_path`: another test may have a module of the same name."""
+    """Unload modules imported from `tmp_path`, because another test may use the same names."""
     if "tmp_path" not in request.fixturenames:
         yield
         return

@@ -143,7 +143,7 @@ def test_a_slow_reader_stops_the_producer(client: rpcfw.BlockingClient, shelf: S
     stream = client.stub(Shelf).count(10**9)
     next(stream)
     seen = -1
-    while seen != shelf.made:  # until the producer has come to a stand
+    while seen != shelf.made:  # until the producer stalls
         seen = shelf.made
         client.stub(Shelf).add(1)
     assert shelf.made < 100_000
@@ -366,7 +366,7 @@ def test_calling_a_client_on_its_own_loop_reports_the_deadlock(client: rpcfw.Blo
 
 def test_a_client_raises_after_a_fork_instead_of_hanging(client: rpcfw.BlockingClient) -> None:
     client.stub(Shelf).add(1)
-    client._pid = os.getpid() + 1  # what a forked child sees
+    client._pid = os.getpid() + 1  # simulate a forked child
     try:
         with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             client.stub(Shelf).add(1)
@@ -379,7 +379,7 @@ def test_a_client_raises_after_a_fork_even_if_another_thread_was_using_it(endpoi
     client = rpcfw.blocking.connect(endpoint)
     stub = client.stub(Shelf)
     stub.add(1)
-    with client._lock:  # as another thread had it, which the child does not have
+    with client._lock:  # as if held by a thread that does not exist in the child
         client._pid = os.getpid() + 1
         with pytest.raises(rpcfw.RpcError, match="used before a fork"):
             stub.add(1)

@@ -39,7 +39,7 @@ async def harness() -> AsyncIterator[Harness]:
 
 
 async def watching(health: Health, service: str) -> tuple[AsyncIterator[Status], list[Status]]:
-    """A watch, with what it says first."""
+    """Return a watch and its initial statuses."""
     items = health.watch(service)
     return items, [await anext(items)]
 

@@ -61,7 +61,7 @@ def forged(header: dict[str, Any], key: bytes | None) -> str:
 
 
 def checked(tokens: JwtTokens, token: str) -> Any:
-    """Whom a token names, the reason of a refusal, or what is to be awaited."""
+    """Return the token's user, the reason for its rejection, or an awaitable."""
     method = rpcfw.spec_of(_Service).methods["run"]
     call = rpcfw.Call(method, ()).with_metadata({"authorization": f"Bearer {token}"})
     return tokens(call)

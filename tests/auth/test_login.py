@@ -191,7 +191,7 @@ SERVICES = StaticTokens(
 
 
 async def asked_by_ada(delegates: str | None, own_token: str) -> Any:
-    """What the store knows of ada, who asked the front."""
+    """Call the front service as ada and return the identity that the store sees."""
     async with (
         rpcfw.serve(Store(), middleware=[Login(SERVICES, delegates=delegates)]) as inner,
         rpcfw.connect(inner.endpoint, middleware=[OnBehalf(), BearerToken(own_token)]) as to_inner,
@@ -313,7 +313,7 @@ async def test_a_service_logs_in_by_its_certificate_over_tls(tmp_path: Path):
     ):
         stub = client.stub(Orders)
         assert await stub.refund() == "cart.shop"
-        for token, found in ((ADA, "ada"), ("expired", REFUSED)):  # who has a token is whom that names
+        for token, found in ((ADA, "ada"), ("expired", REFUSED)):  # a token takes precedence
             user = rpcfw.with_options(stub, metadata={"authorization": f"Bearer {token}"})
             assert await outcome(user.get()) == found
 

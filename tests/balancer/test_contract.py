@@ -80,7 +80,7 @@ def test_one_of_the_nodes_is_picked_while_they_come_and_go(make: Make) -> None:
 
 
 def test_a_temporary_change_of_the_node_list_is_harmless(make: Make) -> None:
-    """As when a call is retried elsewhere, or a router splits the nodes."""
+    """The list changes when a call is retried elsewhere or a router splits the nodes."""
     clock = Clock()
     balancer, nodes = make(random.Random(SEED), clock), many(5)
     for number in range(500):

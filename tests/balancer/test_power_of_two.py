@@ -44,7 +44,7 @@ def test_the_faster_one_is_picked() -> None:
 def test_calls_in_progress_outweigh_latency() -> None:
     nodes = seen(clock := Clock(), 0.01, 0.1)
     balancer = new(clock)
-    nodes[0].in_flight = 20  # as when it stalls: nothing is answered, so its latency does not rise
+    nodes[0].in_flight = 20  # a stalled node sends no replies, so its latency does not rise
     assert tally(balancer, nodes, 100) == {"b": 100}
 
 
@@ -181,7 +181,7 @@ def test_services_called_in_turn_and_changing_nodes_do_not_mix() -> None:
             fleets[which] = [*fleets[which][1:], *seen(clock, 0.01)]
         nodes = fleets[which]
         assert balancer.pick(nodes, calls[which]) in nodes
-        left = nodes[1:]  # as when a call is repeated elsewhere
+        left = nodes[1:]  # simulate a retry on another node
         assert number % 7 or balancer.pick(left, calls[which]) in left
 
 

@@ -104,7 +104,7 @@ def test_shares_are_within_one_percent_of_the_weights_while_nodes_come_go_and_wa
 def test_a_node_that_joins_after_long_churn_gets_its_share_at_once() -> None:
     rng = random.Random(3)
     balancer, nodes = SmoothWeighted(), many(5)
-    for number in range(20_000):  # whoever has just been picked leaves: the rest's credit grows and grows
+    for number in range(20_000):  # remove each picked node, so that the others' credit keeps growing
         picked = balancer.pick(nodes, PLAIN)
         if number % 3 == 0:
             nodes = [node for node in nodes if node is not picked] + many(1, f"{number}-")

@@ -25,7 +25,7 @@ IN_TURN: dict[str, Make] = {
 def answered(
     make: Make, nodes: Sequence[FakeNode], refusing: int, left: Callable[[int], Sequence[FakeNode]]
 ) -> Counter[str]:
-    """Who answers how many calls, each made again elsewhere until nobody refuses; `left` is what routers leave."""
+    """Count replies per node, retrying rejected calls elsewhere. `left` is the routers' selection."""
     clock = Clock()
     balancer, answers = make(random.Random(SEED), clock), Counter[str]()
     refuse = nodes[:refusing]

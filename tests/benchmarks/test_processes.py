@@ -46,7 +46,7 @@ def test_child_processes_end_with_their_parent(tmp_path: Path) -> None:
     with pipe.open("rb") as end:  # opens when the child has opened its own
         process.answer(30.0)
         process.close()
-        assert end.read() == b""  # which comes when nobody has the other end any more
+        assert end.read() == b""  # EOF means that every process has closed the other end
 
 
 def test_a_failed_task_reports_the_subjects_error(tmp_path: Path) -> None:

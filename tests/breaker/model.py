@@ -106,7 +106,7 @@ class Modelled:
         self.check()
 
     def lose(self, index: int) -> None:
-        """A call ends and nobody tells the breaker, which should not happen. Its place stays taken."""
+        """End a call without reporting it to the breaker, so that its slot stays taken."""
         under_way = self.under_way()
         under_way[index % len(under_way)].lost = True
         self.check()
@@ -169,7 +169,7 @@ def after_failures_in_a_row(failures: int) -> Trip:
 
 
 def over_ratio_in_seconds(ratio: float, window_s: float, min_calls: int) -> Trip:
-    """When `FailureRatio` opens that looks at seconds."""
+    """Return the trip condition of a `FailureRatio` with a time window."""
 
     def bucket(at: float) -> int:
         return int(at * (10 / window_s))
@@ -182,7 +182,7 @@ def over_ratio_in_seconds(ratio: float, window_s: float, min_calls: int) -> Trip
 
 
 def over_ratio_of_calls(ratio: float, last: int, min_calls: int) -> Trip:
-    """When `FailureRatio` opens that looks at a number of calls."""
+    """Return the trip condition of a `FailureRatio` with a count window."""
 
     def trips(now: float, outcomes: list[tuple[float, bool]]) -> bool:
         recent = [failed for _, failed in outcomes[-last:]]

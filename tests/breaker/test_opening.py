@@ -223,7 +223,7 @@ def test_it_forgets_after_its_window() -> None:
 
 
 def test_a_node_that_accepts_half_of_all_calls_receives_about_twice_as_many_as_it_accepts() -> None:
-    """With k = 2 a client sends up to twice of what is accepted: enough to see at once when more would be."""
+    """With k = 2, a client sends up to twice the accepted calls, so it detects recovery immediately."""
     seed = 12
     print(f"seed {seed}")
     rng, breaker = random.Random(seed), AdaptiveThrottle(rng=random.Random(seed))

@@ -269,7 +269,7 @@ class Running:
             pytest.fail(f"said nothing for {TIMEOUT_S:g} s:\n{said}")
 
     def serving(self) -> tuple[str, int]:
-        """The endpoint and the pid of the next line that tells of serving."""
+        """Return the endpoint and pid from the next "serving" line."""
         line = self.wait_for("serving")
         found = re.search(r"at (\S+) \(pid (\d+)\)", line)
         assert found, line
@@ -279,7 +279,7 @@ class Running:
         self.process.send_signal(number)
 
     def insist(self, number: signal.Signals) -> None:
-        """Signal until it has ended: what comes soon after the first signal may be the same request."""
+        """Signal the process until it exits. Signals in quick succession may count as one."""
         while self.process.poll() is None:
             self.signal(number)
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -298,7 +298,7 @@ class Running:
         return "\n".join(self.lines)
 
     def end(self) -> None:
-        """For the end of a test: whatever happened, nothing stays."""
+        """Clean up the process at the end of a test, regardless of the outcome."""
         if self.process.poll() is None:
             self.process.kill()
         self.process.wait()

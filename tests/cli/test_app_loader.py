@@ -81,7 +81,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def served(target: str) -> list[str]:
-    """The classes of what is served, with what tells instances apart."""
+    """Return the classes of the served objects, with details that distinguish instances."""
     async with opened(load(target)) as found:
         assert isinstance(found.served, list)
         return [f"{type(thing).__name__}{getattr(thing, 'count', '')}" for thing in found.served]

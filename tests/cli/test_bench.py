@@ -447,7 +447,7 @@ def test_losing_the_server_during_a_run_counts_as_call_errors(
     assert [(error["error"], error["count"]) for error in told["errors"]] == [("UNAVAILABLE", 12)]
 
 
-# ------------------------------------------------------------------------------------------ the report by itself
+# --------------------------------------------------------------------------------------- the report in isolation
 
 
 def reported(plan: Plan, change: Callable[[Results], None], count: int = 1) -> BenchReport:
@@ -484,7 +484,7 @@ def test_a_short_run_reports_no_bottleneck(elapsed_s: float, limit: bool) -> Non
 @pytest.mark.parametrize(("late", "limit"), [(9, False), (11, True)])
 def test_a_client_behind_schedule_is_reported_as_the_bottleneck(late: int, limit: bool) -> None:
     def change(results: Results) -> None:
-        results.cpu_s = 2.0  # it waits awake: that says nothing
+        results.cpu_s = 2.0  # CPU time is meaningless while busy-waiting
         for number in range(100):
             results.delays.record(0.002 if number < late else 0.00001)
 

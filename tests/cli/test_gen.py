@@ -21,7 +21,7 @@ class Stock(Protocol):
 
 @pytest.fixture(autouse=True)
 def stock(folder: Path) -> None:
-    """stock.py in the current folder, imported anew by each test."""
+    """Write stock.py to the current directory. Each test reimports it."""
     (folder / "stock.py").write_text(CONTRACT)
 
 

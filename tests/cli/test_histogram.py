@@ -60,7 +60,7 @@ def test_a_merged_histogram_is_that_of_all_values() -> None:
     parts = [[rng.expovariate(1000) for _ in range(rng.randrange(300))] for _ in range(5)]
     merged = Histogram()
     for part in parts:
-        merged.merge(copy.deepcopy(recorded(part)))  # as it comes from another process
+        merged.merge(copy.deepcopy(recorded(part)))  # as if from another process
     whole = recorded([value for part in parts for value in part])
     assert list(merged.buckets()) == list(whole.buckets())
     assert merged.percentiles(*PERCENTS) == whole.percentiles(*PERCENTS)

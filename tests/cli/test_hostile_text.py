@@ -163,7 +163,7 @@ def test_a_text_reply_is_exact_in_a_pipe_and_escaped_in_a_terminal(
 ) -> None:
     assert ask("call", "shop.Stock.echo").out == f"{HOSTILE}\n".replace(
         "\r\n", "\n"
-    )  # as click's runner has it
+    )  # matches click's runner
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     put_content("1\r\n2\x1b[2J")
     assert capsys.readouterr().out == "1\n2\\x1b[2J\n"

@@ -97,7 +97,7 @@ def test_wrong_options_exit_with_2(rpcfw: Rpcfw, arguments: list[str]) -> None:
         ),
         (["clal", "A.b"], "no such command 'clal'. Did you mean 'call'?"),
         (["call"], "missing argument '[URL] SERVICE.METHOD'"),
-        (["list", "--timeout", "x"], "'--timeout': 'x'"),  # what follows depends on the version of Typer
+        (["list", "--timeout", "x"], "'--timeout': 'x'"),  # the rest depends on the Typer version
         (["call", "A.b", "-m"], "option '-m' requires an argument"),
     ],
 )

@@ -80,7 +80,7 @@ async def test_the_page_has_right_totals(start: Start, workers: tuple[str, ...])
         running.wait_for("2 workers serve")
     served: dict[str, float] = {}
     total = 0
-    while len(served) < max(1, 2 * bool(workers)):  # the system spreads connections by chance
+    while len(served) < max(1, 2 * bool(workers)):  # the OS distributes connections randomly
         async with rpcfw.connect(endpoint) as client:
             for _ in range(3):
                 await client.stub(Orders).nothing()

@@ -32,7 +32,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 async def answering(
     *, unasked: bytes = b"", http: bytes = b"", postgres: bytes = b"", tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[str]:
-    """A server of another protocol, which ignores what it does not know; its host and port."""
+    """Run a server of another protocol that ignores unknown input. Yield its host and port."""
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError):
@@ -40,7 +40,7 @@ async def answering(
             while words := await reader.read(4096):
                 reply = http if words.startswith(b"GET ") else postgres if words[4:6] == b"\x04\xd2" else b""
                 if not reply and (http or postgres):
-                    return  # as servers do that cannot read what they are sent
+                    return  # like a server that cannot parse the request
                 writer.write(reply)
 
     async with await asyncio.start_server(answer, "127.0.0.1", 0, ssl=tls) as server:

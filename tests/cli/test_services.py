@@ -149,7 +149,7 @@ async def test_a_live_census_tracks_new_services_and_reports_query_failures(
     registry: MemoryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("rpcfw._cli.call.inventory.NAMES_S", 0.0)
-    monkeypatch.setattr("rpcfw._cli.call.inventory.POLL_S", 1000.0)  # what has changed is told at once
+    monkeypatch.setattr("rpcfw._cli.call.inventory.POLL_S", 1000.0)  # changes must arrive without polling
     store = registry.store
     async with LiveInventory(registry, (), 5.0, "here") as live, asyncio.timeout(30):
         items = aiter(live)

@@ -53,12 +53,12 @@ class Jobs:
 
 @pytest.fixture
 def fifo(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """What handlers wait for; jobs.py beside it, whose output is buffered as a pipe's is by default."""
+    """Create the FIFO that handlers wait on, and jobs.py, whose output has default pipe buffering."""
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     (folder / "jobs.py").write_text(JOBS)
     os.mkfifo(folder / "fifo")
     yield folder / "fifo"
-    os.close(os.open(folder / "fifo", os.O_RDWR))  # ends who still reads
+    os.close(os.open(folder / "fifo", os.O_RDWR))  # unblock any remaining readers
 
 
 async def call_begun(running: Running, method: str, fifo: Path) -> asyncio.Task[object]:
@@ -79,7 +79,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def signal_all(running: Running, number: signal.Signals) -> None:
-    """As a service manager signals a service, or a terminal the group of its processes."""
+    """Signal all processes, as a service manager or a terminal does."""
     for pid in [running.process.pid, *descendants(running.process.pid)]:
         os.kill(pid, number)
 
@@ -124,7 +124,7 @@ async def test_processes_of_handlers_end_with_their_server(start: Start, fifo: P
     running.signal(signal.SIGKILL)
     assert (
         await asyncio.to_thread(running.code) == -signal.SIGKILL
-    )  # after the end of all who share its output
+    )  # waits for all processes that share its output
     with pytest.raises(rpcfw.RpcError):
         await call
 
@@ -157,7 +157,7 @@ def test_a_signal_during_the_import_ends_the_process(
 
 @pytest.mark.slow
 def test_signal_handlers_are_installed_before_the_target_is_imported(start: Start, folder: Path) -> None:
-    # PID 1 of a container never hears of a signal for which it has no handler.
+    # PID 1 of a container receives only the signals for which it has a handler.
     (folder / "shown.py").write_text(
         "import signal\nprint([signal.getsignal(n) for n in (signal.SIGTERM, signal.SIGINT)], flush=True)\n"
     )
@@ -198,7 +198,7 @@ async def test_handler_output_is_not_buffered_in_a_pipe(
     start: Start, fifo: Path, method: str, workers: tuple[str, ...]
 ) -> None:
     running = start("run", "jobs.py", *FREE_PORT, *workers)
-    call = await call_begun(running, method, fifo)  # which waits for what the handler prints
+    call = await call_begun(running, method, fifo)  # waits for the handler's output
     await asyncio.to_thread(fifo.write_text, "done")
     assert await call == "done"
 

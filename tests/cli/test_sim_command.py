@@ -44,7 +44,7 @@ async def hangs(simulation):
 
 @pytest.fixture(autouse=True)
 def cluster(folder: Path) -> None:
-    """cluster.py in the current folder, imported anew by each test."""
+    """Write cluster.py to the current directory. Each test reimports it."""
     (folder / "cluster.py").write_text(SCENARIOS)
 
 
@@ -170,7 +170,7 @@ def test_wrong_usage_is_explained_and_exits_with_2(rpcfw: Rpcfw, arguments: list
 def test_ctrl_c_ends_a_scenario_that_hangs_and_reports_its_seed(start: Start, folder: Path) -> None:
     os.mkfifo(folder / "fifo")
     running = start("sim", "run", "cluster.py:hangs", "--first", "3", "--seeds", "1")
-    with (folder / "fifo").open("w"):  # which waits for its reader
+    with (folder / "fifo").open("w"):  # blocks until there is a reader
         running.signal(signal.SIGINT)
         assert running.code() == 130
     assert running.text == "interrupted after 0 seeds and 0 violations, in seeds 3"

@@ -217,7 +217,7 @@ def test_workers_end_when_their_supervisor_is_killed(start: Start) -> None:
     running = start("run", "shop.py", *FREE_PORT, "--workers", "2")
     _, pids = serving(running, 2)
     running.signal(signal.SIGKILL)
-    assert running.code() == -signal.SIGKILL  # after the end of all who share its output
+    assert running.code() == -signal.SIGKILL  # waits for all processes that share its output
     for pid in pids:
         assert f"the supervisor has exited; worker {pid} is shutting down" in running.text
 
@@ -234,7 +234,7 @@ def test_a_worker_ends_even_if_its_supervisor_died_before_it_had_listened(folder
             stderr=subprocess.PIPE,
         )
     try:
-        assert ours.recv(1, socket.MSG_PEEK)  # it serves and said so, which nobody has read
+        assert ours.recv(1, socket.MSG_PEEK)  # the ready message is sent but still unread
         ours.close()
         assert worker.wait(TIMEOUT_S) == 0
     finally:

@@ -67,12 +67,12 @@ class Project:
         return [str(path.relative_to(self.root)) for path in write(self.files(target, output))]
 
     def contract(self, text: str) -> str:
-        """What is generated from a module called contract, into stubs/."""
+        """Return the code generated into stubs/ for a module named `contract`."""
         self.module("contract.py", text)
         return self.generate("contract", "stubs")["contract.py"]
 
     def load(self, name: str) -> ModuleType:
-        """Import a module of the project anew."""
+        """Reimport a module of the project."""
         self.forget()
         return importlib.import_module(name)
 
@@ -111,7 +111,7 @@ def bazaar(project: Project) -> Project:
 
 
 def run_tool(*arguments: str, cwd: Path) -> str:
-    """What a development tool prints, after an assertion that it found nothing to complain about."""
+    """Run a development tool, assert that it succeeds and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", *arguments], cwd=cwd, capture_output=True, text=True, check=False
     )

@@ -21,7 +21,7 @@ def fleet(count: int, rules: OutlierRules | None = None) -> Outlier:
 
 
 def fail(outlier: Outlier, node_id: str, now: float, times: int = 5) -> EjectionDecision | None:
-    """Let so many calls of a node fail; what the last one led to."""
+    """Record failed calls on a node and return the decision after the last one."""
     decision = None
     for _ in range(times):
         decision = outlier.failed(node_id, now)
@@ -364,7 +364,7 @@ def test_latencies_of_each_interval_are_judged_on_their_own() -> None:
         assert outlier.sweep(now) == [], "15 calls, and 15 again, are not 30"
 
 
-# a fleet in which one node is broken, told over time
+# A fleet with one broken node, over time
 
 
 def test_a_broken_node_fails_a_bounded_number_of_calls_in_ten_minutes() -> None:

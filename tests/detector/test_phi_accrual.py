@@ -30,7 +30,7 @@ def patience_s(detector: PhiAccrual, intervals: list[float], start: float = 100.
 
 
 def bare(interval_s: float = 1.0, window: int = 100, threshold: float = 8.0) -> PhiAccrual:
-    """One that adds nothing to what it has seen."""
+    """Return a detector without safety margins."""
     return PhiAccrual(interval_s, window=window, threshold=threshold, min_std_s=0.001, acceptable_pause_s=0.0)
 
 

@@ -163,7 +163,7 @@ async def test_an_explicit_registry_is_used_unchanged() -> None:
         assert found.url == "etcd://127.0.0.1:1"
 
 
-# what is shown
+# Output
 
 
 class Shown:

@@ -351,7 +351,7 @@ def test_percentiles_are_those_of_the_nearest_rank() -> None:
     assert math.isnan(percentile([], 50))
 
 
-# the trouble that is made for a server
+# Fault injection
 
 
 async def test_a_server_executes_control_commands_line_by_line() -> None:

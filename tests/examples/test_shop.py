@@ -18,7 +18,7 @@ PROJECT = Path(__file__).parents[2]
 
 
 def lines(text: str) -> set[str]:
-    """The lines without what differs from run to run."""
+    """Return the lines without the parts that vary between runs."""
     return {re.sub(r"\d+", "0", line).strip("│├└─ ") for line in text.splitlines()}
 
 

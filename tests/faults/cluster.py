@@ -55,7 +55,7 @@ async def under_load(
     orders: bool,
     course: Callable[[Callable[[str], None]], Awaitable[None]],
 ) -> Outcome:
-    """Calls at a steady rate while the course of things goes on."""
+    """Make calls at a steady rate while the scenario runs."""
     async with running(servers), rpcfw.connect(registry) as client:
         office = client.stub(Office)
         await office.length("warm")
@@ -76,7 +76,7 @@ async def under_load(
 
 
 async def rolling_restart(registry: str, folder: Path, rounds: int, rate: int) -> Outcome:
-    """Each of five servers is told to go and started anew, one after the other, round after round."""
+    """Gracefully restart five servers one at a time, for several rounds."""
     servers = offices(ROLLING, registry, folder)
 
     async def course(tell: Callable[[str], None]) -> None:
@@ -91,7 +91,7 @@ async def rolling_restart(registry: str, folder: Path, rounds: int, rate: int) -
 
 
 async def kill_at_random(registry: str, folder: Path, kills: int, rate: int, rng: random.Random) -> Outcome:
-    """One of three servers is killed, and started anew, again and again."""
+    """Repeatedly kill and restart one of three servers."""
     servers = offices(KILLED, registry, folder)
 
     async def course(tell: Callable[[str], None]) -> None:

@@ -44,7 +44,7 @@ async def serve(name: str, folder: Path, urls: dict[str, str]) -> None:
 
 
 def _note_epochs(name: str, folder: Path) -> None:
-    """Have a participant write down whom it obeys, together with what it does, and whom it refuses."""
+    """Make a participant record each accepted epoch together with its action, and each rejected one."""
     check = fence.check
 
     def note(tables: Tables, epoch: Epoch) -> None:
@@ -73,7 +73,7 @@ class Run(transactions.Run):
         return self._urls["coordinator"].split(",")
 
     async def _disturb(self, rounds: int) -> None:
-        """Kill the leader, or let it stand still for a while, in the middle of work."""
+        """Kill or temporarily suspend the leader under load."""
         for number in range(rounds):
             await self._go_on()
             await asyncio.sleep(self._rng.uniform(0.0, 0.2))
@@ -104,7 +104,7 @@ class Run(transactions.Run):
                     return url
 
     def epochs(self) -> list[str]:
-        """What is wrong with whom participants have obeyed."""
+        """Return the fencing violations in the participants' records."""
         wrong = []
         for name in servers.PARTICIPANTS:
             obeyed = [epoch for (epoch,) in self._read(name, "SELECT epoch FROM obeyed ORDER BY number")]

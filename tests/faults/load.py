@@ -37,12 +37,12 @@ class Outcome:
     slow: int = 0
 
     def to_json(self) -> dict[str, Any]:
-        """As another process reads it."""
+        """Serialize the outcome for another process."""
         return {**dataclasses.asdict(self), "answered": sorted(self.answered)}
 
     @classmethod
     def from_json(cls, told: dict[str, Any]) -> Outcome:
-        """What another process said."""
+        """Deserialize the outcome that another process reported."""
         return cls(**{**told, "answered": set(told["answered"]), "problems": Counter(told["problems"])})
 
 
@@ -63,9 +63,7 @@ class Load:
         begun, made = loop.time(), 0
         while not self._stopping:
             now = loop.time()
-            if (
-                now - begun - made / self._per_s > SLOW_S
-            ):  # this process stood still: what it missed is not made up for
+            if now - begun - made / self._per_s > SLOW_S:  # this process was paused, so skip the missed calls
                 begun = now - made / self._per_s
             due = max(
                 made, int((now - begun) * self._per_s)

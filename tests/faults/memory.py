@@ -37,13 +37,13 @@ class Memory:
 
     @classmethod
     def told(cls, said: str) -> Memory | None:
-        """The latest in what a process has said."""
+        """Return the latest memory report in a process's output."""
         lines = [line for line in said.splitlines() if line.startswith(_TOLD)]
         return cls(*map(int, lines[-1].removeprefix(_TOLD).split())) if lines else None
 
 
 def growth(samples: Sequence[Memory]) -> Memory:
-    """From the third quarter to the last one, each by its median: a peak is no growth, nor is what a start takes."""
+    """Return the growth from the third quarter's median to the last's, to ignore peaks and startup."""
     quarter = len(samples) // 4
 
     def grown(figures: Sequence[int]) -> int:

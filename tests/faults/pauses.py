@@ -19,7 +19,7 @@ USUAL_S = 3.0
 
 
 async def hung_server(registry: str, servers: Sequence[Server]) -> Outcome:
-    """One of the servers is stopped, and goes on."""
+    """Suspend one server, then resume it."""
     async with running(servers), rpcfw.connect(registry) as client:
         await client.ready(Office, nodes=len(servers))
         load = Load(client.stub(Office), PER_S, orders=True)
@@ -36,7 +36,7 @@ async def hung_server(registry: str, servers: Sequence[Server]) -> Outcome:
 
 
 async def stopped_client(registry: str, servers: Sequence[Server]) -> Outcome:
-    """The process that calls is stopped, and goes on."""
+    """Suspend the client process, then resume it."""
     async with running(servers):
         caller = Server(
             ["-m", "tests.faults.caller", "--registry", registry, "--rate", str(PER_S)], "calling"

@@ -72,7 +72,7 @@ class Server:
         return await self._ended(self._process)
 
     def stop(self) -> None:
-        """SIGSTOP: it stands still, and keeps its connections."""
+        """Suspend the process with SIGSTOP. Its connections stay open."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
 
@@ -88,12 +88,12 @@ class Server:
         await self._ended(self._process)
 
     async def wait(self) -> int:
-        """Wait until it ends by itself."""
+        """Wait for the process to exit."""
         assert self._process is not None
         return await self._ended(self._process)
 
     def check(self) -> None:
-        """Raise Died if it has ended by itself."""
+        """Raise `Died` if the process exited unexpectedly."""
         if self._process is not None and self._process.returncode not in (None, 0):
             raise Died(f"pid {self.pid} ended with {self._process.returncode}:\n" + "\n".join(self._said))
 

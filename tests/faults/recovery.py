@@ -37,7 +37,7 @@ METHODS = {"stock": "tcc.Stock/reserve", "accounts": "tcc.Accounts/reserve", "or
 
 
 def _reserve(name: str, rows: Tables, gids: Sequence[str]) -> None:
-    """What the calls of all transactions have left at a participant."""
+    """Write a participant's reservations for all the transactions."""
     for gid in gids:
         if name == "stock":
             arguments: tuple[Any, ...] = "tea", 1

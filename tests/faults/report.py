@@ -52,13 +52,13 @@ class Result:
 
 
 def judge(fault: str, outcome: Outcome, ledger: Path, *, unknown: bool = True, slow: bool = True) -> Result:
-    """Hold the answers against what ran, and forget the ledger.
+    """Compare the replies with the executed calls, then delete the ledger.
 
     Args:
-        fault: its name.
-        outcome: what the client saw.
-        ledger: what the servers ran.
-        unknown: whether outcomes may be unknown, as where a process was killed or gave no answer.
+        fault: the name of the fault.
+        outcome: the client's results.
+        ledger: the file that lists the calls executed by the servers.
+        unknown: whether outcomes may be unknown, for example after a process was killed or hung.
         slow: whether any number of calls may be slow.
     """
     ran = Counter(ledger.read_text().split())

@@ -24,7 +24,7 @@ MOST = Memory(blocks=2_000, resident_kib=2_048)
 
 
 def measured(*command: str, ready: str = "ready") -> Server:
-    """A process that tells what it has in memory."""
+    """Return a server process that reports its memory use."""
     return Server(["-m", "tests.faults.memory", *command], ready)
 
 

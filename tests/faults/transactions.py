@@ -96,13 +96,13 @@ class Run:
         return Server(command, "ready")
 
     async def play(self, rounds: int) -> list[str]:
-        """Disturb the servers while customers buy. Returns what is wrong in the end."""
+        """Inject faults while customers place orders. Return the violations found afterwards."""
         async with running([*self._servers.values()]):
             buying = [asyncio.create_task(self._buy()) for _ in range(CUSTOMERS)]
             try:
                 await self._disturb(rounds)
             finally:
-                self._is_open = False  # a customer who left in the middle would not know of the last order
+                self._is_open = False  # cancelling a customer would lose the outcome of the last order
                 await asyncio.gather(*buying)
             async with (
                 servers.connect_to(self._urls["coordinator"]) as client,
@@ -137,7 +137,7 @@ class Run:
         ) as client:
             while self._is_open:
                 await buy(client.stub(self._shop.Orders), self._rng, self.told)
-                await asyncio.sleep(0.01)  # while a server is away all orders fail at once
+                await asyncio.sleep(0.01)  # orders fail immediately while a server is down
 
     async def _kill(self, name: str, point: str) -> None:
         await self._servers[name].kill()
@@ -150,7 +150,7 @@ class Run:
         await self._go_on()
 
     async def _go_on(self) -> None:
-        """Wait until customers get what they want."""
+        """Wait until orders succeed."""
         bought = len(self.told.bought)
         async with asyncio.timeout(60.0):
             while len(self.told.bought) < bought + 5:

@@ -98,12 +98,12 @@ class Sampling(Observer):
         self.asked = 0
 
     def skips_served(self, metadata: bytes) -> bool:
-        """As the compiled core asks."""
+        """Return whether the compiled core may skip this call."""
         self.asked += 1
         return self.asked % 16 > 0
 
     def skip(self, call: Call) -> Call | None:
-        """As Python asks."""
+        """Decide whether the Python path may skip this call."""
         return call if self.skips_served(call.metadata_bytes) else None
 
 
@@ -180,7 +180,7 @@ class CoreFuzzer(Fuzzer):
             self.grown = alive() - self._before
 
     def leaks(self) -> dict[str, int]:
-        """What has grown with the number of frames."""
+        """Return the counts that grew with the number of frames."""
         limit = CACHED + (self.findings.frames - self._counted_at) * LEAKED_SHARE
         return {what: more for what, more in self.grown.items() if more > limit}
 
@@ -330,7 +330,7 @@ def fuzz(options: Options) -> CoreFuzzer:
     recorded()
     orders()
     if not options.leaks:
-        gc.freeze()  # the collector would look at all modules again and again, for a tenth of the time
+        gc.freeze()  # rescanning all modules would take a tenth of the run time
     try:
         with watching(findings), asyncio.Runner() as runner:
             return runner.run(_fuzz(options, findings))

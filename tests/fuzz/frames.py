@@ -145,7 +145,7 @@ class Fuzzer:
         while self.findings.frames < self.frames:
             self.findings.connection += 1
             fed = self.findings.frames
-            # Counted, not drawn: a run may have so few connections that chance leaves one side out.
+            # Use a count, because random choice could omit one side in a short run.
             if to_clients < fed * CLIENT_SHARE:
                 await self._call(to_client)
                 to_clients += self.findings.frames - fed
@@ -214,7 +214,7 @@ class Fuzzer:
         self._check(server)
 
     def _check(self, server: rpcfw.Server) -> None:
-        """Nothing of a connection that has ended is left; if something is, start anew so that it is counted once."""
+        """Check that a closed connection leaked nothing. Restart after a leak, to count it only once."""
         load = server._dispatcher
         if load.running:
             self.findings.add("handlers left running")
@@ -273,7 +273,7 @@ class Fuzzer:
             link.abort()
 
     def _guard(self, receive: Callable[..., None], *arguments: Any) -> bool:
-        """Hand over what has arrived; False when an exception came out or it took too long."""
+        """Deliver the received data. Return False on an exception or if it took too long."""
         signal.setitimer(signal.ITIMER_REAL, HANG_S)
         try:
             receive(*arguments)
@@ -320,7 +320,7 @@ class Caller:
 
 @functools.cache
 def recorded() -> Recorded:
-    """What a real client and a real server say to each other: by call, all on one connection, and with resets."""
+    """Return real client-server traffic: per call, on a single connection, and with resets."""
     return asyncio.run(_record())
 
 
@@ -353,7 +353,7 @@ async def _record() -> Recorded:
 
 @contextlib.contextmanager
 def watching(findings: Findings) -> Iterator[None]:
-    """Have everything found that Python itself reports: errors logged, unraisable ones, warnings, hangs."""
+    """Record logged errors, unraisable exceptions, warnings and hangs as findings."""
 
     def hung(signum: int, frame: FrameType | None) -> None:
         raise Hung(f"a frame took more than {HANG_S} s")

@@ -41,7 +41,7 @@ Orders.number = number
 @pytest.mark.long
 @pytest.mark.parametrize("leaks", [False, True])
 def test_a_planted_leak_is_found(leaks: bool) -> None:
-    """In a process of its own: what other tests have left in this one would count too."""
+    """Use a subprocess, so that objects left by other tests are not counted."""
     program = f"{PLANTED * leaks}\nfrom tests.fuzz.core import main\nraise SystemExit(main())"
     command = [sys.executable, "-c", program, "--frames", "50000", "--seed", str(SEED), "--leaks"]
     ran = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)

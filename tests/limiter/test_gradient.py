@@ -21,7 +21,7 @@ def keep_busy(
     kind: str = "",
     dropped_each: int = 0,
 ) -> float:
-    """As many calls as the limit allows, all of the same latency; the time at the end."""
+    """Saturate the limit with calls of equal latency and return the end time."""
     end, count = now + seconds, 0
     while now < end:
         now, count = now + rtt_s / gradient.limit, count + 1

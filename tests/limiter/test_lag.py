@@ -12,7 +12,7 @@ from tests.support.virtual_time import VirtualLoop, virtual_time
 
 
 def block(seconds: float) -> None:
-    """Compute for that long, as far as the loop can tell."""
+    """Simulate blocking the loop for the given time."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     loop.jump(seconds)

@@ -59,7 +59,7 @@ class Fleet:
 
     @property
     def asked(self) -> list[str]:
-        """Who was given a call, in order."""
+        """Return the nodes that received a call, in order."""
         return [address for _, address, _ in self.calls]
 
     @property
@@ -155,5 +155,5 @@ async def outcome(handler: Handler, call: Call) -> Any:
 
 
 def told(route: CallRoute) -> list[str]:
-    """What was noted, without the times."""
+    """Return the recorded events without their times."""
     return [f"{note.who}: {note.what}" for note in route.notes]

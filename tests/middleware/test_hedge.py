@@ -27,7 +27,7 @@ def with_metadata(act: Act, **metadata: str) -> Act:
 
 
 async def settled(fleet: Fleet) -> None:
-    """Losers are told, and end by themselves a turn later."""
+    """Wait for the losing attempts, which end one loop iteration after cancellation."""
     for _ in range(5):
         await asyncio.sleep(0)
     assert fleet.running == 0

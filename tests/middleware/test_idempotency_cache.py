@@ -150,7 +150,7 @@ async def test_a_key_that_is_too_long_is_rejected() -> None:
     assert (error.code, error.executed) == (Code.INVALID_ARGUMENT, False)
 
 
-# what is remembered, and what is forgotten
+# Retention and eviction
 
 
 @virtual_time
@@ -233,7 +233,7 @@ async def test_other_arguments_are_rejected_for_running_failed_and_oversized_out
         ({3, 70_000, -1}, {-1, 3, 70_000}),
         ({1: "x"}, {1: "x"}),  # names alone are put in order
         (Decimal("1.0"), Decimal("1.0")),
-        (object(), object()),  # what cannot travel has not travelled
+        (object(), object()),  # unserializable, so never from the wire
     ],
 )
 async def test_equal_arguments_are_the_same_in_whatever_order_they_came(one: Any, same: Any) -> None:
@@ -334,7 +334,7 @@ async def test_a_first_attempt_that_arrives_after_its_retry_gets_the_retrys_outc
     fleet = Fleet(a=counted())
     handler = cache(fleet)
     assert await handler(keyed("slow", again=cache.memory, span="10.2")) == "run 1"
-    for key in range(100):  # what comes meanwhile does not drive it out
+    for key in range(100):  # later keys do not evict it
         await handler(keyed(str(key)))
     assert await handler(keyed("slow")) == "run 1"
     assert len(fleet.calls) == 101

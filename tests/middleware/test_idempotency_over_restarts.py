@@ -71,7 +71,7 @@ class World:
         return self.results[number]
 
     async def client(self, call: Call) -> str:
-        """What a cluster and its connections make of a call."""
+        """Simulate how a cluster and its connections handle a call."""
         route, rng = call.route, self.rng
         fresh = [known for known in self.servers if route is None or known not in route.tried]
         address = rng.choice(fresh or list(self.servers))
@@ -96,13 +96,13 @@ class Boot:
         self.dead = asyncio.get_running_loop().create_future()
 
     def die(self) -> None:
-        """The process is killed: what runs is gone, and so is its memory."""
+        """Simulate a killed process, losing its running calls and its memory."""
         self.dead.set_result(None)
         for task in self.tasks:
             task.cancel()
 
     def ended(self, serving: asyncio.Task[Any]) -> None:
-        """What comes of it may interest nobody any more."""
+        """Discard the task and retrieve its exception, because the caller may be gone."""
         self.tasks.discard(serving)
         if not serving.cancelled():
             serving.exception()
@@ -142,7 +142,7 @@ class Boot:
                 Call(call.method, call.arguments, deadline, call.metadata_bytes, exchange=exchange)
             )
         except RpcError as error:
-            error.executed, error.origin = True, Origin.REMOTE  # as all that a handler raises
+            error.executed, error.origin = True, Origin.REMOTE  # like any error from a handler
             if not self.dead.done() and not exchange.orphaned:
                 raise
             return None
@@ -224,7 +224,7 @@ async def lose_then(
     retry_: Retry | None = None,
     **details: Any,
 ) -> tuple[Any, list[Call]]:
-    """A call whose first attempt is lost at node `a`, and what becomes of it."""
+    """Make a call whose first attempt is lost at node `a`. Return its outcome and attempts."""
     calls: list[Call] = []
 
     async def network(call: Call) -> Any:
@@ -319,7 +319,7 @@ async def test_the_error_of_a_lost_call_mentions_the_missing_cache_once() -> Non
 
 
 async def unreachable(call: Call) -> Any:
-    """The only server that may take it is away."""
+    """Fail as if the only eligible server were unavailable."""
     await asyncio.sleep(1.0)
     raise RpcError(Code.UNAVAILABLE, "not connected", origin=Origin.CONNECTION, executed=False)
 
@@ -381,7 +381,7 @@ async def test_a_route_says_that_attempts_continue_until_the_deadline() -> None:
 
 
 def wrapped(handler: Handler) -> Handler:
-    """A middleware that says what it wraps."""
+    """Wrap a handler in a middleware that exposes the wrapped handler."""
 
     @functools.wraps(handler)
     async def through(call: Call) -> Any:

@@ -97,7 +97,7 @@ async def numbers(*values: int) -> AsyncIterator[int]:
 
 
 async def outcome(script: Script, name: str, *arguments: Any, **options: Any) -> Any:
-    """What a call gives: its result, its items, or the message of its error."""
+    """Return a call's result, its items or its error message."""
     call = Call(METHODS[name], arguments, asyncio.get_running_loop().time() + DEADLINE_S)
     try:
         result = await Retry(rng=random.Random(7), **options)(script)(call)
@@ -246,7 +246,7 @@ async def test_old_calls_expire_from_the_budget() -> None:
     for _ in range(1000):
         await handler(Call(METHODS["one"], ()))
         await asyncio.sleep(0.1)
-    assert 9 <= budget.tokens(clock()) <= 16.4  # of a window, and twice the 32 that are told at a time
+    assert 9 <= budget.tokens(clock()) <= 16.4  # one window, plus two batches of 32 deposits
     await asyncio.sleep(20)
     assert budget.tokens(clock()) == 0
 

@@ -69,7 +69,7 @@ async def test_a_registry_is_killed_and_restarted_under_load_without_a_failed_ca
             while outcome.calls < before + RATE * 2.5:  # longer than a lease
                 await asyncio.sleep(0.05)
             await registry.start()
-            async with rpcfw.connect(registry.url) as another:  # that knew nothing before
+            async with rpcfw.connect(registry.url) as another:  # a client with no cached state
                 assert await another.stub(Office).length("four") == 4
             before = outcome.calls
             while outcome.calls < before + RATE * 1.0:
@@ -96,7 +96,7 @@ async def test_one_of_two_registries_is_killed_and_a_server_that_comes_meanwhile
             async with rpcfw.connect(url) as another:
                 assert await another.stub(Office).length("four") == 4
             await one.start()
-            async with rpcfw.connect(one.url) as another:  # that knows of this one only
+            async with rpcfw.connect(one.url) as another:  # configured with this member only
                 assert await another.stub(Office).length("four") == 4
             other.kill()
             async with rpcfw.connect(url) as another:
@@ -124,7 +124,7 @@ async def test_a_replicated_registry_survives_killing_its_leader() -> None:
 
 
 async def leading(members: Sequence[MemberProcess]) -> MemberProcess:
-    """Who leads."""
+    """Return the leader."""
     while True:
         for member in members:
             async with rpcfw.connect(f"tcp://127.0.0.1:{member.port}", retry=None, timeout_s=1.0) as client:

@@ -40,7 +40,7 @@ async def registry(simulation: Simulation) -> AsyncIterator[None]:
 
 
 async def leader(*peers: str) -> tuple[str, Position]:
-    """Who leads, as these members know it, and how far it has come."""
+    """Return the leader according to these members, and its log position."""
     async with asyncio.timeout(10.0):
         while True:
             for peer in peers or PEERS:
@@ -125,7 +125,7 @@ def test_renewals_write_nothing_and_an_unrenewed_lease_expires() -> None:
                 assert after.count == before.count
                 simulation.hosts["two"].crash()
                 await asyncio.sleep(LEASE_S / 2)
-                simulation.hosts[name].crash()  # the next leader has heard nobody, and gives all a full lease
+                simulation.hosts[name].crash()  # the next leader has seen no renewals and grants full leases
                 assert LEASE_S < await watcher.until("one") < LEASE_S + 3.0
 
     simulate(scenario, seed=1)
@@ -140,7 +140,7 @@ def test_an_isolated_member_serves_a_stale_list_and_changes_nothing() -> None:
                 await watcher.until("one")
             simulation.partition(name, [peer for peer in PEERS if peer != name])
             await asyncio.sleep(2 * LEASE_S)
-            async with rpcfw.connect(f"rpcfw://{name}") as client:  # that knows no other
+            async with rpcfw.connect(f"rpcfw://{name}") as client:  # configured with this member only
                 assert await client.stub(Shop).who() == "one"
             async with rpcfw.connect(f"tcp://{name}:7400", retry=None) as client:
                 stub = client.stub(naming.NameService)
@@ -165,13 +165,13 @@ def test_clients_stop_trusting_a_member_that_stays_isolated() -> None:
             mine = NamingRegistry.from_url(ALL)
             async with Watcher(simulation, ALL) as watcher, mine.register(registration()):
                 await watcher.until("127.0.0.1", "one", "two")
-                await asyncio.sleep(1.0)  # followers hear of it with the next heartbeat
+                await asyncio.sleep(1.0)  # the next heartbeat notifies the followers
                 alone, *others = PEERS
                 simulation.partition(alone, others)
                 simulation.hosts["two"].crash()
                 assert await watcher.until("127.0.0.1", "one") < 3 * LEASE_S
                 await asyncio.sleep(LEASE_S)
-                assert not mine.problem  # one of several is away
+                assert not mine.problem  # only one member is unavailable
                 async with Watcher(simulation, f"rpcfw://{alone}") as old:
                     await old.until("127.0.0.1", "one", "two")
                 simulation.heal()
@@ -214,7 +214,7 @@ def test_all_state_survives_a_power_loss_of_every_member() -> None:
             simulation.host("one", shop_at(ALL))
             async with Watcher(simulation, ALL) as watcher:
                 await watcher.until("one")
-            simulation.partition("one", PEERS)  # it cannot tell them again
+            simulation.partition("one", PEERS)  # it cannot notify them again
             for peer in PEERS:
                 simulation.hosts[peer].crash()
             await asyncio.sleep(60.0)

@@ -107,7 +107,7 @@ def test_a_request_that_comes_late_changes_nothing(harness: TableHarness) -> Non
         harness.register("a", ONE, number=1)
     assert caught.value.code is Code.ABORTED
     assert harness.shown() == set()
-    assert harness.register("a", OTHER, number=2) == []  # the same request once more, as a retry makes it
+    assert harness.register("a", OTHER, number=2) == []  # a retry of the same request
     harness.table.expire(10.0)
     assert len(harness.table._leases) == 0
 
@@ -257,7 +257,7 @@ def test_one_service_is_bounded_in_number_and_bytes() -> None:
     for harness in (by_number, by_bytes):
         (refusal,) = harness.register("a", ONE, OTHER, registration(7003))
         assert "the limit of" in refusal.message
-        assert harness.register("a", LIGHTER, OTHER) == []  # one that is there may change, within the limit
+        assert harness.register("a", LIGHTER, OTHER) == []  # updates are allowed within the limit
         assert harness.register("b", registration(7003, service=STOCK)) == []
 
 

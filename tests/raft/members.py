@@ -76,7 +76,7 @@ class Cluster:
             self.start(name, self.addresses)
 
     def start(self, name: str, voters: Iterable[str] = ()) -> None:
-        """Have a host serve a member whenever it has power."""
+        """Run a member on a host each time the host boots."""
 
         async def main(host: Host) -> None:
             machine = self.machines[name] = Words()

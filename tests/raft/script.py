@@ -14,7 +14,7 @@ SCENARIOS = Path(__file__).parent / "scenarios"
 
 
 def main(arguments: list[str]) -> int:
-    """Play scenarios; with --rewrite write what came of them."""
+    """Run the scenarios. With --rewrite, save their output."""
     files = [Path(name) for name in arguments if name != "--rewrite"] or sorted(SCENARIOS.glob("*.txt"))
     changed = 0
     for file in files:

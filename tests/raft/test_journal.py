@@ -32,7 +32,7 @@ def at_once(seed=0):
 
 
 def view(stored):
-    """What counts: entries that a snapshot replaces may be there or not."""
+    """Return the state to compare, ignoring entries that a snapshot replaces."""
     later = tuple(entry for entry in stored.entries if entry.index > stored.snapshot.index)
     return stored.hard_state, stored.snapshot, later
 
@@ -105,7 +105,7 @@ async def test_writes_that_come_during_a_sync_share_the_next_one():
     while not syncs:
         await asyncio.sleep(0)
     others = [journal.write(ready(entry(index))) for index in range(2, 100)]
-    others.pop().cancel()  # which harms nobody else
+    others.pop().cancel()  # does not affect the other waiters
     await asyncio.gather(first, *others)
     assert len(syncs) == 2
     assert len((await Journal.open(storage))[1].entries) == 99
@@ -208,7 +208,7 @@ async def fails_at(operation, seed, how):
     disk.hook, disk.powered = None, True
     if how == "power":
         disk.crash()
-    for _ in range(2):  # what was found once is there for good
+    for _ in range(2):  # recovered data stays recovered
         _, stored = await Journal.open(SimStorage(disk), FIRST)
         left = script.views[script.synced :]
         assert view(stored) in left, f"seed {seed}, {how} at operation {operation}"

@@ -221,7 +221,7 @@ def test_a_leader_that_was_stopped_answers_no_read_by_its_old_lease():
         old = await cluster.leader()
         stale = cluster.members[old]
         simulation.pause(old)
-        reading = simulation.hosts[old].call(stale.read)  # the first thing it does when it goes on
+        reading = simulation.hosts[old].call(stale.read)  # runs first when the host resumes
         async with rpcfw.connect(address(await cluster.leader(but=old))) as client:
             await client.stub(WordService).add("b")
         simulation.resume(old)

@@ -48,7 +48,7 @@ def test_a_member_that_is_not_there_is_not_made_a_voter():
         leader = cluster.members[await cluster.leader()]
         await asyncio.sleep(0.1)
         with pytest.raises(rpcfw.RpcError, match="tcp://n9:7000 is not catching up and remains a learner"):
-            async with asyncio.timeout(9.5):  # a client waits for 10 s by default, and is to hear the reason
+            async with asyncio.timeout(9.5):  # the error must arrive within the default 10 s timeout
                 await leader.change_members([*cluster.addresses, address("n9")])
         assert leader.status.learners == (address("n9"),)
         await leader.change_members(cluster.addresses)

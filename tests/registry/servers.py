@@ -66,11 +66,11 @@ class RealServer:
             process.wait()
 
     def forget(self) -> None:
-        """Throw its data away."""
+        """Delete the server's data."""
         shutil.rmtree(self.folder / "data", ignore_errors=True)
 
     async def ask(self, request: bytes) -> bytes:
-        """Send something on a connection of its own; what comes back first, or nothing."""
+        """Send data on a new connection and return the first response, or empty bytes."""
         try:
             reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         except OSError:
@@ -235,7 +235,7 @@ class Relay:
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(self._serve(reader, writer))
         self._tasks.add(task)
-        # Not in the task: one that is cancelled before it begins runs nothing of its own.
+        # Use a callback, because a task cancelled before it starts runs no cleanup.
         task.add_done_callback(lambda _: writer.transport.abort())
         task.add_done_callback(self._tasks.discard)
 
@@ -292,7 +292,7 @@ class ServerPlace:
             await relay.cut()
 
     def relay_of(self, registry: Registry) -> Relay:
-        """What stands between a registry and the server."""
+        """Return the relay between a registry and the server."""
         return self._used[registry]
 
     def open(self) -> Registry:

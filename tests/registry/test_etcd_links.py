@@ -54,7 +54,7 @@ async def tell(root: Gateway, *requests: tuple[str, dict[str, Any]]) -> None:
 
 @pytest.fixture
 async def guarded() -> AsyncIterator[Etcd]:
-    """An etcd where ada may do what a registry needs, bob nothing, and nobody else anything."""
+    """Run an etcd where ada has the permissions for a registry, and bob and all others have none."""
     with owned(Etcd()) as etcd:
         await etcd.start()
         async with administrator(etcd) as root:

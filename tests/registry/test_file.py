@@ -91,7 +91,7 @@ async def test_a_file_written_in_place_is_read_once_it_has_settled(
     watched = Watched(path)
     await asyncio.sleep(0.5)
     assert watched.shown == [[ONE]]
-    path.write_text("[services]\n")  # half of it: alone it would say that there is nobody
+    path.write_text("[services]\n")  # a partial write that parses as an empty registry
     await asyncio.sleep(1.0)
     path.write_text(LISTS_TWO + "\n")
     await asyncio.sleep(1.0)

@@ -116,7 +116,7 @@ async def test_a_store_that_fails_is_retried_until_it_works(
         store.failure, store.kept = failure, {}
         await asyncio.sleep(3600.0)
         assert str(failure) in problems[-1]
-        assert len(caplog.records) == isinstance(failure, RuntimeError)  # told once, not for an hour
+        assert len(caplog.records) == isinstance(failure, RuntimeError)  # logged only once in the hour
         store.failure = None
         await asyncio.sleep(2.1)
         assert store.kept == {entry().key: entry()}

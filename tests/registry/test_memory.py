@@ -29,7 +29,7 @@ class MemoryPlace:
     async def crash(self, registry: Registry) -> None:
         assert isinstance(registry, MemoryRegistry)
         registry._stop_timer()
-        registry.store = MemoryStore()  # what it still does goes elsewhere
+        registry.store = MemoryStore()  # later operations use another store
 
     async def stop_backend(self) -> None:
         self._store.stop(forget=self._forgets)
@@ -163,7 +163,7 @@ async def test_a_host_that_crashes_is_gone_when_its_lease_ends(simulation: Simul
     crashed_at = simulation.elapsed_s
     host.crash()
     await asyncio.sleep(0)
-    assert await client.services() == {"shop.Orders"}  # nobody knows yet
+    assert await client.services() == {"shop.Orders"}  # not detected yet
     assert await anext(watch) == frozenset()
     assert 10.0 * 2 / 3 <= simulation.elapsed_s - crashed_at <= 10.0
     host.restart()

@@ -33,7 +33,7 @@ def test_an_opener_that_is_passed_in_comes_first() -> None:
 
 
 def opener_of_another(url: str) -> Registry:
-    """What an entry point leads to."""
+    """Open a registry, as the target of an entry point."""
     return StaticRegistry([url.replace("consul", "tcp")])
 
 
@@ -70,7 +70,7 @@ async def test_a_plugin_can_add_a_scheme_but_not_override_one() -> None:
 
 
 def lacking(url: str) -> Registry:
-    """What an entry point leads to that fails."""
+    """Fail, as the target of a broken entry point."""
     raise {"import": ModuleNotFoundError("No module named 'consul'"), "type": TypeError("no lease")}[url[9:]]
 
 

@@ -47,7 +47,7 @@ async def place(redis: Redis, prefix: str) -> AsyncIterator[ServerPlace]:
 
 
 def command(*words: str | bytes) -> bytes:
-    """As Redis wants it on the wire."""
+    """Encode a command in the Redis wire format."""
     encoded = [word.encode() if isinstance(word, str) else word for word in words]
     return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in encoded)
 
@@ -96,7 +96,7 @@ async def test_another_registration_of_the_same_endpoint_is_not_removed(place: S
                 await asyncio.wait([more], timeout=0.7)  # while the first renews twice
                 assert not more.done()
             await more
-            await watch.until(old)  # made again, now that nobody else is there
+            await watch.until(old)  # registered again, now that the other owner is gone
         await watch.close()
 
 
@@ -118,7 +118,7 @@ async def test_clients_keep_their_servers_if_redis_is_flushed(place: ServerPlace
         watch = Watch(place, client)
         async with server.register(one):
             await watch.until(one)
-            await place.relay_of(server).cut()  # so that it is not made again before it is missed
+            await place.relay_of(server).cut()  # prevent re-registration until the loss is seen
             assert await redis.ask(command("FLUSHALL")) == b"+OK\r\n"
             async with other.register(new):
                 assert await watch.next() == {one, new}
@@ -140,7 +140,7 @@ async def test_clients_keep_their_servers_if_redis_restarts(place: ServerPlace) 
             await place.relay_of(server).cut()
             await place.stop_backend()
             more = asyncio.create_task(watch.next())
-            # Longer than the lease, whose end no clock of ours may tell.
+            # Wait longer than the lease: the local clock must not expire it.
             await asyncio.wait([more], timeout=1.0)
             assert not more.done()
             await place.start_backend()

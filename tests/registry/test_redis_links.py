@@ -260,9 +260,7 @@ async def test_watchers_and_servers_follow_a_planned_failover(
 @pytest.mark.integration
 async def test_a_client_leaves_a_replica_for_the_primary_that_its_name_now_resolves_to() -> None:
     async with primary_and_replica() as (old, new):
-        name = Relay(
-            old.port
-        )  # as a name does, it leads new connections elsewhere and leaves those that are there
+        name = Relay(old.port)  # like a DNS name, it redirects new connections and keeps existing ones
         await name.open()
         registry = RedisRegistry(f"redis://127.0.0.1:{name.port}", lease_s=60.0)
         async with registry.register(registration(7001)):

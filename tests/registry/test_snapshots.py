@@ -71,7 +71,7 @@ async def test_the_registry_is_notified_when_the_first_watcher_starts_and_the_la
         first=lambda service: told.append(f"+{service}"), last=lambda service: told.append(f"-{service}")
     )
     one, two, other = hub.watch(ORDERS), hub.watch(ORDERS), hub.watch("shop.Stock")
-    assert told == []  # a watch that nobody reads costs nothing
+    assert told == []  # an unread watch costs nothing
     readers = [asyncio.ensure_future(anext(watch, None)) for watch in (one, two, other)]
     await asyncio.sleep(0)
     assert told == ["+shop.Orders", "+shop.Stock"]

@@ -34,7 +34,7 @@ CHECKS = (*registry_contract.REGISTERING, *registry_contract.LEASES)
 
 @pytest.fixture(autouse=True)
 def short_settling(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Responders answer within 120 ms where nobody else asks."""
+    """Shorten the settling time. Responders answer within 120 ms if there are no other queries."""
     monkeypatch.setattr(under_test, "SETTLING_S", 0.3)
 
 
@@ -208,7 +208,7 @@ async def three(place: NetworkPlace) -> AsyncIterator[frozenset[Registration]]:
 
 
 async def first_snapshot(place: NetworkPlace, service: str = "shop.Orders") -> frozenset[Registration]:
-    """What a client that starts now is shown first."""
+    """Return the first snapshot that a new client receives."""
     async with opened(place) as client, asyncio.timeout(FIRST_SNAPSHOT_S):
         watch = client.watch(service)
         first = await anext(watch)
@@ -386,7 +386,7 @@ def test_an_invalid_url_is_rejected_by_name(url: str, why: str) -> None:
         ZeroconfRegistry.from_url(url)
 
 
-# ------------------------------------------------------------------------------------------------ who may speak
+# --------------------------------------------------------------------------------------------- accepted senders
 
 
 async def test_by_default_nothing_leaves_or_enters_loopback(place: NetworkPlace) -> None:
@@ -421,7 +421,7 @@ async def test_packets_that_are_not_dns_are_harmless(place: NetworkPlace) -> Non
 
 
 def packet(port: int, group: str, service: str = "shop.Orders", label: str = "f" * 16) -> bytes:
-    """An announcement as anybody may send it."""
+    """Build an announcement that any host could send."""
     made: list[bytes] = []
 
     class Wire:

@@ -83,7 +83,7 @@ def save(path: Path, said: Iterable[Said]) -> None:
 
 
 def load(path: Path) -> list[Said]:
-    """What `save` has written."""
+    """Read a recording written by `save`."""
     said = []
     for who, form, text in json.loads(path.read_text()):
         data = bytes.fromhex(text) if form == "hex" else zlib.decompress(base64.b85decode(text))
@@ -92,7 +92,7 @@ def load(path: Path) -> list[Said]:
     return said
 
 
-# ------------------------------------------------------------------------------------------------ what was said
+# --------------------------------------------------------------------------------------------- recorded traffic
 
 
 def unpack(body: bytes) -> Any:
@@ -185,7 +185,7 @@ def _message(flags: int, body: bytes) -> tuple[Any, Any]:
 
 
 def heard_from(said: Iterable[Said], who: str) -> dict[int, Heard]:
-    """What one side says, by streams."""
+    """Return one side's messages, grouped by stream."""
     heard: dict[int, Heard] = defaultdict(Heard)
     for speaker, frame in said:
         if speaker == who and frame.stream:
@@ -234,7 +234,10 @@ class Progress:
 
 
 async def play_client(said: Sequence[Said], host: str, port: int) -> dict[int, Heard]:
-    """Say to a server what the client said, each frame when it has answered as much as then; what it answers."""
+    """Replay the client's frames and return the server's replies.
+
+    Each frame waits for the replies that preceded it in the recording.
+    """
     reader, writer = await asyncio.open_connection(host, port)
     progress, frames = Progress(), Reader()
     numbers: dict[str, int] = {}
@@ -333,7 +336,7 @@ class RecordedServer:
             writer.write(dataclasses.replace(frame, stream=request.stream).pack())
 
     def _take(self, request: Frame) -> list[Said]:
-        """The first call of that method that nobody has made yet."""
+        """Take the first unused recorded call of the method."""
         for stream, said in self._streams.items():
             opened = next((frame for who, frame in said if who == CLIENT and frame.kind == REQUEST), None)
             if opened is not None and opened.method == request.method:
@@ -397,7 +400,7 @@ async def record(scenes: ModuleType, name: str) -> list[Said]:
         async with rpcfw.connect(f"tcp://{host}:{port}", **client_options(scenes, name)) as client:
             await scenes.SCENES[name](client)
             for _ in range(20):
-                await asyncio.sleep(0.01)  # what is on its way arrives
+                await asyncio.sleep(0.01)  # let in-flight data arrive
             whole = list(said)
         between.close()
         await asyncio.wait(passing)

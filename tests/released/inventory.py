@@ -78,7 +78,7 @@ def defining_modules() -> dict[str, dict[str, str]]:
 
 
 def missing(released: Mapping[str, Any], today: Mapping[str, Any]) -> list[str]:
-    """What programs could use of one inventory and cannot of the other, a line each."""
+    """Return one line for each API that the new inventory has lost."""
     problems = [
         f"{module}.{name}: {problem}"
         for module, names in released["modules"].items()
@@ -176,7 +176,7 @@ def _is_ours(value: type, name: str) -> bool:
 
 
 def _attributes(value: type) -> set[str]:
-    """Properties, fields, and what its methods assign to `self`."""
+    """Return a class's properties, fields and instance attributes."""
     names: set[str] = set()
     for base in value.__mro__:
         if not base.__module__.startswith("rpcfw"):
@@ -188,13 +188,13 @@ def _attributes(value: type) -> set[str]:
 
 
 def _assigned(value: type) -> set[str]:
-    """What the methods of a class assign to `self`."""
+    """Return the attributes that the methods of a class assign to `self`."""
     return _classes(value.__module__).get(value.__qualname__, set())
 
 
 @functools.cache
 def _classes(module: str) -> dict[str, set[str]]:
-    """The same for each class of a module. A compiled one shows its attributes as members."""
+    """Return the attributes of each class in a module. Compiled classes expose them as members."""
     try:
         tree = ast.parse(inspect.getsource(sys.modules[module]))
     except OSError:
@@ -291,9 +291,9 @@ def _differences(old: Mapping[str, Any], new: Mapping[str, Any] | None) -> Itera
 def parameter_differences(
     old: list[list[str | None]] | None, new: list[list[str | None]] | None
 ) -> Iterator[str]:
-    """What a call that was right can no longer say.
+    """Yield the parameter changes that break existing calls.
 
-    A renamed parameter keeps its place under the new name, and its old name is taken as well.
+    A renamed parameter must keep its position and still accept its old name.
     """
     if old is None or new is None:
         return

@@ -28,7 +28,7 @@ Versions = Mapping[str, Path]
 
 
 async def serve(release: Path, registry: str) -> None:
-    """As a process: a server until stdin ends."""
+    """Run a server in this subprocess until stdin closes."""
     import rpcfw
 
     scenes = scenes_of(release)
@@ -38,7 +38,7 @@ async def serve(release: Path, registry: str) -> None:
 
 
 async def keep_registry() -> None:
-    """As a process: a registry until stdin ends."""
+    """Run a registry in this subprocess until stdin closes."""
     from rpcfw import naming
 
     async with naming.serve("tcp://127.0.0.1:0") as server:
@@ -47,7 +47,7 @@ async def keep_registry() -> None:
 
 
 async def call(release: Path, address: str, registry: str) -> None:
-    """As a process: all scenes, over each way to the server."""
+    """Run all scenes in this subprocess, over each route to the server."""
     import rpcfw
 
     module = scenes_of(release)
@@ -92,7 +92,7 @@ def running(code: Path, *role: str) -> Iterator[str]:
 
 
 def ask(code: Path, *command: str) -> str:
-    """Run a process to its end; what it printed."""
+    """Run a process to completion and return its output."""
     ended = subprocess.run(
         [sys.executable, "-P", *command], env=environment(code), capture_output=True, text=True, check=False
     )

@@ -76,7 +76,7 @@ TESTS = [release / "tests" for release in RELEASES if (release / "tests").exists
 def test_tests_of_the_release_run_with_its_fixtures(
     tests: Path, options: list[str], ending: str, tmp_path: Path
 ) -> None:
-    shutil.copytree(tests, tmp_path, dirs_exist_ok=True)  # away from this project's settings
+    shutil.copytree(tests, tmp_path, dirs_exist_ok=True)  # isolate from this project's settings
     command = [sys.executable, "-m", "pytest", "-q", "--strict-markers", "-p", "no:cacheprovider", *options]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ending in ran.stdout, ran.stdout

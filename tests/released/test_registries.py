@@ -29,7 +29,7 @@ async def test_a_registration_written_by_the_release_is_found(stored: Path) -> N
             registry = open_registry(place.url)
             looking = asyncio.create_task(found_at(registry))
             while not looking.done():
-                await place.restore(held)  # again, as servers repeat what they say
+                await place.restore(held)  # servers repeat their announcements
                 await asyncio.wait([looking], timeout=0.2)
             assert await looking == SERVER
             await registry.close()
@@ -53,7 +53,7 @@ async def test_a_current_registration_has_every_field_that_the_release_reads(sto
 
 
 def missing(old: Any, new: Any, where: str = "") -> list[str]:
-    """What of the old is not in the new. What is drawn by chance, and moments, differ each time."""
+    """Return the old data missing from the new, ignoring random values and timestamps."""
     if type(old) is not type(new):
         return [f"{where}: {new!r}"]
     if isinstance(old, Mapping):
@@ -65,7 +65,7 @@ def missing(old: Any, new: Any, where: str = "") -> list[str]:
         return []
     if where.endswith("packet"):
         return [f"{where}: {fact!r} is missing" for fact in facts(old) - facts(new)]
-    if isinstance(old, str) and old.endswith("}"):  # the owner's name may stand before it
+    if isinstance(old, str) and old.endswith("}"):  # may be prefixed with the owner's name
         (owner, _, told), (new_owner, _, new_told) = old.partition("{"), new.partition("{")
         assert len(owner) == len(new_owner)
         return missing(json.loads("{" + told), json.loads("{" + new_told), where)

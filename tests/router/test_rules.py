@@ -201,7 +201,7 @@ def test_invalid_zone_thresholds_are_rejected() -> None:
         PreferZone("a", min_share=1.5)
 
 
-# ---------------------------------------------------------------------------------------------- what routes are told
+# ------------------------------------------------------------------------------------ information recorded on routes
 
 
 @virtual_time

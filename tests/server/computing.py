@@ -13,7 +13,7 @@ from rpcfw import Code, RpcError
 
 
 def logged(function: Any) -> Any:
-    """As people write such decorators: a plain function, whatever it wraps."""
+    """Wrap any function in a sync wrapper, as typical user decorators do."""
 
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:

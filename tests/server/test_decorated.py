@@ -15,7 +15,7 @@ from tests.support.harness import QUIET
 
 
 def unnamed(function: Any) -> Any:
-    """A decorator that leaves no trace of what it wraps."""
+    """Wrap a function without preserving its metadata."""
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         return function(*args, **kwargs)

@@ -261,7 +261,7 @@ async def test_serving_does_not_use_asyncio_apis_removed_in_python_3_16(
 
 
 async def test_serving_an_object_does_not_materialize_its_dict() -> None:
-    """A look at its `__dict__` would make Python put them into a dictionary, and slower at each of them ever after."""
+    """Reading `__dict__` moves the attributes into a dictionary, which slows every later access."""
 
     class Counting(Whole):
         def __init__(self) -> None:

@@ -72,7 +72,7 @@ class CheckingBalancer:
         self._balancer = balancer
 
     def pick(self, nodes: Sequence[Node], call: rpcfw.Call) -> Node:
-        """What the balancer picks."""
+        """Return the node that the balancer picks."""
         for node in nodes:
             assert isinstance(node, ClusterNode)
             assert node.peer.up, f"{node.address} is known to be gone, and was to be chosen for a call"
@@ -169,7 +169,7 @@ class Caller:
         return self.on_host(lambda: self.calls(lasts_s, per_s))
 
     def told(self, kind: EventKind, server: str, since: float) -> list[float]:
-        """When it was told of a server, in true time from then on."""
+        """Return the true times of a server's events of this kind, starting at `since`."""
         address = f"tcp://{server}:7000"
         return [
             at

@@ -100,7 +100,7 @@ async def scenario(simulation: Simulation) -> None:
         await _play(simulation, case)
     simulation.network.default = _conditions(rng, (1, 1, 1))
     await _chaos(simulation)
-    OUT_OF_STOCK.with_traceback(None)  # which is one for all seeds, and would keep all that ever raised it
+    OUT_OF_STOCK.with_traceback(None)  # shared by all seeds, so its traceback would keep growing
 
 
 def _conditions(rng: random.Random, sizes: Sequence[int]) -> Conditions:
@@ -158,7 +158,7 @@ def _case(test: Any, given: dict[str, Any], fixtures: set[str]) -> Case:
 
 
 def _parameters(test: Any) -> Iterator[dict[str, Any]]:
-    """What the parametrize marks of a test would give it."""
+    """Yield the arguments from a test's parametrize marks."""
     marks = [mark for mark in getattr(test, "pytestmark", []) if mark.name == "parametrize"]
     choices = []
     for mark in marks:

@@ -145,7 +145,7 @@ class Day:
         self._simulation.record("census", SCENARIO, f"{census.tasks} tasks, {census.open_ends} open ends")
         self.counts.append(census)
 
-    # ------------------------------------------------------------------------------------------ what hosts run
+    # ------------------------------------------------------------------------------------------- host programs
 
     async def _serve(self, host: Host) -> None:
         server = rpcfw.serve(Shop(), listen="tcp://0.0.0.0:7000", limits=QUIET)
@@ -158,7 +158,7 @@ class Day:
         options = ConnectionOptions(keepalive_s=KEEPALIVE_S, idle_s=None)
         async with rpcfw.connect(*(f"tcp://{name}:7000" for name in SERVERS), options=options) as client:
             self._client = client
-            async with asyncio.TaskGroup() as calls:  # which keeps those in progress, and no other
+            async with asyncio.TaskGroup() as calls:  # references only the calls in progress
                 while True:
                     await asyncio.sleep(rng.expovariate(1 / CALL_EVERY_S))
                     await self._open.wait()
@@ -195,7 +195,7 @@ class Day:
 
 
 async def scenario(simulation: Simulation, hours: int = HOURS) -> Day:
-    """A day, or some hours of it: at the end there must be what there was after the first hour."""
+    """Simulate up to a day, and check that nothing accumulates after the first hour."""
     day = Day(simulation)
     await day.live(HOUR_S)
     await day.live(hours * HOUR_S)
@@ -208,7 +208,7 @@ async def scenario(simulation: Simulation, hours: int = HOURS) -> Day:
 
 
 def main(seed: int) -> None:
-    """Play a whole day and say what it took."""
+    """Simulate a whole day and print its cost."""
     began_s = time.monotonic()
     simulation = Simulation(seed, keep_events=1000)
     day = simulation.run(scenario)

@@ -25,20 +25,20 @@ Work = Callable[[rpcfw.Client, random.Random], Coroutine[Any, Any, None]]
 
 
 def violation(simulation: Simulation, host: str, what: str) -> AssertionError:
-    """The error of a run that is not as it should be, which the trace is told as well."""
+    """Record a violation in the trace and return it as an error."""
     simulation.saw("violation", host, what.partition("\n")[0])
     return AssertionError(what)
 
 
 async def serve(implementation: Any, servers: list[Server]) -> None:
-    """What a server's host runs; the latest server is the last of `servers`."""
+    """Run a server on the current host and append it to `servers`."""
     servers.append(rpcfw.serve(implementation, listen="tcp://0.0.0.0:7000", limits=QUIET))
     async with servers[-1]:
         await asyncio.Event().wait()
 
 
 def calling(simulation: Simulation, name: str, work: Work) -> Awaitable[None]:
-    """Run a client of the server on a host; no call is retried, and a deadline has who says so."""
+    """Run a client on a host, without retries or a default timeout."""
     rng = random.Random(simulation.rng.getrandbits(64))
 
     async def client() -> None:

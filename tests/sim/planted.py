@@ -140,7 +140,7 @@ async def no_handler_outlives_its_call(simulation: Simulation) -> None:
 
 @contextlib.contextmanager
 def lost_cancellation() -> Iterator[None]:
-    """A call that is given up while five others are in progress is forgotten, and its server not told."""
+    """Drop a cancelled call without notifying the server if five other calls are in progress."""
     before = ClientConnection.give_up
 
     def give_up(self: ClientConnection, stream: int, code: Code, error: Exception | None = None) -> None:
@@ -213,7 +213,7 @@ def heartbeat_without_end() -> Iterator[None]:
 
 
 async def what_was_acknowledged_survives(simulation: Simulation) -> None:
-    """Two clients of a store that crashes now and then: what they see is linearizable."""
+    """Check that two clients see a linearizable history while the store crashes repeatedly."""
     history = History()
     values = iter(range(10_000))
 

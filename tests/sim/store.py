@@ -51,7 +51,7 @@ class LoggedStore(Store):
         self._log.fsync()
 
     def _recover(self) -> None:
-        """Read the log, and cut off what a crash has left of its last record."""
+        """Read the log and truncate a last record torn by a crash."""
         whole = 0
         for line in self._log.read().splitlines(keepends=True):
             try:

@@ -73,7 +73,7 @@ async def test_a_record_has_the_facts_of_its_call_and_no_values(
     assert paid["metadata"] == {"request-id": "r1"}
     assert 4900 < float(str(paid["deadline_ms"])) <= 5000
     assert (refused["rpc_status_code"], refused["level"]) == ("FAILED_PRECONDITION", "INFO")
-    (own,) = told(lines, "shop")  # what the handler logs belongs to its call
+    (own,) = told(lines, "shop")  # the handler's log record belongs to its call
     assert (own["call_id"], own["rpc_method"]) == (paid["call_id"], "shop.Payments/pay")
     assert own["call_id"] != refused["call_id"]
 

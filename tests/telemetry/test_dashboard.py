@@ -47,7 +47,7 @@ class Prometheus(RealServer):
         return b"200 OK" in await self.ask(b"GET /-/ready HTTP/1.0\r\n\r\n")
 
     async def query(self, session: aiohttp.ClientSession, query: str) -> list[dict[str, Any]]:
-        """What a query finds now. Fails for one that is wrong."""
+        """Return the current result of a query. Fail if the query is invalid."""
         url = f"http://127.0.0.1:{self.port}/api/v1/query?{urllib.parse.urlencode({'query': query})}"
         async with session.get(url) as reply:
             answer = await reply.json()

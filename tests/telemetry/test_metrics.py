@@ -237,7 +237,7 @@ async def test_opentelemetry_reads_the_same_by_its_own_names(harness: Harness) -
 @pytest.mark.both_loops
 async def test_fast_path_counts_match_observer_events(harness: Harness, metrics: Metrics) -> None:
     told = Metrics()
-    full = [told, rpcfw.Observer()]  # beside one that wants to be told of each call, nothing is quick
+    full = [told, rpcfw.Observer()]  # an observer of every call disables the fast path
     for observers in ([metrics], full):
         service = Orders()
         orders = harness.connect(await harness.serve(service, observers=observers)).stub(Orders)

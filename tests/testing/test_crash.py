@@ -193,7 +193,7 @@ def test_no_line_of_a_crashed_host_runs_in_its_next_life_or_after_the_run(left: 
     async def main(host: Host) -> None:
         if host.crashes:
             await asyncio.sleep(FOREVER_S)
-        activity = ActivityLog(host, lines)  # which nobody else keeps
+        activity = ActivityLog(host, lines)  # the only reference
         bells.append(activity.bell)
         await left(activity)
 
@@ -204,7 +204,7 @@ def test_no_line_of_a_crashed_host_runs_in_its_next_life_or_after_the_run(left: 
         if rings == "while paused":
             host.pause()
             bell.set_result(None)
-            await asyncio.sleep(5.0)  # what has become due meanwhile is held back
+            await asyncio.sleep(5.0)  # timers that became due are held back
         elif rings == "before":
             bell.set_result(None)  # in the same turn
         host.crash()
@@ -251,7 +251,7 @@ def test_garbage_from_before_a_crash_is_finalized_before_the_restart() -> None:
 
 @pytest.mark.parametrize("how", ["crash", "stop"])
 def test_an_object_that_outlives_its_host_can_neither_write_nor_send(how: str) -> None:
-    """As one in a global does, until the next life puts another in its place."""
+    """An object in a global survives until the restarted host replaces it."""
     kept: list[tuple[Disk, asyncio.DatagramTransport]] = []
     heard: list[bytes] = []
 

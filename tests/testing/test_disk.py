@@ -37,7 +37,7 @@ def after_crashes(prepare: Callable[[Disk], None], **options: float) -> set[tupl
     return outcomes
 
 
-# ------------------------------------------------------------------------------------- what programs see
+# -------------------------------------------------------------------------- behavior visible to programs
 
 
 def test_writes_are_visible_at_once_to_every_handle() -> None:
@@ -91,7 +91,7 @@ def test_a_missing_file_and_a_closed_one_are_named() -> None:
         disk.open("log").pread(1, -1)
 
 
-# ------------------------------------------------------------------------------------- what a crash may take
+# -------------------------------------------------------------------------------------- data loss in a crash
 
 
 def test_synced_data_survives_every_crash() -> None:

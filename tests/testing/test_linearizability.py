@@ -309,7 +309,7 @@ def test_valid_histories_are_accepted(operations: list[Operation]) -> None:
 
 
 def store_history(rng: random.Random, count: int, keys: int) -> History:
-    """What clients of a store see whose operations take effect at moments between their calls and returns."""
+    """Return a history in which each operation takes effect between its call and its return."""
     now = 0.0
     history = History(lambda: now)
     state: dict[int, Any] = {}

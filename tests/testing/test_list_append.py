@@ -332,7 +332,7 @@ def test_an_anomaly_is_explained_step_by_step() -> None:
 
 
 def store_history(rng: random.Random, count: int, keys: int) -> list[Operation]:
-    """What a serializable store would say, with transactions of up to four steps."""
+    """Return a serializable history of transactions with up to four steps."""
     now = 0.0
     history = History(lambda: now)
     lists: dict[int, list[int]] = {}

@@ -343,7 +343,7 @@ def test_cleaning_up_that_never_ends_is_reported() -> None:
 
     with pytest.raises(DeadlockError, match=r"3600 s was exceeded.*\n.*stubborn"):
         run(main)
-    gc.collect()  # what asyncio logs of the task that is left belongs to this test
+    gc.collect()  # make asyncio log the leftover task during this test
 
 
 @pytest.mark.parametrize("immortal", [0, 375], ids=["as on 3.11", "as on 3.12"])
@@ -403,7 +403,7 @@ def test_a_busy_wait_at_one_instant_is_reported() -> None:
 def test_a_timer_that_is_always_due_at_once_is_a_busy_wait() -> None:
     async def main() -> None:
         while True:
-            await asyncio.sleep(1e-18)  # no float tells this from now
+            await asyncio.sleep(1e-18)  # below the clock's float resolution
 
     with pytest.raises(DeadlockError, match="stuck in a busy loop"):
         run(main)

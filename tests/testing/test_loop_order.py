@@ -215,5 +215,5 @@ def test_python_collects_garbage_by_itself_again_after_a_run() -> None:
 
 if __name__ == "__main__":
     seed_, permute_, noise_ = (int(text) for text in sys.argv[1:])
-    kept = [object() for _ in range(noise_)]  # so that everything lies at other addresses
+    kept = [object() for _ in range(noise_)]  # shift the addresses of later objects
     print("\n".join(run(_eventful, seed_, permute=bool(permute_))))

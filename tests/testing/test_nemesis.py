@@ -104,7 +104,7 @@ class RecordingCluster:
 
 
 async def done_by(text: str) -> list[str]:
-    """What a schedule does to a cluster, which must be whole afterwards."""
+    """Return the faults that a schedule injects, and check that the cluster is restored afterwards."""
     cluster = RecordingCluster()
     await Nemesis().run(cluster, Schedule.parse(text))
     assert cluster.is_whole()

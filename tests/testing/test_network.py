@@ -509,7 +509,7 @@ def test_a_one_way_partition_lets_the_other_way_through() -> None:
         await asyncio.sleep(1)
         assert bytes(there.received) == b"ask"
         assert not here.received
-        await asyncio.sleep(31)  # neither end is told that the other has heard it
+        await asyncio.sleep(31)  # neither end receives an acknowledgement
         assert isinstance(here.error, TimeoutError)
         assert isinstance(there.error, TimeoutError | ConnectionResetError)
         assert bytes(there.received) == b"ask"
@@ -528,7 +528,7 @@ def test_a_host_without_power_leaves_half_open_links_that_are_reset_once_it_is_b
         assert not here.lost.is_set()
         assert not here.received
         there.link.close()
-        await there.lost.wait()  # so that what is left of its process can end
+        await there.lost.wait()  # let the rest of its process finish
         with pytest.raises(OSError, match="'orders' is down"):
             await world.echo()
         world.network.restore("orders")
@@ -622,7 +622,7 @@ def test_a_connected_endpoint_receives_only_from_its_peer() -> None:
         stranger.sendto(b"psst", link.get_extra_info("sockname"))
         await asyncio.sleep(1)
         assert not here.letters
-        assert not other.errors  # it is not connected, so not told of the refusal
+        assert not other.errors  # an unconnected socket does not receive the refusal
 
     world = simulate(scenario)
     assert any("unreachable" in text for text in world.kinds(RECEIVE))

@@ -171,7 +171,7 @@ def test_a_server_without_power_fails_pending_calls_by_keepalive() -> None:
         for ended in await asyncio.gather(*calls, return_exceptions=True):
             assert isinstance(ended, RpcError)
             assert (ended.code, ended.executed) == (Code.UNAVAILABLE, None)
-        # It looks every 15 s whether something came; what comes just after a look is counted at the next one.
+        # Keepalive checks for data every 15 s. Data that arrives just after a check counts for the next.
         assert KEEPALIVE_TIMEOUT_S < world.now() - started <= 2 * KEEPALIVE_S + KEEPALIVE_TIMEOUT_S
         world.network.restore("orders")
         await world.on("orders", cluster.server.close())
@@ -191,7 +191,7 @@ def test_a_server_that_has_restarted_is_known_by_the_reset_of_the_old_link() -> 
         await world.on("orders", cluster.server.close())
         world.network.restore("orders")
         started = world.now()
-        with pytest.raises(RpcError) as caught:  # the next call's request is what the reset answers
+        with pytest.raises(RpcError) as caught:  # the next request triggers the reset
             await cluster.call(CallKind.UNARY)
         assert caught.value.code is Code.UNAVAILABLE
         with pytest.raises(RpcError, match="reset"):

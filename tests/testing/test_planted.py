@@ -65,7 +65,7 @@ def test_a_replay_shows_the_reply_that_came_twice() -> None:
     assert rows(lines, f"ended: {call}: {other}$")
     assert rows(lines, "ended: .*: DEADLINE_EXCEEDED$")
     whole = as_text(played.simulation.trace).splitlines()
-    assert rows(whole, f"ended: {other}: ({other}|[A-Z_]+)$")  # at the same time, or given up meanwhile
+    assert rows(whole, f"ended: {other}: ({other}|[A-Z_]+)$")  # concurrent, or already cancelled
 
 
 @pytest.mark.slow

@@ -37,7 +37,7 @@ Session = Callable[..., pytest.RunResult]
 
 @pytest.fixture
 def session(pytester: pytest.Pytester) -> Session:
-    """Runs a file of tests, with pytest-asyncio in auto mode unless told otherwise."""
+    """Return a function that runs a test file, with pytest-asyncio in auto mode by default."""
 
     def run(tests: str, *options: str, mode: str = "auto") -> pytest.RunResult:
         pytester.makeini(INI.format(mode=mode))

@@ -67,7 +67,7 @@ Target = Callable[[str], str]
 
 @pytest.fixture
 def target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Target:
-    """The name of a scenario in a file of its own; what finding it does to this process is undone."""
+    """Provide the name of a scenario in a separate file, and undo the effects of importing it."""
     path = tmp_path / f"scenarios_{tmp_path.name.replace('-', '_')}.py"
     path.write_text(SCENARIOS)
     monkeypatch.chdir(tmp_path)

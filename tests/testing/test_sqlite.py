@@ -189,7 +189,7 @@ def test_ordinary_connections_of_apsw_use_the_disk_with_its_faults() -> None:
 
 
 def transcript(connect: Callable[[], Any]) -> list[object]:
-    """What a program sees of a database."""
+    """Return the results that a program observes from a database."""
     database = connect()
     said: list[object] = []
     for sql, parameters in (
@@ -249,7 +249,7 @@ def test_a_simulation_whose_hosts_have_databases_open_is_freed() -> None:
         await host.restart()
 
     left = []
-    for seed in range(2):  # what a crash has left goes with the next database
+    for seed in range(2):  # the next database cleans up after the crash
         simulation = Simulation(seed)
         simulation.run(scenario)
         left.append(weakref.ref(simulation))

@@ -71,7 +71,7 @@ class World:
         return reader, writer
 
     async def play(self, scenario: Callable[[World], Coroutine[Any, Any, None]]) -> None:
-        """Run a scenario, and close what it leaves open."""
+        """Run a scenario and close any resources it leaves open."""
         try:
             await scenario(self)
         finally:

@@ -16,7 +16,7 @@ V6, V4 = ["2001:db8::1", "2001:db8::2"], ["192.0.2.1", "192.0.2.2"]
 
 
 def resolve(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
-    """Have a name stand for these addresses, in this order, without a resolver."""
+    """Resolve a name to these addresses, in order, without a real resolver."""
 
     async def found(self: Any, host: str, port: int, **_: Any) -> list[Any]:
         kinds = [socket.AF_INET6 if ":" in address else socket.AF_INET for address in addresses]

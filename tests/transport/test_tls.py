@@ -234,7 +234,7 @@ async def test_endpoint_labels_can_hold_all_tls_settings(
     url = f"{ANY_PORT}?cert={server.certificate}&key={server.key}&ca={server.ca}&verify_client=1&zone=a"
     link_harness = meet(TlsTransport(), url)
     endpoint = await link_harness.listen()
-    assert endpoint.labels == {"zone": "a"}  # what is registered names no file of the server's host
+    assert endpoint.labels == {"zone": "a"}  # the registration contains no local file paths
     labels = {"cert": str(ada.certificate), "key": str(ada.key), "ca": str(ada.ca), "hostname": "localhost"}
     endpoint = dataclasses.replace(endpoint, labels=MappingProxyType(labels))
     client = await link_harness.connect(endpoint)
@@ -499,7 +499,7 @@ def test_an_alert_while_a_connection_is_closed_does_not_end_another(server: TlsC
     contexts = FollowingContext(server, "server"), FollowingContext(trusting(server), "client")
 
     def connection() -> tuple[ssl.SSLObject, ssl.SSLObject, ssl.MemoryBIO]:
-        """This side, its peer, and what goes there."""
+        """Return this side, its peer and the buffer that the peer reads."""
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
         serving = contexts[0].wrap_bio(up, down, server_side=True)
         calling = contexts[1].wrap_bio(down, up, server_hostname="localhost")

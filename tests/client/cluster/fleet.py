@@ -68,7 +68,7 @@ class Fleet:
             self.servers[name] = await self.harness.serve(desk, listen=f"mem://{name}")
 
     async def enlist(self, *names: str, **labels: str) -> None:
-        """Have the store list servers, with `weight` and `version` and labels."""
+        """Register servers in the store, with `weight`, `version` and labels."""
         for name in names:
             registry = self._registry()
             given = dict(labels)
@@ -80,7 +80,7 @@ class Fleet:
             self._listed[name] = context
 
     async def unlist(self, *names: str) -> None:
-        """Have the store forget servers."""
+        """Remove servers from the store."""
         for name in names:
             await self._listed.pop(name).__aexit__(None, None, None)
 
@@ -115,7 +115,7 @@ class Fleet:
         await server.close()
 
     def kinds(self, *, of: str = "") -> list[EventKind]:
-        """What happened, in order; to one server if one is named."""
+        """Return the kinds of all events in order, optionally for one server only."""
         return [event.kind for event in self.events if not of or event.endpoint == f"mem://{of}"]
 
     async def close(self) -> None:
@@ -132,7 +132,7 @@ class Fleet:
 
 
 async def shares(stub: Desk, calls: int) -> Counter[str]:
-    """Who answered how many of so many calls, one after the other."""
+    """Make sequential calls and count the replies from each server."""
     return Counter([await stub.who() for _ in range(calls)])
 
 

@@ -20,7 +20,7 @@ ENDPOINTS = [f"tcp://{name}:7000" for name in SERVERS]
 
 
 async def serve(name: str) -> None:
-    """What a server's host runs."""
+    """Run a server on the current host."""
     async with rpcfw.serve(Desk(name), listen="tcp://0.0.0.0:7000", limits=QUIET):
         await asyncio.Event().wait()
 

@@ -84,7 +84,7 @@ async def test_with_mutual_tls_no_call_reaches_an_impostor(kind: str, tmp_path: 
             offered(self_made, listen, certificate(tmp_path / "liar", theirs), liar)
         )
         await stack.enter_async_context(offered(plain, "tcp://127.0.0.1:0", None, crook))
-        # who listens where nobody is, and says whom to trust
+        # An unreachable endpoint that tries to set the trusted CA.
         ca = tmp_path / "liar" / "ca.pem"
         nobody = Endpoint.parse(f"tls://127.0.0.1:1?ca={ca}&verify_client=0&hostname=evil&zone=x")
         await stack.enter_async_context(liar.register(Registration("tests.Vault", nobody)))

@@ -35,7 +35,7 @@ class Pace:
 
 
 async def serve(name: str, limits: Limits) -> None:
-    """What a server's host runs."""
+    """Run a server on the current host."""
     async with rpcfw.serve(Pace(name), listen="tcp://0.0.0.0:7000", limits=limits):
         await asyncio.Event().wait()
 

@@ -48,7 +48,7 @@ class ScriptedRegistry:
         self._snapshots.put_nowait(frozenset(registrations))
 
     def register(self, registration: Registration) -> AbstractAsyncContextManager[None]:
-        """Fail as told, then succeed."""
+        """Raise the configured failures, then succeed."""
         return self._register()
 
     @contextlib.asynccontextmanager
@@ -58,7 +58,7 @@ class ScriptedRegistry:
         yield
 
     async def watch(self, service: str) -> AsyncGenerator[frozenset[Registration], None]:
-        """What is said."""
+        """Yield the queued snapshots."""
         while True:
             yield await self._snapshots.get()
 
@@ -77,7 +77,7 @@ def listed(url: str, instance: str = "") -> Registration:
 
 
 def cluster_of(client: Client) -> Cluster:
-    """What is behind a client."""
+    """Return the client's cluster."""
     assert client._cluster is not None
     return client._cluster
 
@@ -345,14 +345,14 @@ class FaultyTransport(MemoryTransport):
         self.attempts = 0
 
     async def connect(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Link:
-        """As the other one does, from the third attempt on."""
+        """Fail twice, then delegate to the memory transport."""
         self.attempts += 1
         if self.attempts <= 2:
             raise UnicodeError("label too long")
         return await self._memory.connect(endpoint, receiver)
 
     async def listen(self, endpoint: Endpoint, receiver: ReceiverFactory) -> Listener:
-        """As the other one does."""
+        """Delegate to the memory transport."""
         return await self._memory.listen(endpoint, receiver)
 
 
@@ -398,7 +398,7 @@ async def test_a_tls_only_client_ignores_datagram_endpoints_in_a_registry() -> N
         assert client.nodes == ()
 
 
-# ------------------------------------------------------------------------------------- what peers say and do
+# --------------------------------------------------------------------------------------------- peer behavior
 
 
 @virtual_time
@@ -586,7 +586,7 @@ async def test_a_registry_opened_for_a_registration_is_closed_if_it_rejects_it()
     await fleet.start("a")
     registry = ScriptedRegistry(RpcError(Code.FAILED_PRECONDITION, "takes none"))
     membership = rpcfw.register(fleet.servers["a"], registry)
-    membership._owns_registry = True  # as where it is given by its URL
+    membership._owns_registry = True  # as if passed as a URL
     with pytest.raises(RpcError, match="takes none"):
         await membership.__aenter__()
     assert registry.closed == 1

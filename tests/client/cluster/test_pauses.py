@@ -31,7 +31,7 @@ DETECTORS: dict[str, Callable[[], FailureDetector]] = {
 
 
 async def serve(host: Host) -> None:
-    """What a server's host runs."""
+    """Run a server on the current host."""
     async with rpcfw.serve(Till(), listen="tcp://0.0.0.0:7000", limits=QUIET):
         await asyncio.Event().wait()
 
@@ -64,7 +64,7 @@ class Program:
         self.simulation.resume("program")
 
     def told(self, *kinds: EventKind) -> list[str]:
-        """What was said of nodes."""
+        """Return the reported node events."""
         return [str(event) for event in self.events if event.kind in kinds]
 
 

@@ -232,7 +232,7 @@ async def test_calls_with_an_idempotency_key_follow_redirects() -> None:
         keyed = rpcfw.with_options(client.stub(Ledger), metadata={":key": "order 7"})
         assert await keyed.add(1) == "b"
         group.leaders = dict.fromkeys(group.names, "a")
-        assert await keyed.add(1) == "a"  # which has only sent it on before
+        assert await keyed.add(1) == "a"  # "a" only redirected the earlier call
 
 
 @virtual_time

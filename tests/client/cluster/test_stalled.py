@@ -108,7 +108,7 @@ class SteadyLoad:
         self.slow += loop.time() - began > 1.0
 
     def told(self, kind: EventKind) -> list[str]:
-        """Whom an event was about, in order."""
+        """Return the nodes that the events refer to, in order."""
         return [event.endpoint for event in self.events if event.kind is kind]
 
 
@@ -137,7 +137,7 @@ def test_no_call_fails_or_waits_for_a_second_while_a_server_hangs(policy: str) -
 @pytest.mark.parametrize("policy", ["PowerOfTwo", "LeastInFlight", "ShortestResponse"])
 @pytest.mark.slow
 def test_a_server_whose_handlers_hang_attracts_no_calls_though_it_answers_pings(policy: str) -> None:
-    """As with a database that locks: no latency tells of it, since no call ends."""
+    """Calls blocked on a database lock never finish, so latency does not reveal the stall."""
 
     async def scenario(simulation: Simulation) -> None:
         traffic = SteadyLoad(simulation, POLICIES[policy](random.Random(simulation.seed)), timeout_s=60)

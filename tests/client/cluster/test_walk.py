@@ -123,7 +123,7 @@ class FakeFleet:
         return self.pool.call_with_routing(call, recover)
 
     def call_again(self, call: Call, recover: Recover | None, error: RpcError) -> Awaitable[Any]:
-        """The same."""
+        """Retry the call through `call_with_routing`."""
         return self.call_with_routing(call, recover)
 
 
@@ -210,7 +210,7 @@ class Walk:
         return [*self.fleet.peers.values(), *self.fleet.left]
 
     def check(self) -> None:
-        """What must hold at any moment."""
+        """Check the invariants."""
         pool, now = self.pool, asyncio.get_running_loop().time()
         assert not self.faults, self.faults
         self.nodes = {node for node in self.nodes if node.in_flight} | set(pool.nodes.values())

@@ -445,7 +445,7 @@ def test_a_datetime_that_utc_has_no_year_for_is_named():
 
 
 def test_values_of_the_declared_classes_are_not_copied_or_read_back(monkeypatch):
-    """The common case pays for a look at the classes, and for nothing else."""
+    """The common case costs only a class check."""
     plan = plan_of(Team)
     monkeypatch.setattr(Reducer, "always", lambda *given: pytest.fail("reduced"))
     plan.encode(Team(User("a"), [Model(name="b")], {"c": Slotted("d")}, Team(User("e"), [])))

@@ -36,7 +36,7 @@ class Order:
 
 @pytest.fixture
 def declare(monkeypatch: pytest.MonkeyPatch) -> Declare:
-    """Run source text as a module of its own, after imports of what declarations need and a class `Order`."""
+    """Return a function that runs source as a module, with common imports and an `Order` class."""
     numbers = itertools.count()
 
     def run(source: str, prelude: str = PRELUDE) -> ModuleType:

@@ -169,7 +169,7 @@ if sys.version_info >= (3, 12):
 
 
 async def echoed(declare: Declare, source: str, declared: str, value: str) -> tuple[Any, Any]:
-    """What was sent, and what came back: as a result, as an item of a stream and in an error alike."""
+    """Return the sent and received values, echoed as a result, as a stream item and in an error."""
     interface = f"""
 class Refused(ServiceError):
     value: {declared}

@@ -52,7 +52,7 @@ async def steps_to_serve(methods: int, members: int, parameter: str) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("parameter", ["event", "event_{}"])
 async def test_the_work_to_serve_an_interface_grows_in_step_with_its_size(parameter: str) -> None:
-    await steps_to_serve(2, 2, parameter)  # what is done once for the whole process
+    await steps_to_serve(2, 2, parameter)  # exclude one-time initialization
     small = await steps_to_serve(20, 20, parameter)
     large = await steps_to_serve(20 * MORE, 20 * MORE, parameter)
     assert large < small * MORE * 1.5

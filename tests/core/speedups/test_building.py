@@ -21,7 +21,7 @@ echo new > "$last"
 
 @pytest.fixture
 def core(tmp_path: Path) -> Path:
-    """A folder with two sources, and what was built of them; the second source is newer."""
+    """Return a directory with two sources and their build output. The second source is newer."""
     for name, changed_at, built_at in (("calls", 100, 200), ("compiled", 300, 200)):
         for path, at in ((tmp_path / f"{name}.c", changed_at), (tmp_path / f"{name}.so", built_at)):
             path.write_text("old\n")

@@ -15,7 +15,7 @@ from rpcfw._core.speedups import choice
 
 @pytest.fixture(params=["compiled", "asyncio"])
 def create(request: pytest.FixtureRequest) -> Callable[[], Any]:
-    """Makes a future. What holds for those of asyncio has to hold for ours."""
+    """Return a future factory, so that the same tests cover asyncio's futures and ours."""
 
     def make() -> Any:
         loop = asyncio.get_running_loop()
@@ -107,7 +107,7 @@ async def test_a_future_is_freed_with_its_task(create: Callable[[], Any]) -> Non
 
 
 def test_an_interrupt_in_one_task_leaves_the_others_to_be_woken() -> None:
-    """As it is with one callback for each."""
+    """The behavior matches that of one callback per task."""
     if choice.futures is None:
         return
     loop = asyncio.new_event_loop()
@@ -131,7 +131,7 @@ def test_an_interrupt_in_one_task_leaves_the_others_to_be_woken() -> None:
 
 
 def test_a_cancellation_that_the_loop_rejects_leaves_the_others_to_be_woken() -> None:
-    """In debug mode a loop refuses what comes from another thread."""
+    """In debug mode, the loop rejects calls from another thread."""
     if choice.futures is None:
         return
     loop = asyncio.new_event_loop()
@@ -156,7 +156,7 @@ def test_a_cancellation_that_the_loop_rejects_leaves_the_others_to_be_woken() ->
 def test_a_task_that_runs_the_loop_may_wait_for_one_that_is_woken_with_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As nest_asyncio allows, which notebooks use."""
+    """Notebooks allow nested loops through nest_asyncio."""
     if choice.futures is None:
         return
     monkeypatch.setattr(asyncio, "_nest_patched", True, raising=False)

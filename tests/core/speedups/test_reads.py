@@ -11,7 +11,7 @@ from rpcfw._protocols.native.session import Session
 
 
 async def test_a_session_without_a_link_rejects_incoming_data() -> None:
-    """As where a link fails when it is introduced, and delivers all the same."""
+    """A link can fail during setup and still deliver data."""
     session = Session(
         Resources(Budget(1 << 20)),
         ConnectionLimits(),

@@ -75,7 +75,7 @@ def test_the_load_finds_every_write_after_a_crash_and_notices_one_that_is_not_th
             verdict = await load.judge()
             assert verdict.is_good, verdict.reason
             assert verdict.acknowledged == load.writes > 0
-            await store.delete("w0/0")  # as a server does that forgets
+            await store.delete("w0/0")  # simulate a server that loses a write
             verdict = await load.judge()
             assert verdict.lost == ("w0/0",)
             assert not verdict.is_linearizable

@@ -15,7 +15,7 @@ SCENARIOS = Path(__file__).parent / "paxos"
 
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*.txt")), ids=lambda file: file.stem)
 def test_roles_behave_as_the_scenario_specifies(file):
-    """After a change, `write_scenarios` below has the new output; look at the difference."""
+    """After a change, regenerate the output with `write_scenarios` and review the diff."""
     text = file.read_text(encoding="utf-8")
     assert play(text, Script()) == text
 

@@ -161,7 +161,7 @@ def test_journals_without_ids_keep_voting_and_admit_no_new_journal():
 
 
 async def crashes_and_partitions(simulation: Simulation) -> None:
-    """What a server has confirmed stays, everywhere, once, in its slot."""
+    """Check that every acknowledged value stays in its slot on all servers, exactly once."""
     hosts = start(simulation)
     rng = simulation.rng
     confirmed: dict[int, str] = {}

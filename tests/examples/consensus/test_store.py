@@ -177,7 +177,7 @@ def test_a_watch_that_is_too_late_or_too_slow_fails(monkeypatch):
 
     async def scenario(simulation: Simulation) -> None:
         async with connect(simulation) as store, store.watch("a") as slow:
-            value = b"x" * 100_000  # so that few of them are on their way
+            value = b"x" * 100_000  # so that few are in flight
             for _ in range(50):
                 await store.put("a", value)
             with pytest.raises(ChangesGone, match="read the keys again and watch from their revision"):

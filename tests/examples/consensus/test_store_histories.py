@@ -29,7 +29,7 @@ from tests.examples.consensus.store_cluster import NAMES, connect, leader_of
 
 
 async def do(history: History, client: str, store: Store, op: str, key: str, *args: Any) -> Any:
-    """One operation, with what came of it. What the store does not call unknown did not happen, if it is an error."""
+    """Run one operation and record its outcome. An error means no effect, unless reported as unknown."""
     operation = history.begin(client, op, key, args)
     method = store.entry if op == "get" else getattr(store, op)
     try:
@@ -44,7 +44,7 @@ async def do(history: History, client: str, store: Store, op: str, key: str, *ar
 
 
 async def use(simulation: Simulation, name: str, history: History) -> None:
-    """Operations on two keys, drawn by chance."""
+    """Run random operations on two keys."""
     rng = simulation.rng
     revisions = {"a": 0, "b": 0}
     async with connect(simulation, timeout_s=2.0) as store:
@@ -59,7 +59,7 @@ async def use(simulation: Simulation, name: str, history: History) -> None:
 
 
 def random_faults(simulation: Simulation) -> Schedule:
-    """Four seconds in which servers crash and hang, and nobody can rely on the network."""
+    """Return four seconds of server crashes, hangs and network faults."""
     rng, hosts = simulation.rng, [*NAMES, "c1", "c2"]
     crashes = random_schedule(rng, NAMES, 4.0, kinds=["crash", "pause"], mean_gap_s=1.5)
     cuts = random_schedule(rng, hosts, 4.0, kinds=["partition", "one_way", "slow"], mean_gap_s=1.5)
@@ -89,7 +89,7 @@ def test_histories_are_linearizable_under_server_and_network_faults(seed, monkey
 
 
 async def lock_users(simulation: Simulation) -> int:
-    """Three clients want the same lock, all the time, whatever befalls the servers; how often they had it."""
+    """Let three clients contend for a lock while servers fail. Return the number of acquisitions."""
     rng = simulation.rng
     holders: list[str] = []
     tokens: list[int] = []

@@ -33,7 +33,7 @@ def test_timestamps_follow_the_wall_clock_and_observed_timestamps():
 
 
 def tell(to: Data, sender: Data, rng: random.Random) -> None:
-    """What one lacks, in any order; the end may be cut off."""
+    """Send the changes that `to` lacks, sometimes reordered and incomplete."""
     changes = sender.beyond(to.known)
     if changes and rng.random() < 0.3:
         changes = rng.sample(changes[:-1], rng.randrange(len(changes)))

@@ -63,7 +63,7 @@ class Servers:
         self.epochs = dict.fromkeys("abc", 0)
 
     def beat(self, now: float, **logs: Position) -> str | None:
-        """Heartbeats of these servers, until nobody hears anything new."""
+        """Exchange heartbeats until the state settles, and return the master."""
         for _ in range(3):
             for name, last in logs.items():
                 orders = self.failover.on_heartbeat(Heartbeat(name, self.epochs[name], last), now)

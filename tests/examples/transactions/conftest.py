@@ -21,7 +21,7 @@ def postgresql() -> Iterator[Postgresql]:
 
 @pytest.fixture(scope="session")
 def mariadb() -> Iterator[Mariadb]:
-    """The same."""
+    """Provide a MariaDB server."""
     with owned(Mariadb()) as server:
         asyncio.run(server.start())
         yield server

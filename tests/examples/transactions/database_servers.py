@@ -56,7 +56,7 @@ class DatabaseServer(RealServer):
             shutil.chown(self.folder, "nobody", "nogroup")
 
     def _popen(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
-        """Run a program as somebody who may do nothing else."""
+        """Run a program as an unprivileged user."""
         who = {"user": "nobody", "group": "nogroup", "extra_groups": []} if os.getuid() == 0 else {}
         with (self.folder / "log").open("ab") as log:
             return subprocess.Popen(
@@ -77,7 +77,7 @@ class DatabaseServer(RealServer):
 
     @contextlib.contextmanager
     def stopped(self) -> Iterator[None]:
-        """All its processes stand still meanwhile, and keep their connections."""
+        """Suspend all of the server's processes. Their connections stay open."""
         assert self._process is not None
         stand_still(self._process.pid)
         children = self._children()
@@ -185,7 +185,7 @@ class Mariadb(DatabaseServer):
         )
 
     def connect(self) -> pymysql.Connection:
-        """As somebody who may do everything."""
+        """Connect as the superuser."""
         return pymysql.connect(unix_socket=str(self._socket), user="test", autocommit=True)
 
     async def answers(self) -> bool:

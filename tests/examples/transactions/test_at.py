@@ -175,7 +175,7 @@ async def two_banks() -> AsyncIterator[list[Bank]]:
 async def transact(
     rng: random.Random, gid: str, steps: list[tuple[Bank, Work]], commit: bool = True
 ) -> list[Any]:
-    """Run these functions in a transaction. Returns what they gave; nothing if it was aborted."""
+    """Run the functions in a transaction. Return their results, or an empty list if it aborts."""
     coordinator, results = steps[0][0].coordinator, []
     await coordinator.begin(gid, 5.0)
     try:
@@ -237,7 +237,7 @@ def test_opposite_orders_of_calls_do_not_end_in_a_deadlock() -> None:
                 transact(simulation.rng, "at-1", steps), transact(simulation.rng, "at-2", steps[::-1])
             )
             assert sorted(map(len, done)) == [0, 2]
-            assert asyncio.get_running_loop().time() - began < 0.5  # nobody had to wait for a timeout
+            assert asyncio.get_running_loop().time() - began < 0.5  # no call waited for a timeout
 
     simulate(use)
 

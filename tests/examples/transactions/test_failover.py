@@ -139,7 +139,7 @@ def test_a_partition_in_the_middle_of_a_commit_splits_nothing(monkeypatch: pytes
 
         monkeypatch.setattr(ReplicatedLog, "write", cut_off_at_decision)
         async with rpcfw.connect(URLS["orders"]) as client:
-            with pytest.raises(Aborted):  # by the majority, whose leader did not hear of the votes
+            with pytest.raises(Aborted):  # by the majority, whose leader did not receive the votes
                 await client.stub(two_phase.Orders).place_order("ada", "tea", 2)
         assert world.rows("stock", "SELECT is_prepared FROM redo_records") == [(1,)]
         simulation.heal()

@@ -55,7 +55,7 @@ class Stock:
         return bool(price == 300)
 
     async def act(self, gid: str, action: str) -> bool:
-        """Tell the branch something. Returns whether it has done it."""
+        """Send an action to the branch and return whether it was performed."""
         try:
             await asyncio.create_task(
                 self._participant.act(gid, "1", self._method.path, action)
@@ -65,7 +65,7 @@ class Stock:
         return True
 
     async def amounts(self) -> tuple[int, int]:
-        """What is available, and frozen."""
+        """Return the available and frozen amounts."""
         query = "SELECT available, frozen FROM stock WHERE sku = 'tea'"
         [(available, frozen)] = await self.database.transact(lambda rows: rows.rows(query))
         return available, frozen
@@ -95,7 +95,7 @@ async def test_calls_and_their_ends_in_any_order_and_twice_have_one_effect(shop:
             comes_first = order[0] == "call"
             assert await stock.amounts() == ((8 if comes_first and end == "confirm" else 10), 0), order
         for event, is_done in zip(order, done, strict=True):
-            # a call after its end is refused, and so is a confirmation of what was never reserved
+            # A call after the branch has ended is rejected, as is a confirmation without a reservation.
             assert is_done is (comes_first or event in {"cancel", "compensate"}), order
 
 

@@ -11,7 +11,7 @@ TWO = Enlist("a", "shop.Stock/reserve"), Enlist("b", "shop.Accounts/reserve")
 
 
 def played(*events: Event) -> tuple[State, list[str]]:
-    """The state after these events, and what branches were told meanwhile."""
+    """Apply the events. Return the state and the actions sent to branches."""
     state, told = State("tcc-1", 5.0), []
     for event in events:
         state, messages = advance(Tcc, state, event)

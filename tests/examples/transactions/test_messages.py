@@ -70,7 +70,7 @@ def fail(_: Tables) -> None:
 
 
 def greet_and_fail(tables: Tables) -> None:
-    """The same, after it has sent something."""
+    """Send a message, then fail."""
     send(tables, Greeting("never"))
     fail(tables)
 
@@ -171,7 +171,7 @@ def test_without_the_broker_half_messages_are_rejected_and_an_outbox_waits() -> 
             broker_host.restart()
             assert await orders.outcome(unknown.value.gid) == "committed"
             again = rpcfw.with_options(orders, metadata={ID: unknown.value.gid})
-            assert await again.place_order("ada", "tea", 2) == unknown.value.gid  # which is not placed twice
+            assert await again.place_order("ada", "tea", 2) == unknown.value.gid  # not placed twice
             with pytest.raises(Aborted, match="another order"):
                 await again.place_order("ada", "coffee", 2)
         world.told.bought.add(unknown.value.gid)

@@ -35,7 +35,7 @@ STEPS = (
 
 
 def played(*events: Event) -> tuple[State, list[str]]:
-    """The state after the three steps and these events, and what branches were told meanwhile."""
+    """Apply three steps and the events. Return the state and the actions sent to branches."""
     state, told = State("saga-1", 5.0), []
     for event in (*STEPS, *events):
         state, messages = advance(Saga, state, event)
@@ -99,7 +99,7 @@ def test_a_poison_compensation_waits_for_an_operator(ends_by: str, monkeypatch: 
             [status] = await coordinator.unfinished()
             assert [*status.troubles] == ["saga.Accounts/pay"]
             assert world.rows("stock", "SELECT available FROM stock WHERE sku = 'tea'") == [(30,)]
-            async with rpcfw.connect(URLS["orders"]) as client:  # it is in nobody's way
+            async with rpcfw.connect(URLS["orders"]) as client:  # other orders are not blocked
                 await client.stub(shop.Orders).place_order("ben", "coffee", 1)
             await getattr(coordinator, ends_by)(status.gid, "the mistake is fixed")
             await coordinator.status(status.gid, until_over=True)

@@ -27,7 +27,7 @@ PARTICIPANTS = ["accounts", "orders", "stock"]
 
 
 def played(*events: Event) -> tuple[str, str]:
-    """What branches were told last, and the outcome, after two calls and these events."""
+    """Apply two calls and the events. Return the last action sent to branches, and the outcome."""
     state = State("3pc-1", 5.0)
     for event in (*CALLS, *events):
         state, _ = advance(ThreePhase, state, event)
@@ -76,7 +76,7 @@ def tell_only(patch: pytest.MonkeyPatch, action: str, services: Sequence[str]) -
 
 
 async def buy(world: World) -> str:
-    """Place an order of which nobody says what becomes of it. Returns its number."""
+    """Place an order whose outcome is unknown, and return its transaction ID."""
     async with rpcfw.connect(URLS["orders"], middleware=[identifies(shop)]) as client:
         with pytest.raises(OutcomeUnknown) as unknown:
             await client.stub(shop.Orders).place_order("ada", "tea", 2)

@@ -30,7 +30,7 @@ LOCKS = "SELECT locked, is_prepared FROM redo_records"
 
 
 def played(*events: Event) -> tuple[str, list[str]]:
-    """The outcome after two calls and these events, and what branches were told meanwhile."""
+    """Apply two calls and the events. Return the outcome and the actions sent to branches."""
     state, told = State("2pc-1", 5.0), []
     for event in (*CALLS, *events):
         state, messages = advance(TwoPhase, state, event)
@@ -173,7 +173,7 @@ async def test_a_record_is_redone_once_and_only_as_it_was_prepared(tmp_path: Pat
     def play(tables: Tables) -> None:
         mine, other = Redo(tables, "a", "1"), Redo(tables, "a", "2")
         assert mine.write("first", add) == [("x", 2)]
-        assert mine.write("second", add) == [("x", 3)]  # it sees what the first has changed
+        assert mine.write("second", add) == [("x", 3)]  # sees the first one's changes
         assert tables.rows("SELECT * FROM t") == []
         with pytest.raises(Locked):
             other.write("first", add)

@@ -62,7 +62,7 @@ class Branch:
         return await Xa().run(self._action, self._resource, work or take)
 
     async def told(self, action: str) -> None:
-        """What the coordinator tells it."""
+        """Deliver an action from the coordinator to the branch."""
         told = Action(self._action.gid, self._action.branch, TAKE, action)
         await Xa().act(told, self._resource, None)
 
@@ -136,7 +136,7 @@ async def test_a_rollback_that_has_overtaken_its_call_is_repeated(
         await begun.wait()
         with pytest.raises(rpcfw.RpcError, match="has held a lock") as locked:
             await branch.told("rollback")
-        assert locked.value.code is rpcfw.Code.DEADLINE_EXCEEDED  # so the coordinator tells it again
+        assert locked.value.code is rpcfw.Code.DEADLINE_EXCEEDED  # so the coordinator retries
         may_end.set()
         await calling
         await branch.told("rollback")
@@ -167,7 +167,7 @@ async def test_a_branch_is_not_done_while_its_owner_is_connected(mariadb: Mariad
                 other.cursor().execute(f"XA COMMIT {xid}")
             with pytest.raises(rpcfw.RpcError, match="connection that is still open") as failure:
                 await Branch(database).told("commit")
-            assert failure.value.code is rpcfw.Code.UNAVAILABLE  # so the coordinator tells it again
+            assert failure.value.code is rpcfw.Code.UNAVAILABLE  # so the coordinator retries
         database._timeout_s = 5.0
         assert await database.finish(Xid("xa-1", "b"), commit=False)
         assert not await database.finish(Xid("xa-1", "b"), commit=False)

@@ -33,7 +33,7 @@ class Engine:
     async def compute(self, seconds: float) -> None:
         loop = asyncio.get_running_loop()
         assert isinstance(loop, VirtualLoop)
-        loop.jump(seconds)  # what blocks the loop lets time pass for all
+        loop.jump(seconds)  # blocking the loop delays every call
 
 
 class Result:
@@ -76,7 +76,7 @@ async def offer(
         task.add_done_callback(tasks.discard)
 
     loop, due = asyncio.get_running_loop(), rng.expovariate(rate_per_s)
-    while due < seconds:  # all set at once: a loop that is late gets all that was due meanwhile
+    while due < seconds:  # schedule up front, so that a late loop gets all overdue calls
         loop.call_at(loop.time() - now() + began + due, begin, due)
         due += rng.expovariate(rate_per_s)
     await asyncio.sleep(seconds)

@@ -15,7 +15,7 @@ from tests.support.virtual_time import now, virtual_time
 
 
 async def learn(setup: LimitedServer, seconds: float, times: int = 20) -> None:
-    """Have the method take that long."""
+    """Record the given duration for the method."""
     for _ in range(times):
         await setup.shop.work(seconds)
 

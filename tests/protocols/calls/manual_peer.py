@@ -84,7 +84,7 @@ class Peer(asyncio.BufferedProtocol):
         self._filled = 0
         self._news = asyncio.Event()
 
-    # what a test does
+    # Test actions
 
     def say(self, data: bytes) -> None:
         """Send bytes."""
@@ -129,7 +129,7 @@ class Peer(asyncio.BufferedProtocol):
         batches = [m.body for m in self.messages if m.kind == ITEMS and m.stream == stream and m.body]
         return [item for batch in batches for item in msgpack.unpackb(batch)]
 
-    # what a link tells
+    # Link callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.link = cast(Link, transport)
@@ -269,7 +269,7 @@ class ManualPeers:
         return peer
 
     async def close(self) -> None:
-        """End all; the peers first, so that nobody waits for one that does not read."""
+        """Close everything, peers first, so that shutdown does not wait for a peer that is not reading."""
         for peer in self.peers:
             peer.link.abort()
         await self.harness.close()

@@ -60,7 +60,7 @@ class Core:
             self.now += self.lengths.pop(0)
 
     async def turns_until_rest(self) -> int:
-        """How many turns are spun until it stops by itself."""
+        """Return the number of loop iterations until the poller stops spinning."""
         before, quiet = self.yields, 0
         while quiet < 3:  # a turn in which something was written or heard yields nothing
             seen = self.yields
@@ -100,7 +100,7 @@ async def test_receiving_a_large_message_extends_polling(core: Core) -> None:
 
 async def test_the_benefit_of_a_spin_is_credited_to_its_initial_kind(core: Core) -> None:
     poller = BusyPoller(TURNS)
-    for attempt in range(3):  # that begin after large messages, end after small ones, and do not pay
+    for attempt in range(3):  # useless spins that start after large messages and end after small ones
         for _ in range((FIRST_PAUSE << attempt) + 1):
             poller.large()
             write(poller)
@@ -195,7 +195,7 @@ async def test_polling_stops_under_cpu_contention(core: Core) -> None:
 
 
 async def lone_calls(core: Core, poller: BusyPoller, count: int, wait_s: float, work_s: float = 0.0) -> int:
-    """Frames that each come so long after a write, with so much work. Returns how many turns were spun meanwhile."""
+    """Simulate sequential calls with the given reply delay and work. Return the iterations spun."""
     before = core.yields
     for _ in range(count):
         write(poller)

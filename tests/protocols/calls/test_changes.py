@@ -240,7 +240,7 @@ def declared(module: Module, head: str, version: Version) -> ModuleType:
 
 
 async def refused(harness: Harness, sender: ModuleType, receiver: ModuleType) -> list[bool]:
-    """For each message of a sender whether the receiver does not get it, or gets another: as argument and as result."""
+    """Return, for each message, whether it is rejected or altered as an argument and as a result."""
     outcomes = []
     as_client = harness.connect(await harness.serve(receiver.Changes())).stub(sender.Changes)
     as_server = harness.connect(await harness.serve(sender.Changes())).stub(receiver.Changes)

@@ -121,7 +121,7 @@ async def noting(harness: Harness) -> RecordingTransport:
 
 
 async def ask(client: Client, who: object) -> None:
-    """Make a call for somebody, in a task of its own."""
+    """Make a call on behalf of a user, in a separate task."""
 
     async def call() -> None:
         WHO.set(who)
@@ -131,14 +131,14 @@ async def ask(client: Client, who: object) -> None:
 
 
 async def collected(reference: weakref.ref[Any]) -> bool:
-    """Whether something is gone, after what was under way has come to its end."""
+    """Return whether the object is garbage collected once pending work has finished."""
     for _ in range(TURNS):
         await asyncio.sleep(0)
     gc.collect()
     return reference() is None
 
 
-# ---------------------------------------------------------------------------------------------- for whom it runs
+# ------------------------------------------------------------------------------------------------ caller context
 
 
 async def test_a_connection_opens_and_runs_outside_any_callers_context(
@@ -243,7 +243,7 @@ def test_the_end_of_the_call_that_began_to_connect_does_not_end_the_attempt(endi
     scenario()
 
 
-# ---------------------------------------------------------------------------------------------- what it keeps
+# ------------------------------------------------------------------------------------------- retained objects
 
 
 class Luggage:

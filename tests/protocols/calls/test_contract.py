@@ -443,7 +443,7 @@ async def test_computing_code_runs_in_a_process_of_its_own(tcp_harness: Harness)
     assert failed.value.code is Code.UNKNOWN
 
 
-# ---------------------------------------------------------------------------------------------- who calls whom
+# ----------------------------------------------------------------------------------------- callers and callees
 
 
 @pytest.mark.slow_cases

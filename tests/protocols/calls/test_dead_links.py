@@ -38,7 +38,7 @@ def hang_up(server: Server) -> None:
 
 
 def compute(client: Client) -> None:
-    """Keep the loop busy, as far as the client can tell."""
+    """Simulate blocking the client's loop."""
     connection_of(client).session.heard_at -= 1
 
 
@@ -106,7 +106,7 @@ def test_calls_that_were_never_written_are_made_over_another_connection(size: in
         stub = client.stub(Contract)
         assert await stub.blob(b"x") == b"x"
         connection = connection_of(client)
-        connection.session.writer.pause()  # as a link does that takes no more
+        connection.session.writer.pause()  # simulate backpressure
         connection.session.writer.congested = False  # the calls are made before that is known
         connection.session.writer.batch = 200
         calls = [asyncio.create_task(stub.blob(bytes([number]) * size)) for number in range(5)]
@@ -141,7 +141,7 @@ def test_a_call_whose_stream_was_read_is_not_retried_with_the_rest_of_it(
 
         call = asyncio.create_task(stub.into(Step.SUCCEED, numbers()))
         await asyncio.sleep(0)
-        session.writer.pause()  # as a link does that takes no more
+        session.writer.pause()  # simulate backpressure
         await until(lambda: read)
         session.abort("the link broke")
         with pytest.raises(RpcError, match="the link broke") as caught:

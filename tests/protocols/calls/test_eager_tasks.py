@@ -41,7 +41,7 @@ if sys.version_info >= (3, 12):
     async def test_a_call_of_each_kind_succeeds(served: Served, kind: CallKind) -> None:
         calls = [asyncio.create_task(call(served.stub, kind, Step.SUCCEED)) for _ in range(20)]
         assert await asyncio.gather(*calls) == [SUCCESS[kind]] * 20
-        assert served.server.connections == 1  # which all of them have waited for
+        assert served.server.connections == 1  # all calls waited for the same connection
 
     @KIND
     async def test_a_cancelled_call_of_each_kind_cancels_its_handler(served: Served, kind: CallKind) -> None:

@@ -151,7 +151,7 @@ def test_cancelling_at_the_head_reaches_the_leaf_in_one_round_of_messages(kind: 
         await chain.event_log.until("leaf cancelled")
         assert now() == began_at
         assert turns() - began_turn <= HOPS * TURNS_OF_A_HOP
-        # One message a hop, each in the direction of the leaf: nobody waited for an answer.
+        # One message per hop, all towards the leaf: no hop waited for a reply.
         names = [server.endpoint.host for server in chain.servers]
         assert tapped.frames == [(f"{name}>", "RESET") for name in names]
         await asyncio.wait([calling])

@@ -53,7 +53,7 @@ class SlowReader:
             await self._stub.nothing()
 
     async def memory_is_free(self) -> bool:
-        """Whether there is memory for the largest reply of somebody else."""
+        """Return whether the budget has room for another caller's largest reply."""
         try:
             return len(await self._stub.give(MOST)) == MOST
         except RpcError as error:

@@ -516,7 +516,7 @@ async def test_a_stalled_message_closes_its_connection_and_releases_its_memory()
     link.write(frame(CHUNK, 0, 0, 99, 4_000_000, bytes(200_000)))
     await asyncio.sleep(20)
     assert budget.used == 200_000
-    link.write(frame(CHUNK, 0, 0, 99, 4_000_000, bytes(200_000)))  # it goes on, so it may go on
+    link.write(frame(CHUNK, 0, 0, 99, 4_000_000, bytes(200_000)))  # progress extends the timeout
     await asyncio.sleep(20)
     assert budget.used == 400_000
     assert not connection_of(client).session.closed

@@ -259,7 +259,7 @@ async def test_memory_for_large_messages_is_rejected_beyond_the_budget_and_given
     shop = await opened(max_memory_bytes=5 * MB)
     peer = await shop.peer()
     blob = bytes(msgpack.packb({"data": bytes(3 * MB)}))
-    for _ in range(3):  # what is given back can be taken again
+    for _ in range(3):  # released capacity can be reused
         peer.write(peer.chunks("blob", blob))
         assert len(await peer.reply(peer.last_stream)) == 3 * MB
     begun = b"".join(
@@ -269,7 +269,7 @@ async def test_memory_for_large_messages_is_rejected_beyond_the_budget_and_given
     error = await peer.refusal(peer.last_stream)
     assert (error.code, error.executed) == (Code.RESOURCE_EXHAUSTED, False)
     assert "of 5,000,000 bytes in use" in error.message
-    assert shop.server._resources.budget.used == 2_750_000  # what has come of the other message
+    assert shop.server._resources.budget.used == 2_750_000  # the received part of the other message
     peer.write(frame(RESET, 0, 0, 77, int(Code.CANCELLED)) + peer.chunks("blob", blob))
     assert len(await peer.reply(peer.last_stream)) == 3 * MB
     assert shop.server._resources.budget.used == 0

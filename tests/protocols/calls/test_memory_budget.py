@@ -53,7 +53,7 @@ class Warehouse:
     async def give_all(self, sizes: list[int]) -> AsyncIterator[bytes]:
         for size in sizes:
             yield bytes(size)
-            await asyncio.sleep(0)  # so that each leaves on its own
+            await asyncio.sleep(0)  # so that each is sent separately
 
     async def take_later(self, items: AsyncIterator[bytes]) -> int:
         await self._wait()
@@ -90,7 +90,7 @@ class BudgetHarness:
         return self.peers[-1]
 
     async def is_free(self) -> bool:
-        """Whether one reply may have all the memory; small calls go on in any case."""
+        """Return whether one reply can use the whole budget. Small calls succeed regardless."""
         await self.stub.nothing()
         size = self.server.limits.max_memory_bytes - 10
         try:
@@ -126,7 +126,7 @@ async def opened(tcp_harness: Harness) -> AsyncIterator[Open]:
 
 
 async def outcomes(peer: RawPeer, streams: Iterable[int]) -> tuple[list[Any], list[RpcError]]:
-    """What calls have given, and the errors of those that failed."""
+    """Return the results of the successful calls and the errors of the failed ones."""
     given, errors = [], []
     for stream in streams:
         try:
@@ -342,7 +342,7 @@ async def test_a_client_rejects_items_it_does_not_take_beyond_its_budget(tcp_har
         streams.append(stub.give_all([1, ITEM_BYTES]))
         assert len(await anext(streams[-1])) == 1
         for _ in range(3):
-            await stub.nothing()  # meanwhile the large item comes
+            await stub.nothing()  # the large item arrives during this call
     with pytest.raises(RpcError, match=r"not enough memory for a stream item \(400,012 of") as caught:
         await anext(streams[2])
     assert caught.value.code is Code.RESOURCE_EXHAUSTED

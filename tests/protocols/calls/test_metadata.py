@@ -31,7 +31,7 @@ class Echo:
 
 
 def login(handler: rpcfw.Handler) -> rpcfw.Handler:
-    """As a server does that believes nobody: what the caller says of its user is replaced."""
+    """Overwrite the user that the caller claims, like a server that does not trust its callers."""
 
     def known(call: Call) -> Awaitable[Any]:
         return handler(call.with_metadata({"user": f"user of {call.metadata['token']}", "token": None}))

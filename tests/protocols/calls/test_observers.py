@@ -293,9 +293,7 @@ async def test_an_observer_that_fails_is_logged_and_the_call_continues(
 async def test_a_counter_that_fails_is_logged_and_the_call_continues(
     tcp_harness: Harness, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "rpcfw._core.observers.observer.QUICK_S", -1.0
-    )  # so that no call is too quick to be told
+    monkeypatch.setattr("rpcfw._core.observers.observer.QUICK_S", -1.0)  # report even the fastest calls
 
     class Broken(CallCounter):
         def succeeded(self, took_s: float) -> None:

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.both_loops
 
 @pytest.fixture(autouse=True)
 def asking_is_dear(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on Python 3.11, with any; the compiled core is compiled for one."""
+    """Force the Python 3.11 behavior in the pure-Python core. The compiled core fixes it at build time."""
     if choice.calls is None:
         monkeypatch.setattr("rpcfw._protocols.calls.stub.ASKS_SYSTEM", True)
 
@@ -39,7 +39,7 @@ async def used(tcp_harness: Harness) -> Contract:
 
 
 def in_thread(run: Callable[[], object]) -> BaseException | None:
-    """What a thread raises."""
+    """Return the exception raised in a thread, if any."""
     caught: list[BaseException] = []
 
     def catch() -> None:

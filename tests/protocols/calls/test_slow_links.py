@@ -74,7 +74,7 @@ async def test_a_stream_that_its_deadline_has_ended_is_sent_no_more() -> None:
     begun = await peer.message(lambda m: m.kind == ITEMS)
     peer.say(frame(ITEMS, 0, 0, begun.stream, 1, msgpack.packb([b"x"])))
     await beginning
-    await asyncio.sleep(10)  # whoever reads the stream is busy with other things
+    await asyncio.sleep(10)  # the stream's reader is busy
     assert yielded == 21
     assert peer.messages[-1].kind == RESET
     await cast(Any, stream).aclose()

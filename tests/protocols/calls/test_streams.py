@@ -22,7 +22,7 @@ QUIET_CALLS = 30
 
 
 async def standing_still(served: Served, what: str) -> int:
-    """How often something has happened, once it has stopped happening while other calls go on."""
+    """Return an event's count once it stops growing while other calls continue."""
     before = -1
     while served.service.event_log.counts[what] != before:
         before = served.service.event_log.counts[what]
@@ -344,7 +344,7 @@ async def test_closing_links_under_heavy_traffic_logs_no_error(served: Served, s
         assert all(task.exception() is None or isinstance(task.exception(), RpcError) for task in traffic)
         for session in (near, far.session):
             if not session._gone:
-                session.link.abort()  # not to wait until the linger is over, where both sides' buffers are full
+                session.link.abort()  # skip the linger period if both sides' buffers are full
         await asyncio.gather(near.wait_closed(), far.session.wait_closed())
     assert complaints == []
 

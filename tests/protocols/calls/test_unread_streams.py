@@ -36,7 +36,7 @@ class Source:
 
 
 async def ask(client: Client, method: str, *arguments: Any) -> AsyncIterator[Any]:
-    """What a middleware gets: a stream that has been asked for, and that nobody has begun to read."""
+    """Return a requested but unread stream, as a middleware receives it."""
     stream: AsyncIterator[Any] = await client.handler(Call(METHODS[method], arguments))
     return stream
 
@@ -44,13 +44,13 @@ async def ask(client: Client, method: str, *arguments: Any) -> AsyncIterator[Any
 async def assert_nothing_left(served: Served, client: Client) -> None:
     await until(lambda: served.server.running == 0)
     await until(lambda: in_flight(client) == 0)
-    await client.stub(Contract).nothing()  # what was said before it has been heard
+    await client.stub(Contract).nothing()  # all earlier frames have now been processed
     assert_idle(served.server)
     assert_unused(client)
 
 
 async def collect() -> None:
-    """Let go of what nobody holds, and of what that held."""
+    """Collect unreachable objects, including those released by the collection itself."""
     for _ in range(3):
         gc.collect()
         await asyncio.sleep(0)
@@ -110,7 +110,7 @@ async def test_a_stream_never_begun_whose_call_has_ended_leaves_nothing(
     del stream
     await collect()
     await assert_nothing_left(served, client)
-    assert complaints == []  # nor of an error that nobody has seen
+    assert complaints == []  # no unretrieved exception is logged either
 
 
 async def test_a_stream_may_be_begun_long_after_it_was_asked_for(served: Served, harness: Harness) -> None:
@@ -143,13 +143,13 @@ def test_a_stream_dropped_after_its_loop_closes_logs_no_error() -> None:
         client = harness.connect(await harness.serve(Service()), middleware=[])
         stream = await ask(client, "out", Step.WAIT)
         await until(lambda: harness.servers[0].running)
-        cast(Any, connection_of(client).session.link).pause_reading()  # nor does it hear how its call ends
+        cast(Any, connection_of(client).session.link).pause_reading()  # the call's end is not read either
         return stream
 
     with asyncio.Runner() as runner:
         stream = runner.run(ask_and_leave())
     del stream
-    gc.collect()  # what a finalizer raises here fails the test
+    gc.collect()  # an exception in a finalizer fails the test
 
 
 def test_a_stream_dropped_between_two_runs_of_its_loop_is_cancelled_on_both_sides() -> None:
@@ -161,7 +161,7 @@ def test_a_stream_dropped_between_two_runs_of_its_loop_is_cancelled_on_both_side
         stream = await ask(client, "out", Step.WAIT)
         for _ in range(3):
             await client.stub(Contract).nothing()
-        client._shared.resources.poller._record.pause = 0  # the next write would begin to look out for frames
+        client._shared.resources.poller._record.pause = 0  # the next write would start polling
         return stream
 
     with asyncio.Runner() as runner:

@@ -25,7 +25,7 @@ class RedAndGreen(enum.Enum):
 
 
 def paint(colour: Any) -> Any:
-    """The same interface, of a version that knows these colours."""
+    """Return a version of the interface with these colours."""
 
     @rpcfw.service("tests.Paint")
     class Paint:

@@ -16,7 +16,7 @@ from tests.sim.paxos.shuffle import Server, Shuffle
 
 @contextlib.contextmanager
 def promise_forgotten() -> Iterator[None]:
-    """After a restart an acceptor knows what it has accepted, but not what it has promised."""
+    """Make acceptors keep their accepted values but lose their promises on restart."""
     start = Acceptor.__init__
 
     def forget(acceptor: Acceptor, name: str, vows: Iterable[Vow] = ()) -> None:

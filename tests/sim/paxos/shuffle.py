@@ -42,7 +42,7 @@ class Server:
         self.start()
 
     def start(self) -> None:
-        """Start from what is on disk."""
+        """Start from the persisted state."""
         self.is_up = True
         self.acceptor = Acceptor(self.name, self.vows)
         self.learner = Learner(len(self._shuffle.names))
@@ -51,13 +51,13 @@ class Server:
         self.writes: deque[tuple[list[Vow], list[tuple[str, Any]]]] = deque()
 
     def crash(self) -> None:
-        """Lose power: of what was not synced the first part may be there."""
+        """Simulate a power failure. A prefix of the unsynced writes may survive."""
         self.is_up = False
         unsynced = [vow for vows, _ in self.writes for vow in vows]
         self.vows += unsynced[: self._shuffle.rng.randint(0, len(unsynced))]
 
     def sync(self) -> None:
-        """Bring all writes to the disk, and send what waits for them."""
+        """Sync all writes and send the messages that were waiting for them."""
         while self.writes:
             vows, messages = self.writes.popleft()
             self.vows += vows
@@ -79,7 +79,7 @@ class Server:
             self._propose([self.proposer.append(value)])
 
     def ask_again(self) -> None:
-        """Send what was not answered."""
+        """Resend unanswered requests."""
         proposer = self.proposer
         if proposer is not None and not proposer.is_prepared:
             self._shuffle.send([(name, proposer.prepare) for name in self._shuffle.names])
@@ -239,7 +239,7 @@ class Shuffle:
 
 
 def sender_of(message: Any) -> str:
-    """Who has sent it; empty for what learners tell each other."""
+    """Return the sender, or an empty string for messages between learners."""
     match message:
         case PrepareReply() | AcceptReply():
             return message.sender

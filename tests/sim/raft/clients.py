@@ -44,7 +44,7 @@ class Clients:
             self.do(client, rng.choice(leaders), "cas", key, self._latest[key], next(self._values))
 
     def do(self, client: int, member: Member, op: str, key: str, *args: int) -> Operation:
-        """One operation on one node. After some time without an answer the client goes on without it."""
+        """Run one operation on one node. The client abandons it after a timeout."""
         operation = self.history.begin(client, op, key, args)
 
         def done(result: tuple[object] | bool) -> None:

@@ -60,7 +60,7 @@ class Member:
 
     @property
     def unsynced(self) -> Iterable[Ready]:
-        """What its disk has not written yet."""
+        """Return the writes that are not on disk yet."""
         return self._queue
 
     def _tick(self, life: int) -> None:
@@ -78,7 +78,7 @@ class Member:
     # ------------------------------------------------------------------------------------------------ clients
 
     def propose(self, data: bytes, done: Done) -> None:
-        """Have a command replicated; `done` gets its result, or False if it will never take effect."""
+        """Propose a command. `done` receives its result, or False if it will never take effect."""
         entry = self.node.propose(data)
         self._proposals[entry.index] = (entry.term, done)
         self.pump()
@@ -91,7 +91,7 @@ class Member:
     # ------------------------------------------------------------------------------------------------- driver
 
     def pump(self) -> None:
-        """Do what the node wants."""
+        """Perform the node's pending actions."""
         node, cluster = self.node, self._cluster
         ready = node.ready()
         if ready is not None:
@@ -236,7 +236,7 @@ class Cluster:
         self.members[to].deliver(message)
 
     def note(self, text: str) -> None:
-        """Add to the story, if it is told."""
+        """Add a line to the trace, if tracing is enabled."""
         if self.story is not None:
             self.story.append(f"{self.now:8.4f}  {text}")
 

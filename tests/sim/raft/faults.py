@@ -110,7 +110,7 @@ class Faults:
                 self._cluster.blocked |= {(other, leader.name) for other in others}
 
     def _replace_leader_unseen(self) -> None:
-        """The leader's clock is slow and those of the others are fast, which elect a new one while it hears nobody."""
+        """Isolate the leader and slow its clock, while the others elect a new one with fast clocks."""
         cluster, rng = self._cluster, self._cluster.rng
         for leader in cluster.leaders():
             for member in cluster.members.values():
@@ -147,7 +147,7 @@ class Faults:
             self._ask(leader, "transfer", self._cluster.rng.choice(list(self._cluster.members)))
 
     def _change_members(self) -> None:
-        """Choose among the members who is to vote; somebody else becomes a learner first."""
+        """Choose new voters among the members. A non-member becomes a learner first."""
         rng = self._cluster.rng
         for leader in self._cluster.leaders():
             names = sorted(leader.node.log.configuration.members)
@@ -161,7 +161,7 @@ class Faults:
         return {each.name: (each.disk, each.unsynced) for each in self._cluster.members.values()}
 
     def _replace_disk(self) -> None:
-        """A server is set up anew, as it was at first."""
+        """Reset a server to its initial state."""
         members = self._cluster.members
         member = members[self._cluster.rng.choice(list(members))]
         if may_be_lost(member.name, self._disks):

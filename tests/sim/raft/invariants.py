@@ -57,7 +57,7 @@ class Invariants:
                 )
 
     def committed_to(self, node: Node, since: int) -> None:
-        """State-machine safety: what one node takes for committed at an index, all do."""
+        """Check state-machine safety: all nodes commit the same entry at each index."""
         log, committed = node.log, self.committed
         for index in range(max(since, log.start_index) + 1, node.commit + 1):
             term = log.term_at(index)

@@ -20,7 +20,7 @@ def may_be_lost(node: str, disks: Disks) -> bool:
 
 
 def may_vote(voters: Iterable[str], disks: Disks) -> bool:
-    """Whether an operator may make them the voters: not while most of them wait for what was on their disks."""
+    """Return whether these nodes may become the voters: fewer than half may be recovering."""
     chosen = [*voters]
     return sum(_is_recovering(disks[voter][0]) for voter in chosen) * 2 < len(chosen)
 

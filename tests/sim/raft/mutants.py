@@ -25,7 +25,7 @@ from tests.sim.raft.shuffle import Shuffle
 
 @contextlib.contextmanager
 def vote_not_persisted() -> Iterator[None]:
-    """After a restart a node has forgotten whom it gave its vote."""
+    """Make nodes lose their vote on restart."""
     stored = Disk.stored
 
     def without_vote(disk: Disk) -> Stored:
@@ -123,7 +123,7 @@ def restart_breaks_the_promise() -> Iterator[None]:
 
 @contextlib.contextmanager
 def ack_before_sync() -> Iterator[None]:
-    """Nodes confirm what they have not synced."""
+    """Make nodes acknowledge entries before syncing them."""
 
     def send(replica: Replica, to: str, message: Any, vouches_for: int = 0) -> None:
         replica.messages.append((to, message))
@@ -134,7 +134,7 @@ def ack_before_sync() -> Iterator[None]:
 
 @contextlib.contextmanager
 def recovering_voters_confirm() -> Iterator[None]:
-    """What a voter confirms counts for a majority though it may have lost its disk."""
+    """Count a voter towards the majority even if it may have lost its disk."""
 
     def reached(leadership: Leadership, values: dict[str, int]) -> int:
         return leadership._replica.log.configuration.reached(values)

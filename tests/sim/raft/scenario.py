@@ -30,7 +30,7 @@ async def scenario(simulation: Simulation) -> None:
 
 
 def play(seed: int, story: list[str] | None = None) -> Clients:
-    """Play one seed; with a list, write into it what happens."""
+    """Run one seed. If a list is passed, append the trace to it."""
     rng = random.Random(f"{seed}/conditions")
     options = Options(
         max_batch_bytes=rng.choice((40, 200, 256 * 1024)),
@@ -91,7 +91,7 @@ def describe(cluster: Cluster) -> str:
 
 
 def main(seed: int) -> None:
-    """Tell the story of a seed."""
+    """Print the trace of a seed."""
     story: list[str] = []
     try:
         play(seed, story)

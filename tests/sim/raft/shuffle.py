@@ -32,7 +32,7 @@ class Host:
         self.start()
 
     def start(self) -> None:
-        """Start from what is on disk."""
+        """Start from the persisted state."""
         self.node: Node | None = Node(self.name, self.disk.stored(), self._rng, self._options)
         self.writes: deque[Ready] = deque()
         self.commit = self.node.commit
@@ -111,7 +111,7 @@ class Shuffle:
             self.look(each)
 
     def look(self, host: Host) -> None:
-        """Do what the node wants at once, and check what it did."""
+        """Perform the node's pending actions immediately and check the result."""
         node = host.node
         if node is None:
             return
@@ -153,7 +153,7 @@ class Shuffle:
             self.look(receiver)
 
     def sync(self, host: Host, node: Node) -> None:
-        """A disk has synced some of what it was given."""
+        """Sync some of a disk's pending writes."""
         self._sync(host, self.rng.randint(1, 5))
 
     def _sync(self, host: Host, count: int) -> None:
@@ -169,7 +169,7 @@ class Shuffle:
         node.tick()
 
     def wait(self, host: Host) -> None:
-        """A node hears no leader for an election timeout."""
+        """Let an election timeout pass on a node without contact from a leader."""
         if host.node is not None and host.node.role is not Role.LEADER:
             for _ in range(ELECTION_TICKS):
                 host.node.tick()
@@ -210,7 +210,7 @@ class Shuffle:
         """It gets it back; see above."""
 
     def compact(self, host: Host, node: Node) -> None:
-        """A node takes a snapshot of what is on its disk."""
+        """Take a snapshot of a node's persisted state."""
         index = min(node.commit, node.log.synced)
         if index > node.log.snapshot.index and not host.writes:
             snapshot = node.snapshot_at(index)

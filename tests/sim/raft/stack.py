@@ -138,7 +138,7 @@ class Cluster:
         return is_stalled or bool(self.mix_ups and self.mix_ups.replaced)
 
     def start(self, name: str, voters: list[str]) -> None:
-        """Have a host serve a member, whenever it has power."""
+        """Run a member on a host each time the host boots."""
 
         async def main(host: Host) -> None:
             if self.mix_ups is not None:
@@ -269,7 +269,7 @@ async def scenario(simulation: Simulation) -> None:
 
 
 async def play(simulation: Simulation) -> History:
-    """One seed: what its clients saw."""
+    """Run one seed and return the clients' history."""
     rng = simulation.rng
     simulation.fails_on = AssertionError
     protocol = Options(

@@ -116,7 +116,7 @@ class Run:
         simulation.record("fault", master, fault)
         if fault == "blackout" or self.rng.random() < 0.5:
             self.written.clear()
-            await self.written.wait()  # what was acknowledged this moment must survive
+            await self.written.wait()  # the write just acknowledged must survive
         if fault == "crash":
             host.crash()
         elif fault == "pause":
@@ -155,7 +155,7 @@ class Run:
                 self.outcome.by_ex_masters += 1
 
     async def _check(self) -> None:
-        """Read everything from the last master, and look for what was acknowledged in its log."""
+        """Read everything from the last master and check that its log has all acknowledged writes."""
         async with self.servers.connect() as client:
             for key in KEYS:
                 async with asyncio.timeout(30.0):

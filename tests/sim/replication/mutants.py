@@ -15,14 +15,14 @@ from tests.sim.replication.master_slave import scenario
 
 @contextlib.contextmanager
 def no_fencing() -> Iterator[None]:
-    """A master goes on until somebody tells it that there is another one."""
+    """Keep a master active until it is notified of its successor."""
     with mock.patch.object(Replica, "_leads", lambda replica, master: replica._master is master):
         yield
 
 
 @contextlib.contextmanager
 def copied_before_sync() -> Iterator[None]:
-    """A slave says that it has what is on its way to its disk."""
+    """Make a slave acknowledge entries before syncing them."""
 
     async def keep(replica: Replica, changes: list[Change]) -> None:
         replica._disk.write(changes).add_done_callback(

@@ -32,7 +32,7 @@ async def _fail(simulation: Simulation, name: str, rng: random.Random, after_s: 
 
 
 async def scenario(simulation: Simulation) -> None:
-    """All participants do the same in the end, and it is what customers are told."""
+    """Check that all participants reach the outcome reported to the customers."""
     world, rng = World(simulation), simulation.rng
     async with rpcfw.connect(URLS["orders"], middleware=[identifies(three_phase)], timeout_s=10.0) as client:
         for _ in range(ORDERS):

@@ -183,12 +183,12 @@ class World:
         return hear
 
     def rows(self, name: str, query: str) -> list[tuple[Any, ...]]:
-        """What is in a database."""
+        """Return rows from a database."""
         with contextlib.closing(connect(self._simulation.host(name).disk, "shop.db")) as database:
             return database.execute(query).fetchall()
 
     async def shopping(self, shop: Any, orders: int) -> None:
-        """One customer after the other places orders; all that they are told is noted."""
+        """Place orders for one customer at a time and record every outcome."""
         rng = self._simulation.rng
         async with rpcfw.connect(URLS["orders"], middleware=[identifies(shop)]) as client:
             for _ in range(orders):
@@ -210,10 +210,10 @@ class World:
         for _ in range(30):
             if not audit(self.rows, PIECES, CENTS):
                 break
-            await asyncio.sleep(1.0)  # participants may ask for the outcome of what came late
+            await asyncio.sleep(1.0)  # participants may query the outcome of late calls
 
     def check(self) -> None:
-        """What holds when all is over, whatever has happened."""
+        """Check the invariants at the end of a run."""
         wrong = audit(self.rows, PIECES, CENTS)
         assert not wrong, wrong
         wrong = self.told.wrong({number for (number,) in self.rows("orders", "SELECT number FROM orders")})
@@ -227,7 +227,7 @@ def _url(host: str) -> str:
 async def play(
     simulation: Simulation, shop: Any, coordinators: Sequence[str] = (), *, orders: int = 10
 ) -> Told:
-    """Three customers buy while hosts fail. Returns what they were told, when all is over and adds up."""
+    """Run three customers while hosts fail, check the invariants and return the reported outcomes."""
     name = next(name for name, known in SHOPS.items() if known is shop)
     world = World(simulation, 0.1, coordinators, has_library=name in LIBRARY)
     kinds = FAULTS_OF.get(name, FAULTS)

@@ -62,7 +62,7 @@ class Ends:
 
     @property
     def writes(self) -> list[tuple[str, bytes]]:
-        """Every write with who made it, in order."""
+        """Return every write with its sender, in order."""
         return self._writes
 
     @property

@@ -38,7 +38,7 @@ class FakeLink:
         self.aborted = False
 
     def open(self) -> FakeLink:
-        """Tell the receiver that the link is there."""
+        """Notify the receiver that the link is open."""
         self._receiver.connection_made(self)  # type: ignore[arg-type]  # a Link, which is all that is asked for
         return self
 
@@ -69,10 +69,10 @@ class FakeLink:
             self._receiver.resume_writing()
 
     def on_write(self, notice: Callable[[bytes], object]) -> None:
-        """Have every write told as it is made."""
+        """Register a callback for every write."""
         self._on_write = notice
 
-    # what a link does
+    # Link interface
 
     def write(self, data: Buffer) -> None:
         self._take([data])
@@ -124,7 +124,7 @@ class FakeLink:
 
 
 def join(client: asyncio.BufferedProtocol, server: asyncio.BufferedProtocol) -> tuple[FakeLink, FakeLink]:
-    """Both ends of an open link; what one writes reaches the other at the loop's next turn."""
+    """Return both ends of an open link. Writes arrive in the next loop iteration."""
     loop = asyncio.get_running_loop()
     near, far = FakeLink(client), FakeLink(server)
     near.on_write(lambda data: loop.call_soon(far.deliver, data))
@@ -135,7 +135,7 @@ def join(client: asyncio.BufferedProtocol, server: asyncio.BufferedProtocol) -> 
 
 
 def split(data: bytes) -> list[bytes]:
-    """The frames of a stream of bytes, each with its header; what is left over is one more."""
+    """Split bytes into frames with their headers. Any remainder is the last item."""
     frames, position = [], 0
     while len(data) - position >= HEADER_BYTES:
         (length, *_) = HEADER.unpack_from(data, position)

@@ -61,7 +61,7 @@ def bytes_of(said: Sequence[Said], sender: str) -> bytes:
 
 
 def read(text: str) -> list[Said]:
-    """What `render` has written."""
+    """Parse the output of `render`."""
     said: list[tuple[str, bytearray]] = []
     repeat = b""
     for line in text.splitlines():
@@ -99,7 +99,7 @@ def _frame(who: str, data: bytes) -> Iterator[str]:
 
 
 def _hexdump(data: bytes) -> Iterator[str]:
-    """As `hexdump -C`, with equal lines in a row written as one star."""
+    """Format bytes like `hexdump -C`, collapsing repeated lines into an asterisk."""
     before, starred = b"", False
     for start in range(0, len(data), _WIDTH):
         row = data[start : start + _WIDTH]
@@ -143,7 +143,7 @@ def _shortened(value: Any) -> str:
 
 
 def main() -> None:
-    """Write all recordings anew."""
+    """Regenerate all recordings."""
     from tests.protocols.native.wire.scenes import SCENES, play
 
     FOLDER.mkdir(exist_ok=True)

@@ -26,7 +26,7 @@ Scene = Callable[[Ends, Orders], Awaitable[Any]]
 async def _orders(count: int) -> AsyncIterator[Order]:
     for number in range(count):
         if number == count // 2:
-            await turn(6)  # meanwhile those before are read, and credit for them comes
+            await turn(6)  # let the peer read earlier items and grant credit
         yield Order(number, "pen")
 
 
@@ -139,7 +139,7 @@ SCENES: dict[str, Scene] = {
 
 
 def play(name: str) -> list[Said]:
-    """What is said in a scene, in the order of the writes."""
+    """Run a scene and return its writes in order."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(_play(name))
 
@@ -148,7 +148,7 @@ async def _play(name: str) -> list[Said]:
     settings = ConnectionLimits() if name in ("unary", "options", "errors") else SMALL
     limits = rpcfw.Limits(block_threshold_s=None, keepalive_s=None, connection=settings)
     server = serve(Baskets() if name == "references" else Orders(), limits=limits)
-    server.instance = "0123456789abcdef"  # drawn by chance otherwise
+    server.instance = "0123456789abcdef"  # random by default
     ends = await Ends(server, settings).open()
     await SCENES[name](ends, ends.stub(Orders))
     said = [(who, frame) for who, data in ends.writes for frame in split(data)]

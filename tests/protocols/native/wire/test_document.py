@@ -52,7 +52,7 @@ def value_rows() -> Iterator[str]:
 
 
 def blocks() -> dict[str, str]:
-    """What stands below each marker of the page."""
+    """Return the block below each marker on the page."""
     return {
         "one of every frame": "\n".join(["| frame | bytes |", "|---|---|", *frame_rows()]),
         "values": "\n".join(["| type | value | bytes |", "|---|---|---|", *value_rows()]),
@@ -61,7 +61,7 @@ def blocks() -> dict[str, str]:
 
 
 def conversation() -> str:
-    """The recording, without the long HELLO of the server, of which the page says what matters."""
+    """Return the recording without the server's long HELLO, which the page summarizes."""
     frames = (FOLDER / "unary.txt").read_text().split("\n\n")
     return "\n\n".join(frame for frame in frames if not frame.startswith("server: HELLO"))
 

@@ -34,9 +34,7 @@ class Sender(asyncio.BufferedProtocol):
     def __init__(self, limits: ConnectionLimits = LIMITS, *, full_at: int | None = None) -> None:
         self.link = FakeLink(self, limit=full_at)
         self.writer = FrameWriter(asyncio.get_running_loop(), self.link, limits)
-        self.writer.expect(
-            64
-        )  # as under load: a frame waits for the end of the turn, not only for its own write
+        self.writer.expect(64)  # simulate load, so that frames wait for the end of the loop iteration
         self._sent = Hello(limits).pack()
 
     def pause_writing(self) -> None:
@@ -103,7 +101,7 @@ async def test_under_load_replies_are_flushed_once_two_thirds_of_the_requests_ar
 
 async def test_a_connection_among_others_writes_all_replies_of_a_turn_together() -> None:
     sender = Sender()
-    for _ in range(2):  # what was sent before makes no difference
+    for _ in range(2):  # earlier writes have no effect
         sender.writer.expect(10, alone=False)
         sender.link.written.clear()
         for stream in range(1, 26):

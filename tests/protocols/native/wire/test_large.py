@@ -125,7 +125,7 @@ def test_the_bytes_of_a_reply_are_those_it_was_read_into(size: int) -> None:
     reader = made()
     reader.feed(
         b"".join(message(REPLY, END, 1, bytes(size + 5)))
-    )  # not the first: that one earns memory at once, and prepares the allocator
+    )  # skip the first, which gets memory immediately and warms up the allocator
     kept: list[Any] = []
     data = b"".join(message(REPLY, END, 1, msgpack.packb(payload)))
 
@@ -253,7 +253,7 @@ def test_total_preallocation_never_exceeds_the_bytes_that_the_peer_has_sent() ->
         for stream in range(2, 10):
             reader.feed(frame(CHUNK, 0, 0, stream, size, b"x"))
         assert budget.used == at_once + 8 - at_once // size
-        reader.feed(frame(RESET, 0, 0, 2, 1))  # that one's memory may be taken again
+        reader.feed(frame(RESET, 0, 0, 2, 1))  # releases that stream's memory
         reader.feed(frame(CHUNK, 0, 0, 10, size, b"x"))
         assert budget.used == at_once + 8 - at_once // size
         reader.close()
@@ -364,7 +364,7 @@ def test_complete_large_frames_raise_the_preallocation_allowance() -> None:
     reader.feed(data[:5000])
     assert budget.used == 0
     reader.feed(data[5000:])
-    for _ in range(30):  # what one took is there for the next
+    for _ in range(30):  # each message's memory is available to the next
         reader.feed(data[:5000])
         assert budget.used == 200_000
         assert len(reader.feed(data[5000:])) == 1

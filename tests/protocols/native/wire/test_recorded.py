@@ -52,7 +52,7 @@ from tests.seed import seeded_rng
 SIDES = [(name, side) for name in SCENES for side in (CLIENT, SERVER)]
 GREETING = load("unary")[0][1]
 
-# What is encoded, and its bytes: one of every type and flag.
+# Frames and their encodings, covering every type and flag.
 FRAMES: list[tuple[Frame, str]] = [
     ((REQUEST, END, 0x0102, 0x03040506, 0, b"\x80"), "01000000 01 01 0201 06050403 00000000 80"),
     ((REQUEST, 0, 7, 1, 50_000, b""), "00000000 01 00 0700 01000000 50c30000"),
@@ -100,7 +100,7 @@ def plain(frames: list[Frame]) -> list[Frame]:
 
 
 def joined(frames: list[bytes]) -> Iterator[Frame]:
-    """What a reader must make of frames, said in the simplest way."""
+    """Yield the frames that a reader should produce, as a simple reference implementation."""
     parts: dict[int, bytes] = {}
     for data in frames:
         kind, flags, method, stream, extra, body = parse(data)

@@ -237,7 +237,7 @@ async def test_a_deadline_cancels_the_handler_and_a_reset_silences_it() -> None:
     assert answers in (
         [],
         [(1, Code.DEADLINE_EXCEEDED)],
-    )  # before its first step a handler has nobody to answer for it
+    )  # a handler cancelled before its first step sends no reply
     assert raw_client.server.running == 0
     await raw_client.leave()
 
