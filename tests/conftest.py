@@ -224,7 +224,7 @@ async def _loop_left_empty() -> AsyncIterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def ignore_finalizers_at_the_recursion_limit() -> Iterator[None]:
-    """Some tests send input that reaches the limit. A collection there fails the finalizers of other tests' garbage."""
+    """Ignore finalizers that fail because garbage collection ran at the recursion limit."""
     report = sys.unraisablehook
     sys.unraisablehook = lambda found: None if found.exc_type is RecursionError else report(found)
     yield

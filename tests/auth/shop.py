@@ -55,7 +55,7 @@ def static_login(**options: Any) -> Login:
 
 @contextlib.asynccontextmanager
 async def served(login: Login, token: Any = None, shop: Any = None) -> AsyncIterator[Any]:
-    """A stub for a shop that has this login, with this token if any."""
+    """Serve a shop with this `Login` and yield a stub that sends the token, if any."""
     middleware = [] if token is None else [BearerToken(token)]
     async with (
         rpcfw.serve(shop or Orders(), middleware=[login]) as server,

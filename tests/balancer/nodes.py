@@ -112,7 +112,7 @@ def plain(metadata: Metadata) -> Call:
 
 
 def while_serving(peer: str, metadata: Metadata, do: Callable[[], T]) -> T:
-    """Do something as a handler that serves a call from `peer` does."""
+    """Run a function as if inside a handler called by `peer`."""
 
     def inside() -> T:
         served = Call(METHODS["plain"], (), metadata_bytes=pack_metadata(metadata), exchange=Served(peer))
@@ -123,7 +123,7 @@ def while_serving(peer: str, metadata: Metadata, do: Callable[[], T]) -> T:
 
 
 def tally(balancer: Balancer, nodes: Sequence[Node], count: int, call: Call = PLAIN) -> Counter[str]:
-    """How often each node is picked; by name of host."""
+    """Count the picks of each node, by host name."""
     return Counter(balancer.pick(nodes, call).endpoint.host for _ in range(count))
 
 

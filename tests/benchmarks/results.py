@@ -26,7 +26,7 @@ KINDS = {
 
 
 def made_up(cells: Mapping[tuple[Workload, int, str], Sequence[float | None]]) -> Results:
-    """A run whose cells have these figures: microseconds where a lone call is timed, else calls a second."""
+    """Build results from these figures: microseconds for latency, otherwise calls per second."""
     results = Results(
         "2026-01-01T00:00:00+00:00",
         {"cpu": "abacus", "cores": 2, "memory_mib": 1, "kernel": "none", "python": "CPython 3.11"},

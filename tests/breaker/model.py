@@ -80,13 +80,13 @@ class Modelled:
         return ticket > 0
 
     def places(self) -> list[Outgoing]:
-        """The probes of this half-open time that hold a place."""
+        """Return the probes that hold a slot in this half-open period."""
         return [
             call for call in self.calls if call.probe and call.era == self.era and call.place_until > self.now
         ]
 
     def leave(self, index: int, failed: bool | None) -> None:
-        """A call ends."""
+        """Finish a call."""
         under_way = self.under_way()
         call = under_way[index % len(under_way)]
         self.calls.remove(call)
@@ -112,11 +112,11 @@ class Modelled:
         self.check()
 
     def under_way(self) -> list[Outgoing]:
-        """The calls that can still leave."""
+        """Return the calls that can still finish."""
         return [call for call in self.calls if not call.lost]
 
     def check(self) -> None:
-        """All that must be true at any time."""
+        """Check the invariants."""
         breaker, now = self.breaker, self.now
         state = self.state
         if state is State.OPEN and now >= self.retry_at:
@@ -137,7 +137,7 @@ class Modelled:
         self.seen[state] += 1
 
     def _give_away_a_place(self) -> None:
-        """Overdue probes keep their places until these are needed; the first to come is the first to go."""
+        """Reclaim the slot of the oldest overdue probe when it is needed."""
         probes = [call for call in self.calls if call.probe and call.era == self.era]
         if len(probes) == self.recovery.probes:
             probes[0].era = -1
@@ -162,7 +162,7 @@ class Modelled:
 
 
 def after_failures_in_a_row(failures: int) -> Trip:
-    """When `ConsecutiveFailures` opens."""
+    """Return the trip condition of `ConsecutiveFailures`."""
     return lambda now, outcomes: (
         len(outcomes) >= failures and all(failed for _, failed in outcomes[-failures:])
     )

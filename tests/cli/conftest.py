@@ -259,7 +259,7 @@ class Running:
         pytest.fail(f"ended without saying {text!r}:\n" + "\n".join(self.lines))
 
     def _next_line(self) -> str | None:
-        """None at the end. A process that says nothing for long shows where it hangs."""
+        """Return the next line, or None at EOF. Report where a process hangs if it stays silent."""
         try:
             return self._queue.get(timeout=TIMEOUT_S)
         except queue.Empty:
@@ -336,7 +336,7 @@ def processes(folder: Path) -> Iterator[Start]:
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty folder with shop.py, the current one."""
+    """Change to a new directory that contains only shop.py."""
     (tmp_path / "shop.py").write_text(SHOP)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("RPCFW_ENDPOINT", raising=False)
@@ -387,7 +387,7 @@ def at_shop(rpcfw: Rpcfw, shop: str) -> Rpcfw:
 
 @pytest.fixture
 def listed(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty folder that is a registry, known to this process and those it starts by an entry point."""
+    """Return an empty directory that an entry point exposes as a registry, also to subprocesses."""
     site = folder / "site"
     (site / "folder_registry-1.0.dist-info").mkdir(parents=True)
     (site / "folder_registry.py").write_text(REGISTRY)

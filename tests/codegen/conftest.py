@@ -63,7 +63,7 @@ class Project:
         return generate(target, Path(output), directory=self.root, **options)
 
     def write(self, target: str, output: str) -> list[str]:
-        """Generate, write, and give the paths that changed."""
+        """Generate and write the files, and return the changed paths."""
         return [str(path.relative_to(self.root)) for path in write(self.files(target, output))]
 
     def contract(self, text: str) -> str:

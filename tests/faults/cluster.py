@@ -33,7 +33,7 @@ FAULTS = ("rolling restart", "kill -9", *PAUSES)
 
 @asynccontextmanager
 async def registry_running() -> AsyncIterator[str]:
-    """rpcfw's own registry in a process of its own; its URL."""
+    """Run rpcfw's registry in a subprocess and yield its URL."""
     server = Server(["-m", "rpcfw", "registry", "--listen", "tcp://127.0.0.1:0"], ready="serving")
     async with running([server]):
         address = next(word for word in server.ready_line.split() if word.startswith("tcp://"))
@@ -107,7 +107,7 @@ async def kill_at_random(registry: str, folder: Path, kills: int, rate: int, rng
 
 
 async def main() -> int:
-    """The faults one after the other; 0 when no call failed that may be repeated, and none ran twice."""
+    """Inject each fault. Return 0 if no retryable call failed and no call ran twice."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.cluster")
     parser.add_argument(
         "--rounds", type=int, default=20, help="of the rolling restart (default: %(default)s)"

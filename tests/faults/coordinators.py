@@ -32,7 +32,7 @@ OBEYED = "CREATE TABLE IF NOT EXISTS obeyed (number INTEGER PRIMARY KEY, epoch I
 
 
 async def serve(name: str, folder: Path, urls: dict[str, str]) -> None:
-    """One of the servers, in a process of its own; a coordinator has its URL for a name."""
+    """Run one server in this subprocess. A coordinator's name is its URL."""
     if "://" not in name:
         _note_epochs(name, folder)
         await transactions.serve(name, folder, urls)

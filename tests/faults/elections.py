@@ -56,7 +56,7 @@ async def time_elections(cluster: Cluster, kills: int) -> list[float]:
 
 
 async def count_idle_calls(cluster: Cluster) -> float:
-    """Calls a second between servers that have nothing to do."""
+    """Return the calls per second between idle servers."""
     await asyncio.sleep(1.0)
     before = cluster.requests
     await asyncio.sleep(IDLE_S)
@@ -64,7 +64,7 @@ async def count_idle_calls(cluster: Cluster) -> float:
 
 
 async def play(kills: int) -> tuple[list[float], float]:
-    """Both."""
+    """Return the election times and the idle call rate."""
     with tempfile.TemporaryDirectory(prefix="rpcfw-faults-") as folder:
         cluster = Cluster(Path(folder), SERVERS)
         async with cluster.running():
@@ -73,7 +73,7 @@ async def play(kills: int) -> tuple[list[float], float]:
 
 
 def main() -> int:
-    """Measure; 0 when the aims are reached."""
+    """Run the measurements and return 0 if they meet the targets."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.elections")
     parser.add_argument("--kills", type=int, default=50, help="(default: %(default)s)")
     parser.add_argument("--p50", type=float, default=0.25, help="seconds, at most (default: %(default)s)")

@@ -30,7 +30,7 @@ class Memory:
 
     @classmethod
     def now(cls) -> Memory:
-        """Of this process."""
+        """Return the memory use of this process."""
         gc.collect()
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         return cls(sys.getallocatedblocks(), pages * resource.getpagesize() // 1024)

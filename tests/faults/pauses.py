@@ -52,7 +52,7 @@ async def stopped_client(registry: str, servers: Sequence[Server]) -> Outcome:
 
 
 async def computing_client(registry: str, servers: Sequence[Server]) -> Outcome:
-    """The client computes on its event loop."""
+    """Block the client's event loop with a computation."""
     command = [
         "-m",
         "tests.faults.caller",

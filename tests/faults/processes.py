@@ -42,12 +42,12 @@ class Server:
 
     @property
     def pid(self) -> int:
-        """Of the process that runs now."""
+        """Return the pid of the running process."""
         return self._process.pid if self._process is not None else 0
 
     @property
     def said(self) -> str:
-        """Its last lines."""
+        """Return the last lines of the process's output."""
         return "\n".join(self._said)
 
     async def start(self) -> None:
@@ -66,7 +66,7 @@ class Server:
             raise Died(f"{' '.join(self._command)} is not ready; it said:\n" + "\n".join(self._said))
 
     async def leave(self) -> int:
-        """SIGTERM, and wait for its end."""
+        """Send SIGTERM and wait for the process to exit."""
         assert self._process is not None
         self._process.terminate()
         return await self._ended(self._process)
@@ -77,12 +77,12 @@ class Server:
         self._process.send_signal(signal.SIGSTOP)
 
     def go_on(self) -> None:
-        """SIGCONT."""
+        """Resume the process with SIGCONT."""
         assert self._process is not None
         self._process.send_signal(signal.SIGCONT)
 
     async def kill(self) -> None:
-        """SIGKILL, and wait for its end."""
+        """Send SIGKILL and wait for the process to exit."""
         assert self._process is not None
         self._process.kill()
         await self._ended(self._process)
@@ -98,7 +98,7 @@ class Server:
             raise Died(f"pid {self.pid} ended with {self._process.returncode}:\n" + "\n".join(self._said))
 
     def destroy(self) -> None:
-        """SIGKILL, unless it has ended."""
+        """Send SIGKILL unless the process has exited."""
         if self._process is not None and self._process.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 self._process.kill()
@@ -122,7 +122,7 @@ class Server:
 
 @contextlib.asynccontextmanager
 async def running(servers: Sequence[Server]) -> AsyncIterator[None]:
-    """All of them, started; none is left on leaving, however that comes about."""
+    """Start all servers, and stop them when the block exits for any reason."""
     try:
         await asyncio.gather(*(server.start() for server in servers))
         yield

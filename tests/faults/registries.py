@@ -50,7 +50,7 @@ class Killable:
 
 @contextlib.asynccontextmanager
 async def of_server(server: RealServer, scheme: str) -> AsyncIterator[Killable]:
-    """etcd or Redis."""
+    """Yield an etcd or Redis registry that can be killed."""
     with owned(server):
         await server.start()
 
@@ -62,7 +62,7 @@ async def of_server(server: RealServer, scheme: str) -> AsyncIterator[Killable]:
 
 @contextlib.asynccontextmanager
 async def of_rpcfw() -> AsyncIterator[Killable]:
-    """rpcfw's own, which keeps nothing."""
+    """Yield rpcfw's own registry, which persists nothing."""
     port = free_port()
     command = ["-m", "rpcfw", "registry", "--listen", f"tcp://127.0.0.1:{port}", "--lease", "3"]
     server = Server(command, ready="serving")
@@ -71,7 +71,7 @@ async def of_rpcfw() -> AsyncIterator[Killable]:
 
 
 async def play(name: str, registry: Killable, rounds: int, rate: int, folder: Path) -> Result:
-    """Kill it, restart an office, start it again; every other time without its data."""
+    """Restart an office while the registry is down. The registry loses its data every other round."""
     servers = offices(3, registry.url, folder)
 
     async def course(tell: Callable[[str], None]) -> None:
@@ -94,7 +94,7 @@ async def play(name: str, registry: Killable, rounds: int, rate: int, folder: Pa
 
 
 async def main() -> int:
-    """All of them; 0 when no call failed."""
+    """Test all registries and return 0 if no call failed."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.registries")
     parser.add_argument(
         "--rounds", type=int, default=3, help="how often each is killed (default: %(default)s)"

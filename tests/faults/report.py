@@ -83,12 +83,12 @@ def judge(fault: str, outcome: Outcome, ledger: Path, *, unknown: bool = True, s
 
 
 def show(line: str) -> None:
-    """Say how it goes, at once and beside the report."""
+    """Print progress immediately, separately from the report."""
     print(line, file=sys.stderr, flush=True)
 
 
 def print_report(results: Sequence[Result], *, as_json: bool, seed: int | None = None) -> None:
-    """All results on standard output."""
+    """Print all results to stdout."""
     if as_json:
         told = {"seed": seed, "faults": [dataclasses.asdict(result) for result in results]}
         print(json.dumps(told, indent=2))

@@ -73,7 +73,7 @@ async def soak(minutes: float) -> dict[str, list[Memory]]:
 
 
 def main() -> int:
-    """Soak, and say by how much each process grew."""
+    """Run the soak test and print each process's memory growth."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.soak")
     parser.add_argument("--minutes", type=float, default=10.0, help="(default: %(default)g)")
     options = parser.parse_args()

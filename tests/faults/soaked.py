@@ -107,7 +107,7 @@ class Caller:
         assert len(await self._stub.blob(bytes(size))) == size
 
     async def _connect(self) -> None:
-        """A connection of its own, with a call that its end cuts off."""
+        """Open a separate connection and close it during a call."""
         node = self._rng.choice(self._client.nodes)
         async with rpcfw.connect(node.endpoint) as client:
             stub = client.stub(Contract)

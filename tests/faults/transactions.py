@@ -43,17 +43,17 @@ class Killer:
         self._left = after
 
     def reach(self, point: str) -> None:
-        """The code is at a crash point."""
+        """Handle reaching a crash point."""
         self._left -= point == self._point
         if self._left < 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
     def raised(self, error: BaseException) -> None:
-        """A handler has failed, which its caller is told."""
+        """Accept a handler's error, which its caller also receives."""
 
 
 async def serve(name: str, folder: Path, urls: dict[str, str]) -> None:
-    """One of the servers, in a process of its own."""
+    """Run one server in this subprocess."""
     database = await servers.open_database(name, folder / f"{name}.db", pieces=PIECES, cents=CENTS)
     async with servers.serving(name, urls, database) as server:
         print("ready", flush=True)

@@ -174,7 +174,7 @@ class CoreFuzzer(Fuzzer):
         return sum(server._dispatcher.served for server in self.servers)
 
     async def run(self) -> None:
-        """Feed frames until there were enough."""
+        """Feed the requested number of frames."""
         await super().run()
         if self._before:
             self.grown = alive() - self._before
@@ -190,7 +190,7 @@ class CoreFuzzer(Fuzzer):
             self._counted_at, self._before = self.findings.frames, alive()
 
     async def _serve(self, frames: list[bytes], mutator: Mutator | None = None) -> None:
-        """One connection of a server: batches of requests, then frames of every kind."""
+        """Fuzz one server connection with batches of requests, then frames of every kind."""
         if mutator is None:
             await super()._serve(frames)
             return
@@ -210,7 +210,7 @@ class CoreFuzzer(Fuzzer):
         self._check(server)
 
     async def _call(self, mutator: Mutator) -> None:
-        """One connection of a client: batches of replies to calls in progress."""
+        """Fuzz one client connection with batches of replies to pending calls."""
         if self.rng.random() < 0.2:
             await super()._call(mutator)
             return
@@ -248,7 +248,7 @@ class CoreFuzzer(Fuzzer):
             self.findings.add("calls left on a client")
 
     async def _deliver(self, link: FakeLink, batch: list[bytes]) -> None:
-        """Let frames arrive together, cut anywhere. Those after which the connection has closed do not count."""
+        """Deliver frames together, split at random. Frames after the connection closes are not counted."""
         if link.is_closing():
             return
         data, rng = b"".join(batch), self.rng
@@ -325,7 +325,7 @@ async def _fuzz(options: Options, findings: Findings) -> CoreFuzzer:
 
 
 def fuzz(options: Options) -> CoreFuzzer:
-    """One run, on a loop of its own."""
+    """Run the fuzzer on a new event loop."""
     findings = Findings(options.seed)
     recorded()
     orders()

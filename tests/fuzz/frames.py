@@ -81,7 +81,7 @@ class Findings:
         self.connection = 0
 
     def add(self, what: str, error: BaseException | None = None) -> None:
-        """One more. Printed in full the first time its kind is seen."""
+        """Record a finding. Print the first of each kind in full."""
         kind = what
         if error is not None:
             frames = traceback.extract_tb(error.__traceback__)
@@ -135,7 +135,7 @@ class Fuzzer:
         self.peak = 0
 
     async def run(self) -> None:
-        """Feed frames until there were enough."""
+        """Feed the requested number of frames."""
         self._loop.set_exception_handler(self._escaped)
         asked, answered = self.recorded
         to_server, to_client = Mutator(asked, self.rng), Mutator(answered, self.rng)
@@ -166,7 +166,7 @@ class Fuzzer:
 
     @property
     def growth_mb(self) -> float:
-        """How much more memory is resident at most, after collecting, than after the warm-up."""
+        """Return the peak growth of resident memory since the warm-up, measured after collections."""
         return (self.peak - self.baseline) / _MB
 
     def _progress(self, started: float) -> None:
@@ -182,7 +182,7 @@ class Fuzzer:
         )
 
     async def _serve(self, frames: list[bytes], mutator: Mutator | None = None) -> None:
-        """One connection of a server, from its HELLO to the end that the server or the frames give it."""
+        """Fuzz one server connection, from its HELLO until it closes or the frames run out."""
         server = self.rng.choice(self.servers) if mutator is not None else self.servers[0]
         link = FakeLink(server._connections.accept()).open()
         await self._feed(link, frames, mutator)
@@ -200,7 +200,7 @@ class Fuzzer:
         return count
 
     async def _send(self, mutator: Mutator) -> None:
-        """A server's datagrams: each is a frame of its own."""
+        """Fuzz a server with datagrams of one frame each."""
         server = self.rng.choice(self.servers)
         receiver = DatagramServer(server._dispatcher)
         receiver.connection_made(Datagrams())
@@ -227,7 +227,7 @@ class Fuzzer:
             server._connections._open.clear()
 
     async def _call(self, mutator: Mutator) -> None:
-        """One connection of a client with calls in progress."""
+        """Fuzz one client connection with pending calls."""
         client = ClientConnection("fake", self.resources, ConnectionLimits(), lambda: None)
         link = FakeLink(client.session).open()
         talk = mutator.conversation()
@@ -268,7 +268,7 @@ class Fuzzer:
         await asyncio.sleep(0)
 
     def _take(self, link: FakeLink, data: bytes) -> None:
-        """Let bytes arrive outside of any task, as from a loop: else the compiled core leaves requests to Python."""
+        """Deliver bytes outside any task. Inside a task, the compiled core leaves requests to Python."""
         if not self._guard(link.deliver, data):
             link.abort()
 
@@ -313,7 +313,7 @@ class Caller:
         return asyncio.get_running_loop()
 
     async def make(self, name: str) -> None:
-        """One call; its failure as declared, or with an `RpcError`, is as good as its success."""
+        """Make one call, ignoring declared errors and `RpcError`."""
         with contextlib.suppress(*EXPECTED):
             await CALLS[name](make_stub(Unary, self), make_stub(Streams, self))
 
@@ -384,7 +384,7 @@ async def _fuzz(frames: int, seed: int, findings: Findings) -> Fuzzer:
 
 
 def fuzz(frames: int, seed: int) -> Fuzzer:
-    """One run, on a loop of its own."""
+    """Run the fuzzer on a new event loop."""
     findings = Findings(seed)
     recorded()
     with watching(findings), asyncio.Runner() as runner:

@@ -109,7 +109,7 @@ class Mutator:
         return b"%b%c%b" % (frame[:at], frame[at] ^ (1 + rng.getrandbits(7)), frame[at + 1 :])
 
     def datagram(self, frame: bytes) -> bytes:
-        """A request made fit for a datagram: one-way, and more often than not naming its method."""
+        """Convert a request to a one-way datagram, usually with the method's name."""
         if self.rng.random() < 0.2 or len(frame) < HEADER_BYTES:
             return frame
         length, kind, flags, _, _, extra = HEADER.unpack_from(frame)
@@ -118,7 +118,7 @@ class Mutator:
         return self.mutate(whole) if self.rng.random() < 0.3 else whole
 
     def pieces(self, data: bytes) -> list[bytes]:
-        """Bytes as they may arrive: whole, in two, or in crumbs."""
+        """Return the bytes whole, in two parts or in small fragments."""
         rng = self.rng
         kind = rng.random()
         if kind < 0.7 or len(data) < 2:
@@ -164,7 +164,7 @@ class Mutator:
         return frame[:at] + bytes((self.rng.randrange(256),)) + frame[at + 1 :]
 
     def _insert(self, frame: bytes) -> bytes:
-        """Some bytes more, or fewer, with the length put right: the body itself is wrong."""
+        """Insert or delete body bytes and correct the length."""
         rng = self.rng
         if len(frame) <= HEADER_BYTES:
             return frame
@@ -174,7 +174,7 @@ class Mutator:
         return self._with_body(frame, frame[HEADER_BYTES:at] + frame[at + size :])
 
     def _field(self, frame: bytes) -> bytes:
-        """A header field of another value, the length aside."""
+        """Change a header field other than the length."""
         if len(frame) < HEADER_BYTES:
             return frame
         fields = list(HEADER.unpack_from(frame))
@@ -185,7 +185,7 @@ class Mutator:
         return HEADER.pack(*fields) + frame[HEADER_BYTES:]
 
     def _lie(self, frame: bytes) -> bytes:
-        """A length that is not the body's."""
+        """Set a length that does not match the body."""
         if len(frame) < HEADER_BYTES:
             return frame
         length, *fields = HEADER.unpack_from(frame)
@@ -226,7 +226,7 @@ class Mutator:
         return HEADER.pack(len(body), kind, flags | METADATA, named, stream, extra) + body
 
     def _stream(self, frame: bytes) -> bytes:
-        """The frame of another stream."""
+        """Change the frame's stream ID."""
         if len(frame) < HEADER_BYTES:
             return frame
         fields = list(HEADER.unpack_from(frame))
@@ -234,7 +234,7 @@ class Mutator:
         return HEADER.pack(*fields) + frame[HEADER_BYTES:]
 
     def _chunk(self, frame: bytes) -> bytes:
-        """The frame in two, the first a CHUNK; the sum may be a lie."""
+        """Split the frame in two, starting with a CHUNK whose total size may be wrong."""
         body = frame[HEADER_BYTES:]
         if len(body) < 2:
             return frame

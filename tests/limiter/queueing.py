@@ -34,7 +34,7 @@ class Workload:
 
     @property
     def capacity_per_s(self) -> float:
-        """Calls a second that can be done."""
+        """Return the capacity in calls per second."""
         return self.workers / self.service_s
 
 
@@ -50,12 +50,12 @@ class Outcome:
         return sum(since <= at < until for at, _, _ in self.ends) / (until - since)
 
     def latency_s(self, quantile: float, since: float, until: float) -> float:
-        """The quantile of the latency of the calls that were let in."""
+        """Return a latency quantile of the admitted calls."""
         latencies = sorted(rtt for at, rtt, _ in self.ends if since <= at < until)
         return latencies[int(len(latencies) * quantile)]
 
     def limits(self, since: float, until: float) -> list[int]:
-        """The limits of that time."""
+        """Return the limits during the period."""
         return [limit for at, _, limit in self.ends if since <= at < until]
 
 

@@ -64,7 +64,7 @@ class Fleet:
 
     @property
     def times(self) -> list[float]:
-        """And when, in seconds since the test began."""
+        """Return the time of each call, in seconds since the test began."""
         return [round(at, 6) for at, _, _ in self.calls]
 
     def __call__(self, call: Call) -> Awaitable[Any]:
@@ -127,12 +127,12 @@ def fails(code: Code = Code.UNAVAILABLE, message: str = "", after_s: float = 0.0
 
 
 def refuses(after_s: float = 0.0, **options: Any) -> Act:
-    """Fail so that the call surely never ran."""
+    """Fail with an error that guarantees that the call did not run."""
     return fails(message="refused", after_s=after_s, executed=False, origin=Origin.REMOTE, **options)
 
 
 def each(*acts: Act) -> Act:
-    """Another thing each time, and the last for ever."""
+    """Use each action in turn, then repeat the last one."""
     left = list(acts)
 
     def act(call: Call) -> Awaitable[Any]:

@@ -57,7 +57,7 @@ class MemberProcess(RegistryProcess):
 
 
 async def serve_names(host: Host, *, lease_s: float = 10.0) -> None:
-    """The main of a simulated host that is a registry."""
+    """Run a registry on a simulated host."""
     async with naming.serve("tcp://0.0.0.0:7400", lease_s=lease_s, limits=QUIET) as server:
         await server.wait_closed()
 
@@ -75,7 +75,7 @@ def serve_member(host: Host, peers: Sequence[str], *, lease_s: float = 10.0) -> 
 
 
 def member_of(peers: Sequence[str], *, lease_s: float = 10.0) -> Main:
-    """The main of such a host."""
+    """Return the main function of a host that runs a registry member."""
 
     async def main(host: Host) -> None:
         async with serve_member(host, peers, lease_s=lease_s) as server:
@@ -85,7 +85,7 @@ def member_of(peers: Sequence[str], *, lease_s: float = 10.0) -> Main:
 
 
 def relay_to(target: str) -> Main:
-    """The main of a simulated host that passes bytes on to port 7400 of another."""
+    """Return the main function of a host that forwards to another host's port 7400."""
     return lambda host: serve_relay(target)
 
 

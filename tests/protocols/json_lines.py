@@ -62,12 +62,12 @@ class JsonLines:
         self.endpoints = (f"jsonl://{host}:{port}",)
 
     async def drain(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         assert self._server is not None
         self._server.close()
 
     async def close(self) -> None:
-        """Hang up."""
+        """Close the connections."""
         if self._server is not None:
             self._server.close()
         for writer in list(self._clients):

@@ -114,7 +114,7 @@ class Cluster:
         return rpcfw.connect(*self.addresses)
 
     async def leader(self, but: str = "") -> str:
-        """The name of the host whose member leads."""
+        """Return the name of the leader's host."""
         while True:
             for name, member in self.members.items():
                 if self.simulation.hosts[name].is_up and name != but and name not in self.ended:

@@ -35,11 +35,11 @@ class RealServer:
         self._process: subprocess.Popen[bytes] | None = None
 
     def command(self) -> Sequence[str]:
-        """How it is started."""
+        """Return the command that starts the server."""
         raise NotImplementedError
 
     async def answers(self) -> bool:
-        """True when it does its work."""
+        """Return whether the server is ready."""
         raise NotImplementedError
 
     async def start(self) -> None:
@@ -59,7 +59,7 @@ class RealServer:
                 )
 
     def kill(self) -> None:
-        """End it as a crash does."""
+        """Kill the server to simulate a crash."""
         process, self._process = self._process, None
         if process is not None:
             process.kill()
@@ -94,7 +94,7 @@ class Etcd(RealServer):
         self._clients = f"http://127.0.0.1:{self.port}"
 
     def also_at(self, url: str) -> None:
-        """Let it listen there too."""
+        """Add a listening address."""
         self._clients += f",{url}"
 
     def command(self) -> Sequence[str]:
@@ -192,7 +192,7 @@ S = TypeVar("S", bound=RealServer)
 
 @contextlib.contextmanager
 def owned(server: S) -> Iterator[S]:
-    """A server that is not running yet; at the end it and its folder are gone."""
+    """Yield an unstarted server. Stop it and delete its directory on exit."""
     try:
         yield server
     finally:

@@ -72,7 +72,7 @@ class Reader:
 
 
 def save(path: Path, said: Iterable[Said]) -> None:
-    """A line for each frame."""
+    """Write the recording, one line per frame."""
     lines = []
     for who, frame in said:
         data = frame.pack()
@@ -250,7 +250,7 @@ async def play_client(said: Sequence[Said], host: str, port: int) -> dict[int, H
                 progress.add(frame)
 
     def expected() -> dict[int, int]:
-        """Of a call that the client gave up, how far it had come is a matter of moments."""
+        """Return the expected progress per stream. That of a cancelled call depends on timing."""
         return {
             stream: min(heard.steps, 1) if stream in given_up else heard.steps
             for stream, heard in so_far.items()
@@ -297,7 +297,7 @@ class RecordedServer:
 
     @contextlib.asynccontextmanager
     async def listening(self) -> AsyncIterator[str]:
-        """Its address."""
+        """Listen and yield the address."""
         server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
         host, port = server.sockets[0].getsockname()
         try:

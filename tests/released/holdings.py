@@ -227,7 +227,7 @@ async def places(stored: Path | None = None) -> AsyncIterator[list[Place]]:
 
 @contextlib.asynccontextmanager
 async def registered(url: str) -> AsyncIterator[None]:
-    """A server with something in each field."""
+    """Register a server with every field set."""
     registry = open_registry(url)
     try:
         async with registry.register(SERVER):

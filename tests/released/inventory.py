@@ -170,7 +170,7 @@ def _class(value: type) -> dict[str, Any]:
 
 
 def _is_ours(value: type, name: str) -> bool:
-    """Whether a member is of rpcfw, and not of a base such as Exception."""
+    """Return whether rpcfw defines a member, rather than a base class such as Exception."""
     owner = next((base for base in value.__mro__ if name in vars(base)), None)
     return owner is not None and owner.__module__.startswith("rpcfw")
 

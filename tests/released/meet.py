@@ -64,7 +64,7 @@ async def call(release: Path, address: str, registry: str) -> None:
 
 
 def environment(code: Path) -> dict[str, str]:
-    """For a process of that version; `tests` are today's."""
+    """Return the environment for a process of that version, with the current `tests` package."""
     paths = os.pathsep.join(
         [str(code), str(code / "codegen"), str(code / "examples/consensus/raft"), str(ROOT)]
     )
@@ -73,7 +73,7 @@ def environment(code: Path) -> dict[str, str]:
 
 @contextlib.contextmanager
 def running(code: Path, *role: str) -> Iterator[str]:
-    """A process that serves; the first line it prints."""
+    """Run a server process and yield its first line of output."""
     command = [sys.executable, "-P", str(Path(__file__)), *role]
     process = subprocess.Popen(
         command,
@@ -101,7 +101,7 @@ def ask(code: Path, *command: str) -> str:
 
 
 def meet(release: Path, versions: Versions) -> None:
-    """All pairs but that of today with itself."""
+    """Test every pair of versions, except the current version against itself."""
     for server, registry, client in itertools.product(versions, repeat=3):
         if {server, registry, client} == {TODAY}:
             continue
@@ -118,7 +118,7 @@ def meet(release: Path, versions: Versions) -> None:
 
 
 def main() -> None:
-    """Take each release from git, and let it meet today's."""
+    """Extract each release from git and test it against the current version."""
     for release in RELEASES:
         commit = (release / "commit").read_text().strip()
         with tempfile.TemporaryDirectory() as folder:

@@ -111,7 +111,7 @@ class Caller:
         self._numbers = 0
 
     async def open(self) -> None:
-        """Make the client; on its host."""
+        """Create the client. Call this on the client's host."""
         source: Any = self._source() if callable(self._source) else self._source
         options = ClusterOptions(
             heartbeat_s=HEARTBEAT_S,
@@ -130,7 +130,7 @@ class Caller:
         self.client.watch(Echo)
 
     async def call(self) -> None:
-        """One call, which has to end in one of the ways that there are, and in time."""
+        """Make one call and check that it ends in time with a valid outcome."""
         assert self.client is not None
         loop = asyncio.get_running_loop()
         echo = self.client.stub(Echo)
@@ -188,7 +188,7 @@ class Caller:
 
 
 async def scenario(simulation: Simulation) -> None:
-    """All three parts, with the sort of cluster that the seed says."""
+    """Run all three parts on the kind of cluster that the seed selects."""
     RAN.clear()
     rng = simulation.rng
     simulation.network.default = Conditions(Latency(rng.choice((0.0005, 0.002)), sigma=rng.uniform(0.1, 0.6)))
@@ -323,7 +323,7 @@ async def _chaos(simulation: Simulation, names: list[str], callers: list[Caller]
 
 
 def _check_at_rest(caller: Caller, names: list[str]) -> None:
-    """Nothing is in progress, everything is in reach, and no breaker stays open for ever."""
+    """Check that no call is pending, all nodes are reachable and no breaker stays open."""
     _check_recovered(caller, "chaos", names)
     now = asyncio.get_running_loop().time()
     for node in caller.nodes():

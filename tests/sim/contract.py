@@ -92,7 +92,7 @@ class SimulatedHarness(Harness):
 
 
 async def scenario(simulation: Simulation) -> None:
-    """All parts."""
+    """Run all parts of the contract."""
     rng = simulation.rng
     simulation.network.default = _conditions(rng, (1, 4, 15))
     for name, case in [*_cases(test_contract), *_share(simulation.seed)]:
@@ -134,7 +134,7 @@ def _cases(*suites: ModuleType) -> list[tuple[str, Case]]:
 
 
 def _share(seed: int) -> list[tuple[str, Case]]:
-    """This seed's tests of the other suites: so many seeds on end as it takes play each of them, in a drawn order."""
+    """Return this seed's share of the other suites. Consecutive seeds cover all tests in random order."""
     cases = _cases(*OTHERS)
     shares = -(-len(cases) // SHARE)
     random.Random(f"shares {seed // shares}").shuffle(cases)

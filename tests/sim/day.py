@@ -102,7 +102,7 @@ class Day:
         simulation.host(CLIENT, self._call_now_and_then)
 
     async def live(self, until_s: float) -> None:
-        """Calls and faults until some time of the day, of which the end is quiet; then count."""
+        """Run calls and faults until the given time, ending with a quiet period, then take counts."""
         simulation = self._simulation
         span_s = until_s - SETTLE_S - simulation.elapsed_s
         hosts = [CLIENT, *SERVERS]
@@ -165,7 +165,7 @@ class Day:
                     calls.create_task(self._call(client.stub(Contract), rng))
 
     async def _call(self, stub: Contract, rng: random.Random) -> None:
-        """One call of any kind, which may fail, wait for its deadline, or be given up before."""
+        """Make a random call, which may fail, time out or be cancelled."""
         kind, timeout_s = rng.choice(KINDS), rng.uniform(0.2, 20.0)
         step = rng.choice((Step.SUCCEED, Step.SUCCEED, Step.SUCCEED, Step.WAIT, Step.DECLARED))
         patience_s = rng.uniform(0.0, timeout_s) if rng.random() < 0.2 else None
@@ -186,7 +186,7 @@ class Day:
             self.ends["reply"] += 1
 
     async def _call_each(self) -> None:
-        """A call over each of the connections, and before that over new ones where there are none."""
+        """Make a call over each connection, opening missing connections first."""
         stub = self._client.stub(Contract)
         while sum(server.connections for server in self._servers.values()) < len(SERVERS):
             await stub.nothing()

@@ -53,7 +53,7 @@ SLACK_S = 1.0
 
 
 async def replies_reach_their_own_calls(simulation: Simulation) -> None:
-    """Calls that overlap, of which some are given up: each gets the reply to it, or none."""
+    """Check that overlapping calls receive only their own replies when some are cancelled."""
     simulation.host(CLIENT)
     simulation.host(SERVER, lambda host: serve(Clerk(simulation), []))
     nemesis = simulation.inject(unreliable(simulation, ("slow", "partition", "lossy", "pause"), 20.0))
@@ -79,7 +79,7 @@ async def replies_reach_their_own_calls(simulation: Simulation) -> None:
 
 @contextlib.contextmanager
 def reply_delivered_twice() -> Iterator[None]:
-    """Once a call is given up, its connection takes the next reply for that of its oldest call as well."""
+    """After a cancellation, also deliver the connection's next reply to its oldest call."""
     owing: weakref.WeakSet[ClientConnection] = weakref.WeakSet()
     before, take = ClientConnection.give_up, ClientConnection._reply
 
@@ -102,7 +102,7 @@ def reply_delivered_twice() -> Iterator[None]:
 
 
 async def no_handler_outlives_its_call(simulation: Simulation) -> None:
-    """Calls without a deadline that are all given up: in the end no handler runs."""
+    """Check that no handler keeps running after calls without a deadline are cancelled."""
     clerks: list[Clerk] = []
     servers: list[Server] = []
 
@@ -157,7 +157,7 @@ def lost_cancellation() -> Iterator[None]:
 
 
 async def no_call_waits_for_a_dead_host(simulation: Simulation) -> None:
-    """Calls without a deadline, and one fault after the other: each ends as soon as keepalive can know."""
+    """Check that calls without a deadline end as soon as keepalive can detect each fault."""
     rng = simulation.rng
     simulation.host(CLIENT)
     simulation.host(SERVER, lambda host: serve(Clerk(simulation), []))
@@ -257,7 +257,7 @@ async def what_was_acknowledged_survives(simulation: Simulation) -> None:
 
 @contextlib.contextmanager
 def file_not_synced() -> Iterator[None]:
-    """A write is answered while the log is still on its way to the disk."""
+    """Acknowledge writes before the log is synced."""
     sync = LoggedStore.sync
     syncing: set[asyncio.Task[None]] = set()
 
@@ -310,7 +310,7 @@ def first_failure(scenario: Scenario, seeds: range) -> Played | None:
 
 
 def main(sound: int, most: int) -> None:
-    """Play so many seeds without each bug, and with it until it is found, but no more than `most`."""
+    """Run seeds without each bug, then with it until it is found or `most` seeds have run."""
     for planted in ALL:
         began_s = time.monotonic()
         failed = first_failure(planted.scenario, range(sound))

@@ -46,7 +46,7 @@ class LoggedStore(Store):
             self._values[key] = value
 
     async def sync(self) -> None:
-        """Bring the log to the disk."""
+        """Sync the log to disk."""
         await asyncio.sleep(SYNC_S)
         self._log.fsync()
 

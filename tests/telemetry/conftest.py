@@ -40,7 +40,7 @@ class Metrics(PrometheusMetrics):
         return sum(found) if found else None
 
     def labels(self, name: str) -> list[dict[str, str]]:
-        """Of each sample of that name."""
+        """Return the labels of each sample with this name."""
         return [
             dict(sample.labels)
             for metric in self.registry.collect()
@@ -66,7 +66,7 @@ class Spans:
         return self._ended.get_finished_spans()
 
     def tree(self) -> list[str]:
-        """Kind and name of each, below its parent; children in the order in which they began."""
+        """Return each span's kind and name below its parent, with children in start order."""
         spans = sorted(self.ended(), key=lambda span: span.start_time or 0)
         known = {span.context.span_id for span in spans}
 

@@ -35,7 +35,7 @@ def both_sides(authority: trustme.CA, tmp_path_factory: pytest.TempPathFactory) 
 
 @pytest_asyncio.fixture
 async def meet() -> AsyncIterator[Meet]:
-    """Makes meetings that end with the test."""
+    """Yield a factory for link harnesses that are closed after the test."""
     meetings: list[LinkHarness] = []
 
     def make(transport: Transport, url: str) -> LinkHarness:
@@ -54,7 +54,7 @@ def link_harness(
     both_sides: TlsConfig,
     tmp_path: Path,
 ) -> LinkHarness:
-    """A meeting over each transport in turn."""
+    """Provide a link harness for each transport in turn."""
     if request.param == "tcp":
         return meet(TcpTransport(), "tcp://127.0.0.1:0")
     if request.param == "unix":

@@ -82,7 +82,7 @@ class LinkHarness:
         self._arrivals: asyncio.Queue[Recorder] = asyncio.Queue()
 
     async def listen(self, sizes: Sizes = lambda: 65_536) -> Endpoint:
-        """Begin to listen; where."""
+        """Start listening and return the endpoint."""
         link_harness = self
 
         class Server(Recorder):

@@ -90,7 +90,7 @@ class Fleet:
         await self.enlist(*names)
 
     def connect(self, *, cluster: dict[str, Any] | None = None, **options: Any) -> Client:
-        """A client of the store's registry; `cluster` are changes of `ClusterOptions`."""
+        """Return a client of the store's registry. `cluster` overrides `ClusterOptions`."""
         options.setdefault("balancer", RoundRobin())
         client = rpcfw.connect(
             self._registry(),

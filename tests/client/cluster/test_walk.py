@@ -109,7 +109,7 @@ class FakeFleet:
         self.left.append(self.peers.pop(peer.address))
 
     def emit(self, event: ClusterEvent) -> None:
-        """Nobody listens."""
+        """Discard the event."""
 
     def problem(self) -> str:
         """None."""

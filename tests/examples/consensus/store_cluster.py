@@ -17,7 +17,7 @@ async def serve(host: Host) -> None:
 
 
 def connect(simulation: Simulation, timeout_s: float = 10.0) -> Store:
-    """A client of a cluster that is started if it is not there."""
+    """Return a client of the cluster, starting the cluster if necessary."""
     for name in NAMES:
         if name not in simulation.hosts:
             simulation.host(name, serve)

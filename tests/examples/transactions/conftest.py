@@ -13,7 +13,7 @@ from tests.registry.servers import owned
 
 @pytest.fixture(scope="session")
 def postgresql() -> Iterator[Postgresql]:
-    """It runs, and may be killed by a test that starts it again."""
+    """Provide a running PostgreSQL server. A test that kills it must restart it."""
     with owned(Postgresql()) as server:
         asyncio.run(server.start())
         yield server
@@ -29,6 +29,6 @@ def mariadb() -> Iterator[Mariadb]:
 
 @pytest.fixture(params=SERVERS)
 def server(request: pytest.FixtureRequest) -> DatabaseServer:
-    """Each of them."""
+    """Provide each database server in turn."""
     running: DatabaseServer = request.getfixturevalue(request.param)
     return running

@@ -26,7 +26,7 @@ _PLACES = os.pathsep.join(
 
 
 def stand_still(pid: int) -> None:
-    """Stop a process, and wait until none of its threads runs: one may answer yet when the signal has been sent."""
+    """Suspend a process and wait for all of its threads, which can run briefly after the signal."""
     _signal_and_wait(pid, signal.SIGSTOP, "TZ")
 
 
@@ -90,7 +90,7 @@ class DatabaseServer(RealServer):
                 os.kill(pid, signal.SIGCONT)
 
     def _children(self) -> list[int]:
-        """PostgreSQL has one for each connection."""
+        """Return the child pids. PostgreSQL has one child per connection."""
         assert self._process is not None
         pid = self._process.pid
         return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]

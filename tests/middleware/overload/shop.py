@@ -106,7 +106,7 @@ class LimitedServer:
         await self.harness.close()
 
     async def fill(self, count: int) -> list[asyncio.Task[str]]:
-        """So many calls that wait for the gate, once they run."""
+        """Start calls that block on the gate, and return their tasks once they are running."""
         inside = self.service.inside + count
         patient = rpcfw.with_options(self.shop, timeout_s=3600.0)  # however long the test waits otherwise
         tasks = [asyncio.ensure_future(patient.wait(str(number))) for number in range(count)]
@@ -115,7 +115,7 @@ class LimitedServer:
 
 
 async def refusal_of(call: Awaitable[Any]) -> RpcError:
-    """The error that a call is refused with: the right one for the caller to try again."""
+    """Return the error of a rejected call, checking that it allows a retry."""
     with pytest.raises(RpcError) as refused:
         await call
     error = refused.value
@@ -124,13 +124,13 @@ async def refusal_of(call: Awaitable[Any]) -> RpcError:
 
 
 async def first_of(items: AsyncIterator[int]) -> int:
-    """The first item, after which the stream is left."""
+    """Return the first item and abandon the stream."""
     async with contextlib.aclosing(items) as taken:  # type: ignore[type-var]
         return await anext(taken)
 
 
 async def cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:
-    """Cancel, and wait until they are."""
+    """Cancel the tasks and wait for them."""
     for task in tasks:
         task.cancel()
     for task in tasks:

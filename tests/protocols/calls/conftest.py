@@ -27,7 +27,7 @@ class Served:
 
 @pytest.fixture(scope="session")
 def mutual_tls(tmp_path_factory: pytest.TempPathFactory) -> TlsConfig:
-    """One certificate for both sides, which both ask for."""
+    """Return a mutual TLS configuration with one certificate for both sides."""
     folder = tmp_path_factory.mktemp("tls")
     authority = trustme.CA()
     issued = authority.issue_cert("localhost", "127.0.0.1", common_name="both sides")

@@ -109,7 +109,7 @@ class Chain:
         self.clients: list[Client] = []
 
     async def build(self) -> Hop:
-        """Serve all, the leaf first; the stub of the first."""
+        """Serve all hops, starting with the leaf, and return a stub for the first hop."""
         following: Hop | None = None
         for _ in range(HOPS):
             hop = Passing(following, self.event_log, self.gate)

@@ -240,7 +240,7 @@ class ManualPeers:
     async def serve(
         self, *, timeout_s: float | None = None, options: ConnectionOptions | None = None, **settings: int
     ) -> tuple[Peer, Contract]:
-        """A server that is a peer, and the stub of its client, connected."""
+        """Return a manual peer acting as the server, and a connected client's stub."""
         spec = spec_of(Contract)
         methods = {
             name: MethodEntry(number, method.fingerprint, method.places)
@@ -262,7 +262,7 @@ class ManualPeers:
         return self.peers[-1], stub
 
     async def connect(self, server: rpcfw.Server, **settings: int) -> Peer:
-        """A client that is a peer."""
+        """Return a manual peer acting as the client."""
         peer = self._peer(Hello(ConnectionLimits(**settings)))
         await self.harness.memory.connect(server.endpoint, lambda: peer)
         await peer.message(lambda m: m.kind == HELLO)

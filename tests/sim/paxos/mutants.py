@@ -59,7 +59,7 @@ MUTANTS: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
 
 
 def found_by(mutant: str, seeds: range) -> tuple[int, str] | None:
-    """The first seed that fails with this rule broken, and how."""
+    """Return the first seed that fails with this rule broken, and its error."""
     with MUTANTS[mutant]():
         for seed in seeds:
             try:

@@ -138,7 +138,7 @@ class Shuffle:
         self.servers = {name: Server(name, self) for name in self.names}
 
     def send(self, messages: list[tuple[str, Any]]) -> None:
-        """Put messages on their way, and see whether they mean that a value is chosen."""
+        """Send messages and check whether they imply that a value is chosen."""
         for _, message in messages:
             if isinstance(message, AcceptReply) and message.granted:
                 votes = self._votes.setdefault(message.proposal, set())
@@ -150,7 +150,7 @@ class Shuffle:
         self.messages += messages
 
     def play(self, steps: int = STEPS) -> Shuffle:
-        """Let so many things happen, then let it recover."""
+        """Run the given number of random steps, then let the cluster recover."""
         rng = self.rng
         actions = {
             "deliver": 60,
@@ -185,7 +185,7 @@ class Shuffle:
         return f"command {self._commands}"
 
     def _deliver_any(self) -> None:
-        """The latest ones first or last, as the seed has it; some stay to arrive again. Of too many, half are lost."""
+        """Deliver messages in a seed-dependent order, duplicating some. Drop half if too many are queued."""
         rng, messages = self.rng, self.messages
         if len(messages) > MOST_MESSAGES:
             rng.shuffle(messages)
@@ -249,5 +249,5 @@ def sender_of(message: Any) -> str:
 
 
 async def scenario(simulation: Simulation) -> None:
-    """One seed."""
+    """Run one seed."""
     Shuffle(simulation.seed).play()

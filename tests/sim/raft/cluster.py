@@ -34,7 +34,7 @@ class Member:
         self.start()
 
     def start(self) -> None:
-        """Switch it on."""
+        """Start the member."""
         cluster = self._cluster
         self.lives += 1
         cluster.note(f"{self.name} starts")
@@ -53,7 +53,7 @@ class Member:
         cluster.after(TICK_S * cluster.rng.random(), self._tick, self.lives)
 
     def crash(self) -> None:
-        """Take its power."""
+        """Simulate a power failure."""
         self.is_up = False
         self._cluster.note(f"{self.name} crashes")
         self.disk.lose_power(self._queue, self._cluster.rng)
@@ -215,12 +215,12 @@ class Cluster:
         self.members[name] = Member(name, self, None)
 
     def after(self, delay_s: float, action: Callable[..., None], *args: Any) -> None:
-        """Do something later."""
+        """Schedule a callback."""
         self._count += 1
         heapq.heappush(self._events, (self.now + delay_s, self._count, action, args))
 
     def send(self, sender: str, to: str, message: Message) -> None:
-        """Put a message on its way; most arrive, most only once."""
+        """Send a message, occasionally dropping or duplicating it."""
         if (sender, to) in self.blocked:
             return
         rng = self.rng
@@ -245,7 +245,7 @@ class Cluster:
         return self.slow_disk * (0.0005 + 0.002 * self.rng.random())
 
     def run(self, until: float, enough: Callable[[], bool] | None = None) -> bool:
-        """Let things happen until a time, or until it is enough; whether it was."""
+        """Run until the time limit or the stop condition. Return whether the condition was met."""
         events = self._events
         while events and events[0][0] <= until:
             self.now, _, action, args = heapq.heappop(events)
@@ -256,7 +256,7 @@ class Cluster:
         return False
 
     def leaders(self) -> list[Member]:
-        """Those that take themselves for the leader."""
+        """Return the members in the leader role."""
         return [
             member for member in self.members.values() if member.is_up and member.node.role is Role.LEADER
         ]

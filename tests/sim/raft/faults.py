@@ -54,7 +54,7 @@ class Faults:
             self._cluster.after(self._pause_s * 2 * rng.random(), self._next)
 
     def end(self) -> None:
-        """Nothing goes wrong any more, and everything that did is repaired."""
+        """Stop injecting faults and repair the existing ones."""
         self._is_over = True
         self._cluster.note("nothing goes wrong any more")
         self.heal()
@@ -76,7 +76,7 @@ class Faults:
             self._crash_one(self._cluster.members[name])
 
     def _crash_all(self) -> None:
-        """The power fails for all of them."""
+        """Simulate a power failure on all members."""
         for member in self._cluster.members.values():
             self._crash_one(member)
 

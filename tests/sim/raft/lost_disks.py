@@ -13,7 +13,7 @@ Disks: TypeAlias = Mapping[str, tuple[Disk, Iterable[Ready]]]
 
 
 def may_be_lost(node: str, disks: Disks) -> bool:
-    """Whether this disk may be replaced, as enough others remember everything."""
+    """Return whether enough other disks are intact for this one to be replaced."""
     lost = {node, *(name for name, (disk, _) in disks.items() if _is_recovering(disk))}
     groups = {group for found in _configurations(disks) for group in (found.voters, found.outgoing)}
     return all(len(lost.intersection(group)) * 2 <= len(group) for group in groups)

@@ -38,7 +38,7 @@ def vote_not_persisted() -> Iterator[None]:
 
 @contextlib.contextmanager
 def truncation_without_conflict() -> Iterator[None]:
-    """Entries replace all that a log has after the one they follow, even if it is the same."""
+    """Truncate the log on every append, even if its entries match."""
 
     def extend(following: Following, entries: tuple[Any, ...]) -> None:
         replica = following._replica
@@ -145,7 +145,7 @@ def recovering_voters_confirm() -> Iterator[None]:
 
 @contextlib.contextmanager
 def recovering_voters_vote() -> Iterator[None]:
-    """Its vote counts like any other."""
+    """Count a recovering voter's vote like any other."""
     count = Election.count
 
     def count_all(election: Election, voter: str, granted: bool, recovery: int) -> None:
@@ -157,7 +157,7 @@ def recovering_voters_vote() -> Iterator[None]:
 
 @contextlib.contextmanager
 def restart_ends_the_recovery() -> Iterator[None]:
-    """After a restart it takes itself for one that has lost nothing."""
+    """Clear a node's recovering state on restart."""
     stored = Disk.stored
 
     def whole(disk: Disk) -> Stored:
@@ -188,7 +188,7 @@ MUTANTS: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
 
 
 def found_by(mutant: str, seeds: range) -> tuple[int, str] | None:
-    """The first seed that fails with this rule broken, and how."""
+    """Return the first seed that fails with this rule broken, and its error."""
     with MUTANTS[mutant]():
         for seed in seeds:
             try:

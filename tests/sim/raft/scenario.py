@@ -24,7 +24,7 @@ RECOVERED_WITHIN = 20
 
 
 async def scenario(simulation: Simulation) -> None:
-    """One seed."""
+    """Run one seed."""
     play(simulation.seed)
     Shuffle(simulation.seed).play()
 
@@ -78,7 +78,7 @@ def has_recovered(cluster: Cluster) -> bool:
 
 
 def describe(cluster: Cluster) -> str:
-    """The nodes, for an error."""
+    """Describe the nodes for an error message."""
 
     def line(member: Member) -> str:
         node = member.node

@@ -63,7 +63,7 @@ class Shuffle:
         self.invariants = Invariants(lambda: [host.node for host in self.hosts if host.node is not None])
 
     def play(self, steps: int = STEPS) -> Shuffle:
-        """Let so many things happen."""
+        """Run the given number of random steps."""
         rng = self.rng
         actions = {
             self.deliver: 60,
@@ -92,7 +92,7 @@ class Shuffle:
         return self
 
     def found(self) -> None:
-        """Let a new cluster begin, for which all have to be there."""
+        """Bootstrap a new cluster, which requires all nodes."""
         host = self.hosts[0]
         assert host.node is not None
         host.node.campaign()
@@ -132,7 +132,7 @@ class Shuffle:
             host.commit = node.commit
 
     def deliver(self, host: Host, node: Node) -> None:
-        """Any message arrives, and perhaps again later. Without one, time passes."""
+        """Deliver a random message, possibly keeping a duplicate. Advance time if there is none."""
         if not self.messages:
             if node.role is Role.LEADER or node.leader is not None:
                 node.tick()
@@ -176,7 +176,7 @@ class Shuffle:
             self.look(host)
 
     def campaign(self, host: Host, node: Node) -> None:
-        """A node has waited long enough, and so have the others."""
+        """Start an election, as if every node's election timeout had passed."""
         for other in self.hosts:
             self.wait(other)
         node.campaign()
@@ -201,13 +201,13 @@ class Shuffle:
         host.crash()
 
     def replace_disk(self, host: Host, node: Node) -> None:
-        """A node is started as at first, with an empty disk."""
+        """Start a node with an empty disk and its initial configuration."""
         if may_be_lost(host.name, {each.name: (each.disk, each.writes) for each in self.hosts}):
             host.disk = Disk(Stored.first(*self.names))
             host.start()
 
     def restart(self, host: Host, node: Node) -> None:
-        """It gets it back; see above."""
+        """Restart a crashed node."""
 
     def compact(self, host: Host, node: Node) -> None:
         """Take a snapshot of a node's persisted state."""

@@ -59,11 +59,11 @@ class Store:
         return True
 
     def save(self) -> bytes:
-        """All of it."""
+        """Serialize the whole state."""
         return json.dumps([self.values, self.count, self.sum]).encode()
 
     def load(self, state: bytes) -> None:
-        """Replace it."""
+        """Replace the state from a snapshot."""
         self.values, self.count, self.sum = json.loads(state)
 
 
@@ -75,7 +75,7 @@ class Witness:
         self.wrong: list[str] = []
 
     def applied(self, count: int, checksum: int) -> None:
-        """A member has applied so many commands."""
+        """Record the number of commands that a member has applied."""
         if self._sums.setdefault(count, checksum) != checksum:
             self.wrong.append(f"command {count} differs between members")
 
@@ -195,7 +195,7 @@ class Cluster:
 
 
 def address(name: str) -> str:
-    """Of a member."""
+    """Return a member's address."""
     return f"tcp://{name}:7000"
 
 
@@ -264,7 +264,7 @@ async def operate(cluster: Cluster, rng: random.Random, names: list[str]) -> Non
 
 
 async def scenario(simulation: Simulation) -> None:
-    """One seed."""
+    """Run one seed."""
     await play(simulation)
 
 
@@ -329,7 +329,7 @@ async def play(simulation: Simulation) -> History:
 
 
 def describe(cluster: Cluster) -> str:
-    """The members, for an error."""
+    """Describe the members for an error message."""
     statuses: list[Any] = []
     for member in cluster.members.values():
         with contextlib.suppress(rpcfw.RpcError):

@@ -20,7 +20,7 @@ CONVERGED_S = 10.0
 
 
 async def scenario(simulation: Simulation) -> None:
-    """One seed."""
+    """Run one seed."""
     servers = SimulatedNodes(simulation, NAMES)
     confirmed, unknown = dict.fromkeys(KEYS, 0), dict.fromkeys(KEYS, 0)
     for name in NAMES:

@@ -68,7 +68,7 @@ class Run:
         self.is_over = False
 
     async def play(self) -> Outcome:
-        """All of it."""
+        """Run the whole scenario and return its outcome."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(WRITERS):
                 tasks.create_task(self._use(f"c{number}"))
@@ -107,7 +107,7 @@ class Run:
         return result
 
     async def _fail(self, fault: str) -> None:
-        """Let something happen to the master, until there is another one and it has come back as a slave."""
+        """Fail the master, and wait until it is replaced and has rejoined as a slave."""
         simulation, servers = self.simulation, self.servers
         master = await asyncio.wait_for(servers.master(), 30.0)
         await asyncio.sleep(self.rng.random())
@@ -178,7 +178,7 @@ class Run:
 
 
 async def play(simulation: Simulation, copies: int, faults: Sequence[str] = ()) -> Outcome:
-    """One seed, with so many copies of each write on slaves, and with these faults or two that the seed draws."""
+    """Run one seed with the given number of slave copies, and the given faults or two random ones."""
     run = Run(simulation, copies, faults or simulation.rng.choices(FAULTS, k=2))
     outcome = await run.play()
     assert not outcome.by_ex_masters, f"ex-masters have accepted {outcome.by_ex_masters} writes"
@@ -190,5 +190,5 @@ async def play(simulation: Simulation, copies: int, faults: Sequence[str] = ()) 
 
 
 async def scenario(simulation: Simulation) -> None:
-    """Mostly semi-synchronous."""
+    """Run one seed, usually with semi-synchronous replication."""
     await play(simulation, copies=random.Random(simulation.seed).choice((1, 1, 1, 0)))

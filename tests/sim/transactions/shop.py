@@ -159,7 +159,7 @@ class World:
         return connect_to(self._urls["coordinator"])
 
     def _hear_late(self, handler: rpcfw.Handler) -> rpcfw.Handler:
-        """Let calls arrive after their callers have given up, or twice. Their deadlines do not stop them."""
+        """Duplicate calls or delay them past their callers' timeouts, ignoring their deadlines."""
         rng = self._simulation.rng
         tasks = set()
 
@@ -249,7 +249,7 @@ async def play(
 
 
 async def scenario(simulation: Simulation) -> None:
-    """One of the schemes, by the seed or as $SCHEME says, now and then with three coordinators."""
+    """Run the scheme selected by $SCHEME or the seed, sometimes with three coordinators."""
     schemes = os.environ["SCHEME"].split(",") if os.environ.get("SCHEME") else [*SHOPS]
     turn, index = divmod(simulation.seed, len(schemes))
     scheme, shop = schemes[index], SHOPS[schemes[index]]

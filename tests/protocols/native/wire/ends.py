@@ -57,7 +57,7 @@ class Ends:
         return frames
 
     def bytes_of(self, sender: str) -> bytes:
-        """All that one side has written."""
+        """Return all bytes written by one side."""
         return b"".join(data for who, data in self._writes if who == sender)
 
     @property
@@ -103,5 +103,5 @@ class Ends:
 def serve(
     *implementations: Any, limits: rpcfw.Limits = QUIET, middleware: Sequence[Middleware] = ()
 ) -> rpcfw.Server:
-    """A server that listens nowhere."""
+    """Return a server without a listener."""
     return rpcfw.serve(*implementations, listen=(), limits=limits, middleware=middleware)

@@ -62,7 +62,7 @@ class FakeLink:
         return taken
 
     def relieve(self) -> None:
-        """All that was written is on its way: the receiver may write again."""
+        """End backpressure, so that the receiver may write again."""
         self._queued = 0
         if self._full:
             self._full = False
@@ -152,6 +152,6 @@ def parse(data: bytes) -> Frame:
 
 
 async def turn(times: int = 1) -> None:
-    """Let the loop turn."""
+    """Yield to the event loop."""
     for _ in range(times):
         await asyncio.sleep(0)

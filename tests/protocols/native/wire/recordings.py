@@ -56,7 +56,7 @@ def names() -> list[str]:
 
 
 def bytes_of(said: Sequence[Said], sender: str) -> bytes:
-    """Everything that one side says."""
+    """Return all bytes sent by one side."""
     return b"".join(frame for who, frame in said if who == sender)
 
 
@@ -80,7 +80,7 @@ def read(text: str) -> list[Said]:
 
 
 def render(said: Sequence[Said]) -> str:
-    """A conversation as text: a line about each frame, its bytes, and its body for the eye."""
+    """Format a conversation with each frame's summary, bytes and readable body."""
     return "\n".join(line for who, frame in said for line in (*_frame(who, frame), "")).rstrip() + "\n"
 
 

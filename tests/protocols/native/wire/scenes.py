@@ -45,7 +45,7 @@ async def options(ends: Ends, orders: Orders) -> None:
 
 
 async def errors(ends: Ends, orders: Orders) -> None:
-    """A declared error, an RpcError with details, and refusals: of arguments, of a method that is not there."""
+    """Trigger a declared error, an RpcError with details, invalid arguments and an unknown method."""
     for order in (Order(1, "moon"), Order(2, "")):
         with contextlib.suppress(OutOfStock, rpcfw.RpcError):
             await orders.place(order)
@@ -59,7 +59,7 @@ async def errors(ends: Ends, orders: Orders) -> None:
 
 
 async def streams(ends: Ends, orders: Orders) -> None:
-    """All that stream, through a window of 300 bytes, which is used up soon."""
+    """Run every kind of stream through a 300-byte window, which soon fills."""
     assert [order.id async for order in orders.watch(5, 70)] == [*range(5, 75)]
     assert await orders.total(_orders(9)) == 36
     assert [order.paid async for order in orders.pay(_orders(6))] == [True] * 6
@@ -74,7 +74,7 @@ async def chunks(ends: Ends, orders: Orders) -> None:
 
 
 async def endings(ends: Ends, orders: Orders) -> None:
-    """A call given up, a message given up half-way, a ping, a drain."""
+    """Cancel a call and a partly sent message, then ping and drain."""
     waiting = asyncio.create_task(orders.wait())
     await turn(3)
     waiting.cancel()
