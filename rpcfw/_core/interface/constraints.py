@@ -42,9 +42,8 @@ def constraints_in(metadata: Iterable[Any]) -> dict[str, Any]:
         inner = getattr(item, "metadata", None)  # pydantic's FieldInfo has a list of metadata
         if isinstance(inner, list):
             found |= constraints_in(inner)
-        # `tz` is None for a naive time.
         elif isinstance(item, if_loaded("annotated_types", "Timezone")):
-            found["tz"] = item.tz is not None
+            found["tz"] = item.tz is not None  # `Timezone(None)` requires a naive time
         elif not isinstance(item, type | re.Pattern):
             found |= dict(_constraints_of(item))
     return found
@@ -72,7 +71,11 @@ def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any
 
 
 def narrowed(schema: Schema, constraints: Mapping[str, Any], choices: list[Schema]) -> dict[str, Any]:
-    """Return a schema whose "narrowed" entry is the type that also passes an implementation's second check."""
+    """Return a schema with a "narrowed" entry, which describes the values that the implementation also accepts.
+
+    An implementation can be stricter than its interface. It may add `constraints`, or accept only the types in
+    `choices`, such as a Literal in place of `str`.
+    """
     if schema["kind"] == "union":
         return {**schema, "members": [narrowed(member, constraints, choices) for member in schema["members"]]}
     current = schema.get("narrowed", schema)
@@ -101,6 +104,7 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
         text += (
             ": the old version refuses values that the new one may send; send those once all sides are new"
         )
+    # `reader` and `writer` stay placeholders until it is known which side sends the value; see `Effect`.
     template = "{{reader}} accepts only {}, and {{writer}} may send others"
     return Drift(
         path,
@@ -127,19 +131,21 @@ def _unmet(wanted: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
 
 
 def _is_met(name: str, value: Any, given: Mapping[str, Any]) -> bool:
+    """Return whether every value that satisfies the `given` constraints also satisfies ``name=value``."""
     if name in ("pattern", "tz"):
         return bool(given.get(name) == value)
     if name == "multiple_of":
         step = given.get(name)
         return step == value or (isinstance(step, int) and isinstance(value, int) and step % value == 0)
-    lower = name in ("gt", "ge", "min_length")
+    is_lower_bound = name in ("gt", "ge", "min_length")
     for other in (name, *_RELATED_BOUNDS.get(name, ())):
         bound = given.get(other)
+        # With equal bounds, `gt` implies `ge` and `lt` implies `le`, but not the reverse.
         if bound == value and (name == other or name in ("ge", "le")):
             return True
         if isinstance(bound, int | float) and isinstance(value, int | float) and bound != value:
-            is_beyond = bound > value
-            if is_beyond == lower:
+            is_tighter = bound > value if is_lower_bound else bound < value
+            if is_tighter:
                 return True
     return False
 

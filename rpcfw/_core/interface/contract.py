@@ -31,8 +31,11 @@ def contract_schema(spec: ServiceSpec) -> Schema:
         for each in (spec, spec_of(spec.interface))
     )
     declared = {name: method for name, method in declared.items() if method != methods.get(name)}
-    schema, describer = {**service_schema(spec)}, Describer({})
-    with contextlib.suppress(InterfaceError):  # an annotation may use the local names of a function
+    schema = {**service_schema(spec)}
+    describer = Describer({})
+    # Describe the types again to find their classes. This fails if an annotation uses the local names of a function,
+    # which were only available when the service was declared.
+    with contextlib.suppress(InterfaceError):
         for method in spec.methods.values():
             method_schema(method, describer)
         schema["definitions"] = schema["definitions"] | _definitions(describer)
@@ -43,6 +46,7 @@ def contract_schema(spec: ServiceSpec) -> Schema:
 
 
 def _method(method: MethodSpec) -> Schema:
+    """Return a method's schema with its FastAPI parameter markers, its error codes and the entries of its markers."""
     schema = {**method.schema, "raises": []}
     for each in method.parameters:
         for note in without_annotations(each.type)[1]:
@@ -54,7 +58,8 @@ def _method(method: MethodSpec) -> Schema:
         codes = {"code": info.code.name, "reason": info.reason, "status": status_of_declared(error)}
         schema["raises"].append({**described, **codes, "bases": bases})
     for marker in reversed(method.markers):
-        if entries := getattr(marker, "_contract", None):  # defined by the markers of higher layers
+        # Markers that this package cannot import, such as routes and transaction steps, describe themselves.
+        if entries := getattr(marker, "_contract", None):
             schema |= entries(method)
     return schema
 
@@ -70,6 +75,7 @@ def _definitions(describer: Describer, *, is_computed: bool = False) -> dict[str
             if {*inputs, *outputs} - {field["name"]}:
                 field.update(json_inputs=sorted(inputs), json_outputs=sorted(outputs))
         for name, info in getattr(cls, "model_computed_fields", {}).items():
+            # Within the type of a computed field, further computed fields are only named, which ends the recursion.
             definitions[key].setdefault("computed", {})[info.alias or name] = (
                 None if is_computed else _computed(info)
             )
@@ -89,6 +95,8 @@ def _computed(info: Any) -> Schema | None:
 def _json_names(core_schemas: list[Any]) -> dict[tuple[type, str], tuple[set[str], set[str]]]:
     """Return the names that pydantic reads and writes, by class and field. A nested path is joined by dots."""
     names: dict[tuple[type, str], tuple[set[str], set[str]]] = {}
+    # Search pydantic's nested dicts and lists. Each entry has a node, its key in its parent, and the schema of the
+    # enclosing class. The list grows during the loop.
     pending: list[tuple[Any, Any, Any]] = [(core_schemas, "", {})]
     seen = set[int]()
     for node, name, owner in pending:
@@ -97,13 +105,21 @@ def _json_names(core_schemas: list[Any]) -> dict[tuple[type, str], tuple[set[str
         seen.add(id(node))
         entries: dict[Any, Any] = node if isinstance(node, dict) else dict(enumerate(node))
         if entries.get("type") in ("model-field", "dataclass-field", "typed-dict-field"):
-            name, config = entries.get("name", name), owner.get("config", {})
+            name = entries.get("name", name)
+            config = owner.get("config", {})
             inputs, outputs = names.setdefault((owner.get("cls"), name), (set(), set()))
             alias = (config.get("validate_by_alias", True) and entries.get("validation_alias")) or name
-            paths = [[alias]] if isinstance(alias, str) else alias if isinstance(alias[0], list) else [alias]
-            inputs.update(".".join(map(str, path)) for path in paths)
-            inputs.update([name] if config.get("validate_by_name", config.get("populate_by_name")) else ())
+            inputs.update(".".join(map(str, path)) for path in _alias_paths(alias))
+            if config.get("validate_by_name", config.get("populate_by_name")):
+                inputs.add(name)
             outputs.add(entries.get("serialization_alias", name))
         owner = node if entries.get("type") in ("model", "dataclass", "typed-dict") else owner
         pending += [(value, key, owner) for key, value in entries.items()]
     return names
+
+
+def _alias_paths(alias: str | list[Any]) -> list[Any]:
+    """Return a pydantic alias as a list of paths. It can be a name, one path, or a choice of paths."""
+    if isinstance(alias, str):
+        return [[alias]]
+    return alias if isinstance(alias[0], list) else [alias]

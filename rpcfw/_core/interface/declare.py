@@ -165,7 +165,7 @@ def spec_of(thing: Any) -> ServiceSpec:
     """
     if isinstance(thing, ServiceSpec):
         return thing
-    cls = thing if isinstance(thing, type) else thing.__class__  # for a mock, this is its spec
+    cls = thing if isinstance(thing, type) else thing.__class__  # for a mock, the class that it imitates
     found = getattr(cls, SERVICE_ATTRIBUTE, None)
     if not isinstance(found, ServiceSpec):
         raise InterfaceError(
@@ -180,7 +180,8 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
 
     The first item is the result of `spec_of`. If one service inherits from another, only the subclass is listed.
     """
-    found = {(first := spec_of(thing)).name: first}
+    first = spec_of(thing)
+    found = {first.name: first}
     taken: set[type] = set()
     for cls in (thing if isinstance(thing, type) else thing.__class__).__mro__:
         spec = cls.__dict__.get(SERVICE_ATTRIBUTE)
@@ -229,7 +230,8 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
                 "choose a different name with @rpcfw.method(name=...)"
             )
         _check_types(declared, spec, describer)
-        methods[spec.name], schemas[spec.name] = spec, method_schema(spec, describer)
+        methods[spec.name] = spec
+        schemas[spec.name] = method_schema(spec, describer)
     if not methods:
         raise InterfaceError(f"{cls.__qualname__} has no public methods; a service must define at least one")
     definitions = describer.finish()
@@ -257,34 +259,44 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
     bindings = class_bindings(cls)
     for attribute, definer in definers.items():
         value = definer.__dict__[attribute]
-        if isinstance(value, Guard) and layers_of(definer, attribute):  # the method became the provider
-            raise InterfaceError(
-                f"{cls.__qualname__}.{attribute}: pass a provider, as in @rpcfw.guard(is_owner)"
-            )
-        options = options_of(value) or NO_OPTIONS
-        hidden = layers_of(definer, attribute) if isinstance(value, FunctionType) else ()
-        if options.local or any(each.local for each in map(options_of, hidden) if each):
-            continue
-        function = value if isinstance(value, FunctionType) else None
+        function = _remote_function(cls, definer, attribute)
         if function is None:
-            if options is NO_OPTIONS and not (callable(value) and is_marked(definer, attribute)):
-                continue
-            function = function_of(value)
-            if function is None:
-                raise InterfaceError(
-                    f"{cls.__qualname__}.{attribute} is a {type(value).__name__}, which cannot be called "
-                    "remotely; make it an instance method, or remove the rpcfw decorator"
-                )
+            continue
         yield Declaration(
             owner=cls.__qualname__.rpartition("<locals>.")[2],
             attribute=attribute,
             function=function,
-            options=options,
+            options=options_of(value) or NO_OPTIONS,
             abstract=is_protocol(definer) or getattr(value, "__isabstractmethod__", False),
             namespace=namespace,
             bindings=bindings.get(definer, {}),
             markers=markers_of(attribute, cls),
         )
+
+
+def _remote_function(cls: type, definer: type, attribute: str) -> FunctionType | None:
+    """Return the function behind a public attribute that `cls` gets from `definer`, or None if it is not remote."""
+    value = definer.__dict__[attribute]
+    # Without parentheses, `@rpcfw.guard` takes the method as its provider, and replaces it with a `Guard`.
+    if isinstance(value, Guard) and layers_of(definer, attribute):
+        raise InterfaceError(f"{cls.__qualname__}.{attribute}: pass a provider, as in @rpcfw.guard(is_owner)")
+    options = options_of(value) or NO_OPTIONS
+    if options.local:
+        return None
+    if isinstance(value, FunctionType):
+        # A decorator that does not use `functools.wraps` may hide `@rpcfw.local`.
+        hidden = [options_of(layer) or NO_OPTIONS for layer in layers_of(definer, attribute)]
+        return None if any(each.local for each in hidden) else value
+    # Any other object, such as a cached method, is only remote if it has an rpcfw decorator.
+    if options is NO_OPTIONS and not (callable(value) and is_marked(definer, attribute)):
+        return None
+    function = function_of(value)
+    if function is None:
+        raise InterfaceError(
+            f"{cls.__qualname__}.{attribute} is a {type(value).__name__}, which cannot be called "
+            "remotely; make it an instance method, or remove the rpcfw decorator"
+        )
+    return function
 
 
 def _check_types(declared: Declaration, spec: MethodSpec, describer: Describer) -> None:

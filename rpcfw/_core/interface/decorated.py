@@ -6,13 +6,20 @@ import functools
 import inspect
 from collections.abc import Callable
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.interface.guards import unguarded
 from rpcfw._core.interface.spec import Offload
 
 BATCHED = "__rpcfw_batched__"
 _BLOCKING = "__rpcfw_blocking__"
+
+
+class BlockingFunction(NamedTuple):
+    """A sync function that `@in_thread` or `@in_process` has wrapped, and where it runs."""
+
+    function: Callable[..., Any]
+    offload: Offload
 
 
 def is_async(method: Any) -> bool:
@@ -34,7 +41,7 @@ def is_async(method: Any) -> bool:
 def is_blocking_generator(method: Any) -> bool:
     """Return whether a method is a sync generator function, looking through decorators that use `functools.wraps`."""
     function = inspect.unwrap(method, stop=_determines_result)
-    # A mock is both kinds of generator function.
+    # `inspect` reports a mock as both a sync and an async generator function.
     return inspect.isgeneratorfunction(function) and not inspect.isasyncgenfunction(function)
 
 
@@ -60,7 +67,7 @@ def mark_blocking(method: Any, function: Callable[..., Any], offload: Offload) -
     setattr(method, _BLOCKING, (method, function, offload))
 
 
-def blocking_of(method: Any) -> tuple[Callable[..., Any], Offload] | None:
+def blocking_of(method: Any) -> BlockingFunction | None:
     """Return the sync function behind an async wrapper, together with its `offload` mode.
 
     Returns None if the method was not marked with `mark_blocking`.
@@ -69,6 +76,9 @@ def blocking_of(method: Any) -> tuple[Callable[..., Any], Offload] | None:
     if not isinstance(noted, tuple):  # a mock has every attribute
         return None
     marked, function, offload = noted
-    if marked is not unguarded(getattr(method, "__func__", method)):  # a decorator has copied the attribute
+    # `functools.wraps` copies the attribute to the wrappers of other decorators, which must not be bypassed.
+    if marked is not unguarded(getattr(method, "__func__", method)):
         return None
-    return (function.__get__(method.__self__) if hasattr(method, "__self__") else function), offload
+    if hasattr(method, "__self__"):
+        function = function.__get__(method.__self__)
+    return BlockingFunction(function, offload)

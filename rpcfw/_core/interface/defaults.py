@@ -71,7 +71,12 @@ def misplaced_field(field: Any, annotation: str) -> str:
         f"{name}={value!r}" for rule in rules for name, value in dataclasses.asdict(rule).items()
     )
     options = given if rules and len(rules) == len(field.metadata) else "..."
-    default = "" if field.is_required() else " = ..." if field.default_factory else f" = {field.default!r}"
+    if field.is_required():
+        default = ""
+    elif field.default_factory:
+        default = " = ..."
+    else:
+        default = f" = {field.default!r}"
     if type(field).__module__ == "fastapi.params":
         marker = f"{type(field).__name__}(...)"
         return f"{marker} cannot be a default; write the annotation as `Annotated[{annotation}, {marker}]{default}`"

@@ -1,4 +1,8 @@
-"""The `Depends` marker, and the function that finds it in a signature."""
+"""The `Depends` marker, and the function that finds it in a signature.
+
+A dependency is a parameter whose value comes from a function on the server, its "provider", instead of from the caller.
+If one were overlooked, a caller could send that value, so doubtful declarations are reported.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +23,12 @@ from rpcfw.errors import InterfaceError
 
 Provider = Callable[..., Any]
 _REQUEST_MARKERS = {"fastapi.params": "FastAPI's ", "rpcfw._protocols.http.context": "rpcfw.http."}
+"""The modules that define markers such as `Header()`, each with the prefix for their names in error messages."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
 class Dependency:
-    """The result of `Depends`, which describes its attributes."""
+    """The result of `Depends`. See that function for the attributes."""
 
     provider: Provider
     use_cache: bool
@@ -153,7 +158,8 @@ def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None
                 f"{where}: FastAPI's {type(marker).__name__}() is not supported; use rpcfw.Depends, which accepts the "
                 "same provider unless that reads the HTTP request"
             )
-    # The caller could send a `CurrentUser | None`.
+    # `Depends` on a part of a type, as in `Annotated[User, Depends(...)] | None`, would leave an ordinary parameter, so
+    # the caller could send any user.
     if any(isinstance(marker, Dependency) for marker in inner):
         raise InterfaceError(
             f"{where}: Depends must apply to the whole type, as in Annotated[User | None, rpcfw.Depends(get_user)]"
@@ -175,7 +181,10 @@ def report_hidden(function: Any, running: Collection[Dependency] = ()) -> None:
     """Warn about the dependencies of a function, and of those that it wraps, that are not in `running`."""
     layers = [getattr(function, "__func__", function)]
     for layer in (each for each in layers if type(each) is FunctionType):
-        for cell in layer.__closure__ or () if layer.__code__.co_flags & inspect.CO_VARARGS else ():
+        # A function that takes `*args` is probably a decorator's wrapper, so the functions in its closure are added.
+        is_wrapper = layer.__code__.co_flags & inspect.CO_VARARGS
+        closure = layer.__closure__ if is_wrapper else None
+        for cell in closure or ():
             with contextlib.suppress(ValueError):  # the cell is empty
                 if type(cell.cell_contents) is FunctionType and cell.cell_contents not in layers:
                     layers.append(cell.cell_contents)
@@ -192,7 +201,7 @@ def report_hidden(function: Any, running: Collection[Dependency] = ()) -> None:
 
 @functools.lru_cache(maxsize=1024)
 def warn_once(message: str) -> None:
-    """Log a warning about a declaration once, although each remote object has its own handlers."""
+    """Log a warning unless it has been logged before. A declaration may be checked for many objects."""
     get_logger("rpcfw").warning("%s", message)
 
 

@@ -64,8 +64,10 @@ class _Place(NamedTuple):
     Attributes:
         path: The position in error messages, such as ``Order.lines[]``.
         in_model: Whether the type is in a field of a pydantic class, where more types are supported.
-        expanding: The aliases and root models that stand for this type. It cannot refer to them.
-        around: The aliases and root models that contain this type in a collection. It can refer to them.
+        expanding: The aliases and root models that are being resolved to this type, with no collection in between.
+            A reference to one of them, as in ``A = A | int``, is circular.
+        around: The aliases and root models that contain this type in a collection. A reference to one of them, as in
+            ``A = list[A] | int``, is valid recursion.
     """
 
     path: str
@@ -75,7 +77,8 @@ class _Place(NamedTuple):
 
     def inside(self, step: str) -> _Place:
         """Return the position of the items of a collection. `step` is their notation, such as "[]"."""
-        return _Place(self.path and self.path + step, self.in_model, (), self.around + self.expanding)
+        path = self.path + step if self.path else ""
+        return _Place(path, self.in_model, expanding=(), around=self.around + self.expanding)
 
     def fault(self, message: str) -> InterfaceError:
         """Return an InterfaceError whose message starts with the path."""
@@ -137,6 +140,7 @@ class Describer:
             raise place.fault(misplaced_field(default, spell(schema, self.definitions)))
         if fits(default, schema, self.definitions) or foreign_kind(type(default)):
             return
+        # The schema of a custom type describes its wire form, so it cannot be compared with a default.
         if default is not None and any("custom" in each for each in schema.get("members", [schema])):
             return
         fix = "add `| None` to the annotation" if default is None else "change the default or the type"
@@ -202,7 +206,8 @@ class Describer:
             return {"kind": "str"}
         described = self._schema(inner, place)
         notes = node.notes[len(inner.notes) :]
-        checks = [note for note in notes if type(note).__name__ == "_SecondCheck"]  # see `merged_types`
+        # `implementation.merged_types` adds these notes where an implementation is stricter than its interface.
+        checks = [note for note in notes if type(note).__name__ == "_SecondCheck"]
         constraints = constraints_in(notes)
         if not constraints and not checks:
             return described
@@ -268,10 +273,11 @@ class Describer:
         inner = next((each for each in written if each.get("untagged")), None)
         if members[0]["kind"] == "any" or (inner is None and _count_values(members) < 2):
             return self._joined(members)
-        if (
-            inner and len(node.members) == 1
-        ):  # None is the only addition to a root model or a registered class
+        # A root model or a registered class can itself be an untagged union, to which this union only adds None.
+        if inner and len(node.members) == 1:
             return with_none(inner)
+        # Rivals are members that a receiver cannot tell apart by their encoded values. They are only allowed in an
+        # untagged union, whose sender adds the name of the member to each value.
         distinction = distinction_of(node)
         if not distinction.rivals:
             self._check_layouts(members, place)
@@ -378,10 +384,8 @@ class Describer:
         if node.arguments:
             qualified += f"[{', '.join(map(label, node.arguments))}]"
         name, count = qualified, 1
-        while (other := self.classes.get(name)) and (other.cls, other.arguments) != (
-            node.cls,
-            node.arguments,
-        ):
+        identity = (node.cls, node.arguments)
+        while (other := self.classes.get(name)) and (other.cls, other.arguments) != identity:
             count += 1
             name = f"{qualified}#{count}"
         return name
@@ -405,7 +409,7 @@ def _count_values(members: list[Schema]) -> int:
 
 
 def _can_name_members(union: Union, place: _Place) -> bool:
-    """Return whether pydantic can decode an untagged union, which it must do because JSON has no names."""
+    """Return whether a union can be untagged. JSON has no member names, so pydantic must be able to decode it."""
     if place.in_model:
         return not any(isinstance(member, Custom) for member in union.members)
     return not union.holds(_is_decoded_without_pydantic, Reach.OUTSIDE_MODELS)
@@ -427,7 +431,7 @@ def _is_unhashable(item: Node) -> bool:
 
 
 def _alternatives(check: Any) -> list[Schema]:
-    """Return the types that an implementation's second check accepts, or nothing if they cannot be described."""
+    """Return the types that a `merged_types._SecondCheck` accepts, or nothing if they cannot be described."""
     if check.note is not None:
         return []
     node = node_of(check.hint)

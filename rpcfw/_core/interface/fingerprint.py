@@ -33,7 +33,7 @@ _Parts = list[str | _Seen]
 class Fingerprint(NamedTuple):
     """The hashes that a client and a server compare to check that they define a method in the same way."""
 
-    # One covers the wire format, and the other covers the names of positional fields.
+    # `whole` covers the wire format, and `places` covers the names of positional fields.
     # Each is 16 hex digits, or empty if unused.
 
     whole: str
@@ -79,7 +79,7 @@ class Fingerprints:
         ]
         head = {key: method[key] for key in ("kind", "name", "oneway")}
         parts = [
-            json.dumps(head)[:-1],
+            json.dumps(head)[:-1],  # without the closing brace
             ', "parameters": ',
             *_list(parameters),
             ', "raises": ',
@@ -92,6 +92,7 @@ class Fingerprints:
         return Fingerprint(_digest(text), _digest(json.dumps(names)) if names else "")
 
     def _type(self, schema: Schema, seen: dict[str, int], *, in_class: bool = False) -> _Parts:
+        """Return the JSON text of a type, and number its new classes in `seen`. `in_class` bypasses the cache."""
         kind = schema["kind"]
         if kind == "ref":
             name = schema["name"]
@@ -119,6 +120,11 @@ class Fingerprints:
         return ['"reference"' if "reference" in schema else f'"{schema.get("message", kind)}"']
 
     def _shared(self, key: str | int, write: Callable[[], _Parts], seen: dict[str, int]) -> _Parts:
+        """Return the result of `write`, from the cache if possible.
+
+        The text depends on which classes the method has already used. A fragment fits if the classes that it refers
+        back to have been seen, and those that it writes in full have not.
+        """
         fragments = self._fragments.setdefault(key, [])
         for fragment in fragments:
             if seen.keys() >= fragment.known and seen.keys().isdisjoint(fragment.first_met):

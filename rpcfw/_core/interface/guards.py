@@ -1,4 +1,9 @@
-"""Wraps a function so that a check runs before it, for access rules on functions that are not remote methods."""
+"""Wraps a function so that a check runs before it, for access rules on functions that are not remote methods.
+
+Middleware enforces a rule such as `@requires("admin")` on a remote method, but never sees the call of a helper or a
+provider. The decorator cannot know which kind it is applied to, so it always adds a wrapper, which a server removes
+from remote methods.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from typing import Any
 from rpcfw._core.interface.dependencies import warn_once
 
 CACHED = type(functools.cache(len))
+"""The class of the wrappers that `functools.cache` and `functools.lru_cache` return."""
 SKIPPED = "an override or a decorator can skip the access rule of {}; add the rule as its outermost decorator"
 
 Check = Callable[..., None]
@@ -25,9 +31,9 @@ def guarded(function: Callable[..., Any], check: Check) -> Callable[..., Any]:
 
     def call(*arguments: Any, **keywords: Any) -> Any:
         check(*arguments)
-        if (
-            outer := getattr(function, "__globals__", {}).get(function.__qualname__)
-        ) is not wrapper and _may_skip(outer):
+        # If a module-level function's name refers to another object, a decorator was applied on top of this wrapper.
+        outer = getattr(function, "__globals__", {}).get(function.__qualname__)
+        if outer is not wrapper and _may_skip(outer):
             warn_once(SKIPPED.format(function.__qualname__))
         return function(*arguments, **keywords)
 
@@ -38,6 +44,7 @@ def guarded(function: Callable[..., Any], check: Check) -> Callable[..., Any]:
         return (yield from call(*arguments, **keywords))
 
     async def generate_async(*arguments: Any, **keywords: Any) -> AsyncGenerator[Any, Any]:
+        # This is `yield from` for async generators: it forwards sent values and thrown exceptions.
         items = call(*arguments, **keywords)
         step = items.asend(None)
         while True:
@@ -47,7 +54,7 @@ def guarded(function: Callable[..., Any], check: Check) -> Callable[..., Any]:
                 return
             try:
                 step = items.asend((yield item))
-            except BaseException as error:  # a provider must see the error of its call
+            except BaseException as error:  # a provider receives the error of a failed call at its `yield`
                 step = items.athrow(error)
 
     kinds: dict[Any, Any] = {
@@ -64,6 +71,7 @@ def guarded(function: Callable[..., Any], check: Check) -> Callable[..., Any]:
 def checks_of(function: Any) -> list[Check]:
     """Return the checks of a function and of those that it wraps with `functools.wraps`."""
     layers: list[Any] = []
+    # `unwrap` passes each wrapper to `stop`, and continues because `append` returns None.
     inspect.unwrap(getattr(function, "__func__", function), stop=layers.append)
     return [_checks[each] for each in layers if type(each) is FunctionType and each in _checks]
 

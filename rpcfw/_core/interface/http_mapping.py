@@ -38,7 +38,7 @@ def status_of_declared(error: type[BaseException]) -> int:
 
 
 def path_shape(path: str) -> str:
-    """Return a path template without the names of its parameters."""
+    """Return the shape of a path template, in which ``{name}`` is ``{}`` and ``{name:path}`` is ``{*}``."""
     return PARAMETER.sub(lambda found: "{*}" if found[2] else "{}", path)
 
 
@@ -47,11 +47,14 @@ def path_pattern(shape: str, *, allows_empty: bool = False) -> re.Pattern[str]:
 
     If `allows_empty` is true, ``{name:path}`` also matches no text at all.
     """
-    escaped, rest = re.escape(shape), "(.*)" if allows_empty else "(.+)"
+    escaped = re.escape(shape)
+    rest = "(.*)" if allows_empty else "(.+)"
     return re.compile(escaped.replace(r"\{\}", "([^/]+)").replace(r"\{\*\}", rest), re.DOTALL)
 
 
 def precedence(shape: str) -> list[tuple[bool, bool, int]]:
     """Return a sort key that puts more specific path templates first."""
+    # Literal segments come first, then those with ``{}``, then those with ``{*}``. Among equals, longer ones win.
     segments = [("{*}" in segment, "{" in segment, -len(segment)) for segment in shape.split("/")]
+    # The last item sorts after any segment, so a template comes after the longer ones that start with it.
     return [*segments, (True, True, 1)]

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-import rpcfw._core.tree  # noqa: F401  # before its submodules, or threads can deadlock
+# Import the package before its submodule. Two threads that take their import locks in opposite orders can deadlock.
+import rpcfw._core.tree  # noqa: F401
 from rpcfw._core.tree.reader import SCALAR_KINDS
 
 KINDS = frozenset({*SCALAR_KINDS.values(), "any", "array", "enum", "map", "ref", "set", "tuple", "union"})

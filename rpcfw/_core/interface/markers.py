@@ -24,6 +24,7 @@ from rpcfw._core.interface.wrappers import wrapped_by
 from rpcfw.errors import InterfaceError
 
 SERVICE_ATTRIBUTE = "__rpcfw_service__"
+"""The class attribute in which `@service` stores the `ServiceSpec`."""
 _ATTRIBUTE = "__rpcfw_markers__"
 _RECORD = "__rpcfw_marked__"
 
@@ -77,7 +78,7 @@ class Marker:
         if isinstance(target, type) and SERVICE_ATTRIBUTE in vars(target):
             raise InterfaceError(f"{self!r} must be placed below @rpcfw.service on {target.__qualname__}")
         if self.schema_name:
-            self.described()
+            self.described()  # raises if a field is not JSON-compatible
         try:
             setattr(target, _ATTRIBUTE, (self, *_own(target)))
         except (AttributeError, TypeError):
@@ -87,7 +88,9 @@ class Marker:
         if type(target) in (FunctionType, CACHED):
             target = self._wrap(target)
         elif type(target) in (staticmethod, classmethod) and self.middleware:
-            markers, target = _own(target), type(target)(self(target.__func__))
+            # Mark the function inside the descriptor, so that it can be wrapped with the marker's check.
+            markers = _own(target)
+            target = type(target)(self(target.__func__))
             setattr(target, _ATTRIBUTE, markers)
             return cast(T, target)
         if not isinstance(target, type) and (body := _class_body(sys._getframe(1))) is not None:
@@ -101,7 +104,7 @@ class Marker:
         return cast(T, target)
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Return the function that replaces a marked one. See `guarded`."""
+        """Return the function that replaces a marked one. A subclass can add a check here with `guards.guarded`."""
         return function
 
     def described(self) -> dict[str, Any]:
@@ -144,7 +147,8 @@ class _Record:
 
     def __set_name__(self, cls: type, name: str) -> None:
         _records[cls] = self
-        # The attribute lets `dataclass(slots=True)` copy the record to its new class. A protocol would require it.
+        # The record stays a class attribute, so that `dataclass(slots=True)` copies it to the class that it creates. In
+        # a Protocol, however, the attribute would become a member that every implementation must have.
         if any(base.__name__ == "Protocol" for base in cls.__bases__):
             delattr(cls, name)
         while self.applied:
@@ -158,41 +162,73 @@ class _Record:
 
 
 _remote = weakref.WeakKeyDictionary[type, set[str]]()
+"""The names of the remote methods of each class that has been served."""
 _records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
-    """Return the `Marker` decorators that apply to a method, including inherited ones."""
-    # For each marker type, markers on a method override those on a class, which override those on its bases. A method
-    # can have several markers of one type. `replaced` holds the markers of a method that has since been replaced.
-    lineage = [ancestor for cls in classes for ancestor in inspect.getmro(cls)]
-    of_methods = [_of_method(cls, attribute) for cls in lineage if attribute in vars(cls)]
-    # A base with other methods can add a safeguard to this one, but cannot replace it or make it public.
-    origin = next((cls for cls in reversed(lineage) if attribute in vars(cls)), object)
-    marked = [cls for cls in lineage if _own(cls)]
-    siblings = [
-        cls
-        for cls in marked
-        if _has_methods(cls) and not hasattr(cls, attribute) and cls not in origin.__mro__
-    ]
-    own = _nearest([*of_methods, replaced, *(_own(cls) for cls in marked if cls not in siblings)])
+    """Return the `Marker` decorators that apply to a method, including inherited ones.
 
-    def defaults(cls: type) -> tuple[Marker, ...]:
-        if cls not in siblings:
+    For each marker type, markers on a method override those on a class, which override those on its bases. A method
+    can have several markers of one type. Guards never override each other. `replaced` holds the markers of a method
+    that has since been replaced, for example by a mock.
+    """
+    inheritance = _MarkerInheritance(attribute, classes, replaced)
+    return (*inheritance.overridable(), *inheritance.guards())
+
+
+class _MarkerInheritance:
+    """The methods and classes from which one method can inherit markers, nearest first.
+
+    A "sibling" is a marked base class that only contributes other methods, as `Admin` does for the methods of `Orders`
+    in ``class Shop(Admin, Orders)``. It can add a restriction to this method, but cannot remove one.
+    """
+
+    def __init__(self, attribute: str, classes: Sequence[type], replaced: tuple[Marker, ...]) -> None:
+        self._attribute = attribute
+        self._lineage = [ancestor for cls in classes for ancestor in inspect.getmro(cls)]
+        definers = [cls for cls in self._lineage if attribute in vars(cls)]
+        self._of_methods = [*(_of_method(cls, attribute) for cls in definers), replaced]
+        self._marked = [cls for cls in self._lineage if _own(cls)]
+        origin = definers[-1] if definers else object
+        self._siblings = [
+            cls
+            for cls in self._marked
+            if _has_methods(cls) and not hasattr(cls, attribute) and cls not in origin.__mro__
+        ]
+
+    def overridable(self) -> tuple[Marker, ...]:
+        """Return the nearest markers of each type, except for guards."""
+        related = [_own(cls) for cls in self._marked if cls not in self._siblings]
+        without_siblings = _nearest([*self._of_methods, *related])
+        of_classes = [self._class_defaults(cls, without_siblings) for cls in self._marked]
+        found = _nearest([*self._of_methods, *of_classes])
+        # If a sibling's marker has displaced one that middleware enforces, both apply.
+        displaced = [each for each in without_siblings if each.middleware and each not in found]
+        return (*found, *displaced)
+
+    def _class_defaults(self, cls: type, without_siblings: tuple[Marker, ...]) -> tuple[Marker, ...]:
+        """Return the markers of a class that can apply to the method."""
+        if cls not in self._siblings:
             return _own(cls)
-        settled = {*map(type, own)} if SERVICE_ATTRIBUTE in vars(cls) else ()  # each service keeps its own
+        # A sibling that is itself a service only supplies the types of marker that the method would otherwise lack.
+        settled = {type(each) for each in without_siblings} if SERVICE_ATTRIBUTE in vars(cls) else set()
         return tuple(
             each for each in _own(cls) if type(each) not in settled and not getattr(each, "is_public", False)
         )
 
-    found = _nearest([*of_methods, replaced, *map(defaults, marked)])
-    services = [cls for cls in lineage if SERVICE_ATTRIBUTE in vars(cls)]
-    owners = [cls for cls in services if hasattr(cls, attribute)]
-    others = [cls for cls in siblings if cls in services and any(cls not in each.__mro__ for each in owners)]
-    guarding = [cls for cls in reversed(marked) if cls not in others]
-    levels = [*map(_own, guarding), replaced, *reversed(of_methods)]
-    guards = dict.fromkeys(each for level in levels for each in level if isinstance(each, Guard))
-    return (*found, *(each for each in own if each.middleware and each not in found), *guards)
+    def guards(self) -> list[Guard]:
+        """Return the distinct guards in running order: those of classes, then of methods, each with bases first."""
+        of_classes = [_own(cls) for cls in self._marked if not self._is_other_service(cls)]
+        levels = reversed([*self._of_methods, *of_classes])
+        return list(dict.fromkeys(each for level in levels for each in level if isinstance(each, Guard)))
+
+    def _is_other_service(self, cls: type) -> bool:
+        """Return whether a class is a sibling service that one of the method's own services does not extend."""
+        if cls not in self._siblings or SERVICE_ATTRIBUTE not in vars(cls):
+            return False
+        services = [each for each in self._lineage if SERVICE_ATTRIBUTE in vars(each)]
+        return any(hasattr(each, self._attribute) and cls not in each.__mro__ for each in services)
 
 
 def _has_methods(cls: type) -> bool:
@@ -212,17 +248,20 @@ def check_handled(methods: Iterable[Any], middleware: Sequence[Any]) -> None:
         handled = (Guard, *everywhere, *(kind for handles_at in scoped for kind in handles_at(method)))
         for marker in method.markers:
             if marker.middleware and not isinstance(marker, handled):
-                is_factory = marker.middleware.endswith("serve(...)")
                 raise InterfaceError(
                     f"{method.path} has the marker {marker!r}, but the server has no middleware that handles it; "
-                    + (
-                        f"create the server with {marker.middleware}"
-                        + ", or pass transactions=... to asgi() or rpcfw_memory()"
-                        * marker.middleware.startswith("transactions")
-                        if is_factory
-                        else f"pass middleware=[{marker.middleware}] to the server"
-                    )
+                    + _how_to_handle(marker)
                 )
+
+
+def _how_to_handle(marker: Marker) -> str:
+    """Return the advice for a marker whose `middleware` names either a middleware or a server factory."""
+    if not marker.middleware.endswith("serve(...)"):
+        return f"pass middleware=[{marker.middleware}] to the server"
+    advice = f"create the server with {marker.middleware}"
+    if marker.middleware.startswith("transactions"):
+        advice += ", or pass transactions=... to asgi() or rpcfw_memory()"
+    return advice
 
 
 def check_assigned(implementation: Any, attribute: str, function: Any, markers: Sequence[Marker]) -> None:
@@ -246,7 +285,7 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
         found = [
             marker for *_, layer in wrapped_by(each, not_through=implementation) for marker in _own(layer)
         ]
-        # The marker may be on the other object's class.
+        # A bound method of another object also has the markers of that object's class.
         if type(each) is MethodType and each.__self__ is not implementation:
             found += markers_of(getattr(each, "__name__", ""), type(each.__self__))
         for marker in found:
@@ -272,7 +311,8 @@ def is_remote(cls: type, function: Any) -> bool:
     """Return whether a function defines a remote method of a class, in that class or in a base."""
     specs = [vars(base)[SERVICE_ATTRIBUTE] for base in cls.__mro__ if SERVICE_ATTRIBUTE in vars(base)]
     names = {*_remote.get(cls, ()), *(method.attribute for spec in specs for method in spec.methods.values())}
-    names = names & {function.__name__} or names
+    if function.__name__ in names:  # otherwise, the function may have been assigned to any of the names
+        names = {function.__name__}
     return any(
         function in layers_of(base, name) or inspect.unwrap(vars(base)[name]) is inspect.unwrap(function)
         for base in cls.__mro__
@@ -292,9 +332,12 @@ def unconsumed(member: Any) -> list[Marker]:
     if isinstance(member, functools.partial) and (inner := unconsumed(member.func)):
         return inner
     markers = [*filter(is_enforced, _own(member))]
+    if not markers:
+        return []
+    # An access rule still works, because it wraps the function with a check. It is the first marker of that wrapper.
     checked = [
         marker
-        for *_, layer in (wrapped_by(member) if markers else ())
+        for *_, layer in wrapped_by(member)
         if type(layer) is FunctionType and unguarded(layer) is not layer
         for marker in _own(layer)[:1]
     ]
@@ -382,12 +425,14 @@ def _wraps(method: Any, function: Any) -> bool:
 
 def _class_body(frame: FrameType | None) -> dict[str, Any] | None:
     """Search the call stack for the class body that is being executed, and return its namespace or None."""
+    # Only the frames of functions have this flag.
     while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         frame = frame.f_back
     return frame.f_locals if frame is not None and "__qualname__" in frame.f_locals else None
 
 
 def _nearest(levels: Iterable[tuple[Marker, ...]]) -> tuple[Marker, ...]:
+    """Return the markers of each type from the first level that has that type. Guards are left out."""
     found: list[Marker] = []
     for level in levels:
         kinds = {type(marker) for marker in found}

@@ -38,6 +38,7 @@ _KINDS = {
     (True, False): CallKind.CLIENT_STREAM,
     (True, True): CallKind.BIDIRECTIONAL,
 }
+"""The call kind, by whether the method takes a stream and whether it returns one."""
 _IDENTIFIER = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
@@ -73,7 +74,8 @@ def read_method(service: str, declared: Declaration) -> MethodSpec:
     """Return the spec of a method, without its fingerprint. Raises InterfaceError if the method is invalid."""
     options = declared.options
     hints = _hints(declared)
-    written, provided = _parameters(declared), declare_dependencies(declared.function, hints)
+    written = _parameters(declared)
+    provided = declare_dependencies(declared.function, hints)
     parameters = tuple(_parameter(declared, each, hints) for each in written if each.name not in provided)
     streams = [parameter.name for parameter in parameters if parameter.is_stream]
     if len(streams) > 1:
@@ -157,12 +159,14 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
     if stream:
         if default is not REQUIRED:
             raise declared.fault(f"a stream parameter cannot have a default value, got {default!r}", name)
+        # This call only rejects constraints on the stream itself.
         item_type(f"{declared.owner}.{declared.attribute}, parameter {name!r}", hint)
         hint = _item(declared, stream, name)
     return Parameter(name, hint, default, stream is not None, parameter.kind is parameter.KEYWORD_ONLY)
 
 
 def _result(declared: Declaration, hints: dict[str, Any]) -> tuple[bool, Any]:
+    """Return whether a method returns a stream, and the type of its result or of one item."""
     if "return" not in hints:
         raise declared.fault("missing return type annotation; use `-> None` if the method returns nothing")
     stream = _stream_of(hints["return"])
@@ -181,6 +185,7 @@ def _stream_of(hint: object) -> Node | None:
     node = node_of(hint)
     if node.cls not in _STREAMS:
         return None
+    # Look through one `Annotated`. Any wrapper that remains is an alias or a NewType.
     written = node.wrapped if node.wrapped and node.outer_notes else node
     return written if written.wrapped is None else None
 
@@ -262,7 +267,7 @@ def _offload(declared: Declaration, kind: CallKind) -> Offload:
     offload: Any = declared.options.offload
     blocking = blocking_of(declared.function)
     if offload is None and blocking is not None:
-        return blocking[1]
+        return blocking.offload
     if offload is None:
         return "none" if declared.abstract else default_offload(declared.function, kind)
     if offload not in ("none", "thread", "process"):

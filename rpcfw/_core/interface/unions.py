@@ -1,6 +1,7 @@
 """Builds the schemas of unions, and identifies their members in a stored schema, which has no Python types.
 
-`tree.unions` decides how a receiver finds the member of a union. The schema records the result:
+An encoded value only shows its "family", such as text, an array or a map. `tree.unions` decides how a receiver finds
+the member of a union from that. The schema records the result:
 
 - If classes share a family, "discriminator" is the field whose value identifies them. It is an empty string if their
   required fields do that.
@@ -33,7 +34,8 @@ _FAMILY_OF_VALUE = {bool: "bool", int: "int", str: "text", float: "float"}
 
 def literal_of(values: Iterable[Any]) -> Schema:
     """Return the schema of a Literal, whose values are unique and sorted."""
-    unique = {(type(value).__name__, value) for value in values}  # 1 equals True
+    # The name of the type keeps 1 and True apart, and makes values of different types sortable.
+    unique = {(type(value).__name__, value) for value in values}
     return {"kind": "enum", "values": [value for _, value in sorted(unique)]}
 
 

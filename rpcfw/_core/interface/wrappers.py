@@ -52,7 +52,8 @@ def _held_by(holder: Any) -> list[Any]:
         # Python 3.14 creates this function, which refers to all methods of its class.
         if holder.__name__ == "__annotate__":
             return []
-        # rpcfw's own globals include the table of all guarded functions, which the holder does not wrap.
+        # Do not follow the globals of rpcfw's own wrappers. They include the table in `guards`, which would lead to
+        # every guarded function of the program.
         is_own = str(holder.__globals__.get("__name__")).startswith("rpcfw._core.interface.")
         named = () if is_own else map(holder.__globals__.get, holder.__code__.co_names)
         return [*(holder.__closure__ or ()), vars(holder), holder.__defaults__, holder.__kwdefaults__, *named]

@@ -1,6 +1,10 @@
 """Combines the declarations of a service's interface with those of the class that implements it.
 
-Each declaration is added to the `ServiceSpec` that the server uses, or is reported.
+Options, markers, constraints and dependencies can be written on the interface, on the class, on a base class or under a
+decorator. None may be ignored silently, so each is either added to the server's `ServiceSpec` or reported.
+
+Throughout this module, `found` lists all definitions of one method, starting with the one that runs. A "safeguard" is
+a marker that restricts calls, such as an access rule.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from rpcfw._core.interface.markers import (
     record_remote,
     unconsumed,
 )
-from rpcfw._core.interface.options import options_of
+from rpcfw._core.interface.options import MethodOptions, options_of
 from rpcfw._core.interface.schema import service_schema
 from rpcfw._core.interface.signature import checked_errors, default_offload, item_type
 from rpcfw._core.interface.spec import Inherited, MethodSpec, Offload, Parameter, ServiceSpec
@@ -52,7 +56,7 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
     function = _written(implementation, method.attribute)
     blocking = blocking_of(function)
     if blocking is not None:
-        return blocking[1]
+        return blocking.offload
     own = options_of(function)
     if own is not None and own.offload is not None:
         return own.offload
@@ -77,7 +81,8 @@ def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
 
     Raises InterfaceError if they conflict with those of the interface, or if a safeguard would be ignored.
     """
-    cls: Any = implementation.__class__  # a mock keeps the access rules of its spec
+    # For a mock, `__class__` is the class that it imitates, so it keeps the access rules of that class.
+    cls: Any = implementation.__class__
     functions = {
         name: _written(implementation, name) or getattr(implementation, name, None)
         for name in (method.attribute for method in spec.methods.values())
@@ -96,7 +101,8 @@ def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
 
 def implemented_class_spec(spec: ServiceSpec, cls: type) -> ServiceSpec:
     """Return a `ServiceSpec` that includes the declarations of an implementing class. Raises InterfaceError."""
-    state = [  # a mock may change the class
+    # A test may patch the class, so the cache key includes the identities of its current methods and markers.
+    state = [
         (id(inspect.getattr_static(cls, each.attribute, None)), *map(id, _markers(spec, each, cls)))
         for each in spec.methods.values()
     ]
@@ -105,12 +111,13 @@ def implemented_class_spec(spec: ServiceSpec, cls: type) -> ServiceSpec:
 
 
 @functools.lru_cache(maxsize=1024)
-def _remembered(spec: ServiceSpec, cls: type, _: object) -> ServiceSpec:
+def _remembered(spec: ServiceSpec, cls: type, _state: object) -> ServiceSpec:
     """Return a cached spec, so that servers of the same class share method specs and therefore codecs."""
     return _implemented(spec, cls, {})
 
 
 def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> ServiceSpec:
+    """Build the combined spec. `assigned` has the methods that were set on the instance, by name."""
     methods = {}
     for name, method in spec.methods.items():
         record_remote(cls, method.attribute)
@@ -120,8 +127,7 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
             report_hidden(
                 found[0].layers[0], [one for each in found for one in each.dependencies(method).values()]
             )
-        pairs = zip(method.parameters, parameters, strict=True) if parameters != method.parameters else ()
-        stored = tuple(dataclasses.replace(old, type=copied_type(old.type, new.type)) for old, new in pairs)
+        stored = _copied_parameters(method.parameters, parameters)
         values = {
             "markers": _markers(spec, method, cls),
             "inherited": Inherited(_dependencies(method, found, cls), _offload(found), stored),
@@ -141,6 +147,16 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
     return dataclasses.replace(spec, methods=methods, schema=schema)
 
 
+def _copied_parameters(
+    declared: tuple[Parameter, ...], merged: tuple[Parameter, ...]
+) -> tuple[Parameter, ...]:
+    """Return the parameters for copying validated arguments, or nothing if the implementation adds no validation."""
+    if merged == declared:
+        return ()
+    pairs = zip(declared, merged, strict=True)
+    return tuple(dataclasses.replace(old, type=copied_type(old.type, new.type)) for old, new in pairs)
+
+
 def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tuple[Marker, ...]:
     """Return the `Marker` decorators of a method, from both the interface and its implementation."""
     # If the interface method was replaced, for example by a mock, the decorators of the original method are still
@@ -152,10 +168,13 @@ def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tup
 
 def _report_replaced(spec: ServiceSpec, method: MethodSpec, markers: Sequence[Marker], cls: type) -> None:
     """Warn if an access rule or a similar safeguard of an interface or its implementation has no effect."""
-    name, where = method.attribute, f"{cls.__name__}.{method.attribute}"
+    name = method.attribute
+    where = f"{cls.__name__}.{name}"
+    # Some markers, such as those of transaction steps, also change how a client sends the call.
     for each in markers:
         if getattr(each, "_is_for_stubs", False) and method.marker(type(each)) is None:
             logger.warning("%s has %r, which stubs cannot see; put it on the interface", where, each)
+    # A marker of the implementation replaces the interface's marker of the same type.
     bases = [base for base in spec.interface.__mro__ if name in vars(base) and is_abstract(base, name)]
     for each in _lost_safeguards([*method.markers, *markers_of(name, *bases[:1])], markers):
         if new := [one for one in markers if type(one) is type(each)]:
@@ -165,6 +184,7 @@ def _report_replaced(spec: ServiceSpec, method: MethodSpec, markers: Sequence[Ma
             return
     if cls is spec.interface:
         return
+    # Conversely, a marker on the interface's method takes precedence over one on the implementing class as a whole.
     owners = [base for base in cls.__mro__ if name in vars(base) and base not in spec.interface.__mro__]
     for each in _lost_safeguards(unconsumed(cls), markers):
         is_deliberate = any(is_marked(owner, name, type(each)) for owner in owners)
@@ -189,11 +209,13 @@ def _check_other_members(spec: ServiceSpec, cls: type) -> None:
     report_skipped(cls, remote)
     for name in {name for base in cls.__mro__[:-1] for name in vars(base)} - remote:
         member = inspect.getattr_static(cls, name)
-        is_exposed = isinstance(member, type) or id(member) in exposed
-        for marker in () if is_exposed else unconsumed(member):
+        if isinstance(member, type) or id(member) in exposed:
+            continue
+        for marker in unconsumed(member):
             problem = (
                 f"{cls.__name__}.{name} is not a remote method, so {marker!r} has no effect; move it to one"
             )
+            # An ignored safeguard is an error, unless every remote method has it anyway.
             if marker.middleware and not all(
                 marker in _markers(spec, each, cls) for each in spec.methods.values()
             ):
@@ -204,7 +226,7 @@ def _check_other_members(spec: ServiceSpec, cls: type) -> None:
 def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
     """Return the options that the server can apply by itself, and report those that stubs cannot see."""
     values: dict[str, Any] = {"timeout_s": method.timeout_s, "raises": method.raises}
-    is_base = False
+    is_base = False  # whether the loop has passed the interface and reached its base classes
     for each in found:
         if getattr(each.layers[0], BATCHED, False) is True:
             raise InterfaceError(
@@ -223,21 +245,12 @@ def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
             logger.warning(
                 "%s is local, but its override is a remote method; repeat the decorator there", each.where
             )
-        ignored = [
-            name
-            for name in ("timeout_s", "idempotent", "oneway", "name")
-            if getattr(own, name) not in (None, False, getattr(method, name))
-            and not (is_base and name == "timeout_s" and method.timeout_s)
-        ]
+        ignored = _differing_stub_options(method, own, is_base=is_base)
         if isinstance(own.timeout_s, int | float) and own.timeout_s > 0:
             values["timeout_s"] = values["timeout_s"] or own.timeout_s
-        try:
-            errors = checked_errors(
-                [*values["raises"], *checked_errors(own.raises, InterfaceError)], InterfaceError
-            )
-            for error in errors:
-                Describer({}).describe_error(error)
-        except InterfaceError:  # the interface's decorator explains the problem
+        errors = _combined_errors(values["raises"], own.raises)
+        if errors is None:
+            # The warning asks to move the option to the interface, where `@service` explains why it is invalid.
             ignored.append("raises")
         else:
             if method.oneway and errors:
@@ -251,88 +264,147 @@ def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
     return values
 
 
+def _differing_stub_options(method: MethodSpec, own: MethodOptions, *, is_base: bool) -> list[str]:
+    """Return the options that clients read from the interface, and that a definition sets differently."""
+    names = ["timeout_s", "idempotent", "oneway", "name"]
+    if is_base and method.timeout_s:  # an interface may override the timeout of its base class
+        names.remove("timeout_s")
+    return [name for name in names if getattr(own, name) not in (None, False, getattr(method, name))]
+
+
+def _combined_errors(known: Sequence[type[Exception]], added: object) -> tuple[type[Exception], ...] | None:
+    """Return the errors of two `raises` options, or None if they are invalid or cannot be serialized."""
+    try:
+        errors = checked_errors([*known, *checked_errors(added, InterfaceError)], InterfaceError)
+        for error in errors:
+            Describer({}).describe_error(error)
+    except InterfaceError:
+        return None
+    return errors
+
+
 def _offload(found: Sequence[Definition]) -> Offload | None:
-    """Return the place to run that an abstract or a wrapped definition selects, and warn if it has no effect."""
-    for each in (each for each in found if each.is_interface or not each.is_replaced):
-        options, runs = options_of(each.function), found[0].layers[0]
-        offload = next(
-            filter(None, map(blocking_of, each.layers)), (None, options.offload if options else None)
-        )[1]
+    """Return the `offload` mode that an abstract or a wrapped definition selects, and warn if it has no effect."""
+    for each in found:
+        if each.is_replaced and not each.is_interface:
+            continue
+        option = _offload_option(each.function)
+        offload = _offload_decorator(each) or option
         if offload is None:
             continue
-        is_own = blocking_of(runs) or getattr(options_of(runs), "offload", None)
-        if offload not in node_of(Offload).arguments or (
-            is_own and offload == "thread" and is_async(inspect.unwrap(runs))
-        ):
+        outermost = found[0].layers[0]
+        has_own_mode = blocking_of(outermost) or _offload_option(outermost)
+        is_valid = offload in node_of(Offload).arguments
+        if not is_valid or (has_own_mode and offload == "thread" and is_async(inspect.unwrap(outermost))):
             logger.warning(
                 "%s: offload=%r has no effect; use @rpcfw.in_thread on a `def` method", each.where, offload
             )
-        elif (
-            not is_own
-            and is_async(runs)
-            and (offload == "process" or (options and options.offload == "thread"))
-        ):
+        elif not has_own_mode and is_async(outermost) and (offload == "process" or option == "thread"):
             logger.warning(
                 "%s does not run in another %s; use @rpcfw.in_%s as the outermost decorator of a `def` method",
                 *(found[0].where, offload, offload),
             )
-        return None if is_own or each.is_replaced or offload not in node_of(Offload).arguments else offload
+        return None if has_own_mode or each.is_replaced or not is_valid else offload
     return None
+
+
+def _offload_option(function: object) -> Offload | None:
+    options = options_of(function)
+    return options.offload if options else None
+
+
+def _offload_decorator(definition: Definition) -> Offload | None:
+    """Return the mode of the outermost `@in_thread` or `@in_process` decorator of a definition."""
+    for layer in definition.layers:
+        if blocking := blocking_of(layer):
+            return blocking.offload
+    return None
+
+
+class _ScheduledDependencies:
+    """The dependencies that are known to run for a method. It starts with those of the outermost signature.
+
+    Attributes:
+        entries: Each dependency, after the name of the parameter that declares it.
+    """
+
+    def __init__(self, method: MethodSpec, found: Sequence[Definition], cls: type) -> None:
+        self.entries: list[tuple[str, Dependency]] = []
+        running = next((each for each in found if each.runs), None)
+        if running is not None and running.function is running.layers[0]:
+            self.entries += running.dependencies(method).items()
+        self._member_names = {id(value): name for base in cls.__mro__ for name, value in vars(base).items()}
+        self._global_ids = {
+            id(value) for each in found for value in inspect.unwrap(each.function).__globals__.values()
+        }
+
+    def has_parameter(self, name: str) -> bool:
+        """Return whether a dependency is scheduled for a parameter of this name."""
+        return name in dict(self.entries)
+
+    def find_same(self, name: str, dependency: Dependency) -> Dependency | None:
+        """Return the scheduled dependency that has the same provider, an override of it, or a copy of it."""
+        provider = dependency.provider
+        member = self._member_names.get(id(provider))
+        for other_name, other in self.entries:
+            is_override = member is not None and member == self._member_names.get(id(other.provider))
+            if provider == other.provider or is_override:
+                return other
+            # Providers that each have a module-level name count as distinct, even if their code is equal.
+            are_named = {id(provider), id(other.provider)} <= self._global_ids
+            may_be_copy = other_name == name and not are_named
+            if may_be_copy and equivalence_key(provider) == equivalence_key(other.provider):
+                return other
+        return None
 
 
 def _dependencies(
     method: MethodSpec, found: Sequence[Definition], cls: type
 ) -> tuple[tuple[str, Dependency], ...]:
-    """Return the dependencies that the signature of the running function lacks, each with its parameter or ""."""
-    if not any(each.dependencies(method) for each in found) or _is_mock(
-        inspect.getattr_static(cls, method.attribute, None)
-    ):
+    """Return the dependencies that the signature of the running function lacks, in the order in which they run.
+
+    Each comes with the name of the parameter that receives its value, or with "" if the value is not passed.
+    """
+    if not any(each.dependencies(method) for each in found):
+        return ()
+    if _is_mock(inspect.getattr_static(cls, method.attribute, None)):
         return ()
     running = [each for each in found if each.runs]
-    own = (
-        dict(running[0].dependencies(method))
-        if running and running[0].function is running[0].layers[0]
-        else {}
-    )
-    members = {id(value): name for base in cls.__mro__ for name, value in vars(base).items()}
-    named = {id(value) for each in found for value in inspect.unwrap(each.function).__globals__.values()}
-    provided, added = [*own.items()], list[tuple[str, Dependency]]()
-
-    def same_as(name: str, dependency: Dependency) -> Dependency | None:
-        one = dependency.provider
-        for key, other in provided:
-            is_override = members.get(id(one), 0) == members.get(id(other.provider))
-            if one == other.provider or is_override:
-                return other
-            if (
-                key == name
-                and not {id(one), id(other.provider)} <= named
-                and equivalence_key(one) == equivalence_key(other.provider)
-            ):
-                return other
-        return None
-
+    sent = {parameter.name for parameter in method.parameters}
+    scheduled = _ScheduledDependencies(method, found, cls)
+    added: list[tuple[str, Dependency]] = []
     for each in found:
+        # Added dependencies run first. To keep the order of this definition, the scheduled ones that precede an added
+        # one are listed again. They still run only once, because their values are cached.
         earlier: list[tuple[str, Dependency]] = []
         for name, dependency in each.dependencies(method).items():
-            is_taken = name in (*dict(provided), *(sent.name for sent in method.parameters))
-            is_passed = not is_taken and _accepts(running, each, name)
-            if not is_passed and (same := same_as(name, dependency)):
-                earlier += [("", same)] * same.use_cache  # it must still run before the following ones
-            elif each.is_replaced and not is_passed:
-                is_replaced_by_name = name in dict(provided) and not name.startswith("_")
-                if not is_replaced_by_name and not hasattr(dependency.provider, "_rpcfw_only_provides"):
-                    logger.warning(
-                        "%s overrides %s without %r, so that does not run; repeat the parameter if you need it",
-                        *(cls.__name__, each.where, dependency),
-                    )
+            if not scheduled.has_parameter(name) and name not in sent and _accepts(running, each, name):
+                receiver = name
+            elif same := scheduled.find_same(name, dependency):
+                if same.use_cache:
+                    earlier.append(("", same))
+                continue
+            elif each.is_replaced:
+                is_replaced_by_name = scheduled.has_parameter(name) and not name.startswith("_")
+                if not is_replaced_by_name:
+                    _report_dropped(cls, each.where, dependency)
+                continue
             else:
-                if not is_passed:
-                    _report_alike(each.where, name, dependency, [other for _, other in provided])
-                provided.append((name, dependency))
-                added += [*earlier, (name if is_passed else "", dependency)]
-                earlier = []
+                _report_alike(each.where, name, dependency, [other for _, other in scheduled.entries])
+                receiver = ""
+            scheduled.entries.append((name, dependency))
+            added += [*earlier, (receiver, dependency)]
+            earlier = []
     return tuple(added)
+
+
+def _report_dropped(cls: type, where: str, dependency: Dependency) -> None:
+    """Warn that an override omits a dependency, unless its provider is one of rpcfw's that checks nothing."""
+    if not hasattr(dependency.provider, "_rpcfw_only_provides"):
+        logger.warning(
+            "%s overrides %s without %r, so that does not run; repeat the parameter if you need it",
+            *(cls.__name__, where, dependency),
+        )
 
 
 def _report_alike(where: str, name: str, dependency: Dependency, others: Sequence[Dependency]) -> None:
@@ -357,9 +429,14 @@ def _accepts(running: Sequence[Definition], source: Definition, name: str) -> bo
     functions = [each for each in running[0].layers[:-1] if type(each) is FunctionType]
     wrappers = [each for each in functions if not each.__globals__.get("__name__", "").startswith("rpcfw.")]
     if source.runs:
+        # The value is passed by keyword, so each of the user's decorators must accept `**kwargs`.
         is_expected = all(each.__code__.co_flags & inspect.CO_VARKEYWORDS for each in wrappers)
-    else:  # a decorator or a default may supply the value
-        placeholders = (parameter.empty, ..., None, *(() if source.is_replaced else ("", 0)))
+    else:
+        # Only another definition declares the dependency. If the method has a decorator or a meaningful default, that
+        # may be the intended source of the value.
+        placeholders: list[object] = [parameter.empty, ..., None]
+        if not source.is_replaced:
+            placeholders += ["", 0]
         is_expected = not wrappers and parameter.default in placeholders
     if not is_expected:
         logger.warning(
@@ -376,10 +453,11 @@ def _parameters(
 ) -> tuple[Parameter, ...]:
     """Return the parameters with the constraints of all definitions."""
     parameters = {each.name: each for each in method.parameters}
-    is_redeclared = set[str]()
+    # An override that annotates a parameter replaces the constraints of the method that it overrides.
+    redeclared = set[str]()
     for each in found:
         if each.is_interface:
-            is_redeclared.update(parameters)
+            redeclared.update(parameters)
             continue
         for name, own in each.parameters(method).items():
             where = f"{each.where}, parameter {own.name!r}"
@@ -396,12 +474,12 @@ def _parameters(
                     "%s: the default %r has no effect; change it on the interface", where, own.default
                 )
             merged = _merged(where, sent.type, item_type(where, hint) if sent.is_stream else hint)
-            if not (each.is_replaced and name in is_redeclared):
+            if not (each.is_replaced and name in redeclared):
                 parameters[name] = sent if merged is sent.type else dataclasses.replace(sent, type=merged)
             elif merged is not sent.type:
                 logger.warning("%s: an override drops the constraints; repeat them if you need them", where)
             if hint is not Any:
-                is_redeclared.add(name)
+                redeclared.add(name)
         if not each.is_replaced:
             _report_result(method, each.where, each.hint("return", cls, declared))
     return tuple(parameters.values())
@@ -417,6 +495,7 @@ def _report_result(method: MethodSpec, where: str, hint: Any) -> None:
 
 
 def _count_functions(hint: Any) -> int:
+    """Return the number of pydantic validators and serializers in a type."""
     return sum(hasattr(note, "func") for part in node_of(hint).walk() for note in part.notes)
 
 
@@ -427,6 +506,7 @@ def _has_other_default(own: inspect.Parameter, declared: Any) -> bool:
             default=own.empty if field.is_required() or field.default_factory else field.default
         )
     is_comparable = own.default is not own.empty and own.default is not ... and declared is not REQUIRED
+    # `==` may return something other than a bool, as it does for an array.
     return is_comparable and (own.default == declared) is False
 
 

@@ -52,11 +52,15 @@ class Definition:
 
     def parameters(self, method: MethodSpec) -> dict[str, inspect.Parameter]:
         """Return the parameters that are not dependencies, by their names in the interface if they have one."""
-        provided, names = self.dependencies(method), [each.name for each in method.parameters]
+        provided = self.dependencies(method)
+        names = [each.name for each in method.parameters]
         written = [*signature_of(self.function).parameters.values()]
-        written = written[not isinstance(self.layers[0], staticmethod) :]
+        if not isinstance(self.layers[0], staticmethod):
+            written = written[1:]  # without `self`
         own = [each for each in written if each.name not in provided]
-        outer = self.layers[0]  # a wrapper that names its parameters may pass other values
+        # A renamed parameter is matched by its position. That is unreliable under a wrapper that has named parameters
+        # besides `self`, because such a wrapper may pass other values on.
+        outer = self.layers[0]
         is_outermost = (
             outer is self.function or type(outer) is not FunctionType or outer.__code__.co_argcount < 2
         )
@@ -64,7 +68,7 @@ class Definition:
             each.name: sent.name
             for each, sent in zip(own, method.parameters, strict=False)
             if is_outermost
-            and each.kind < each.VAR_POSITIONAL
+            and each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)
             and not sent.keyword_only
             and each.name not in names
         }
@@ -75,14 +79,17 @@ class Definition:
         """Return a resolved annotation, or `Any` if it is missing or names a type that does not exist at run time."""
         if hasattr(self.function, "raw_function"):  # pydantic's `validate_call` enforces its annotations
             return Any
-        inner, written = inspect.unwrap(self.function), annotations_of(self.function).get(name, Any)
+        inner = inspect.unwrap(self.function)
+        written = annotations_of(self.function).get(name, Any)
         try:
             ((_, hint),) = Scope(
                 inner, {**vars(self.owner), **vars(builtins), **inner.__globals__}, {}
             ).resolve({name: written})
         except UnresolvedAnnotation as error:
+            # Nothing is lost if the interface's method has the same annotation.
             if name != "return" and written not in annotations_of(interface).values():
                 problem = f"{self.where}: cannot enforce the annotation of {name!r}: {error}"
+                # A call inside `Annotated`, such as `Field(gt=0)`, is probably a constraint that must not be skipped.
                 if re.search(r"Annotated\[.*\w\(", getattr(written, "__forward_arg__", str(written))):
                     raise InterfaceError(problem) from None
                 get_logger("rpcfw").warning("%s", problem)
@@ -99,19 +106,26 @@ def is_abstract(owner: type, attribute: str) -> bool:
 def definitions_of(
     attribute: str, implementation: type, interface: type, assigned: Any = None
 ) -> Iterator[Definition]:
-    """Yield the definitions of a method, starting with the one that runs. `assigned` is that of the instance."""
+    """Yield the definitions of a method, starting with the one that runs.
+
+    If the instance overrides the method with an attribute of its own, pass that as `assigned`.
+    """
     declared = inspect.getattr_static(interface, attribute, None)
     owners = [
         cls for cls in dict.fromkeys((*implementation.__mro__, *interface.__mro__)) if attribute in vars(cls)
     ]
     found = [(cls, layers_of(cls, attribute) or (vars(cls)[attribute],)) for cls in owners]
     if assigned is not None:
-        found.insert(0, (implementation, (getattr(assigned, "__func__", None) or staticmethod(assigned),)))
+        # A plain function on an instance receives no `self`, like a static method.
+        unbound = getattr(assigned, "__func__", None) or staticmethod(assigned)
+        found.insert(0, (implementation, (unbound,)))
     for place, (cls, layers) in enumerate(found):
-        if place and SERVICE_ATTRIBUTE in vars(cls) and cls not in interface.__mro__:  # another service
+        # Skip an overridden method of the same name that belongs to another service of the class.
+        if place and SERVICE_ATTRIBUTE in vars(cls) and cls not in interface.__mro__:
             continue
         where = f"{cls.__qualname__.rpartition('<locals>.')[2]}.{attribute}"
         is_replaced = place > 0 and not is_abstract(cls, attribute)
+        # Layers that `functools.wraps` links are one definition, which the outermost of them represents.
         functions = {inspect.unwrap(each): each for each in reversed(layers) if _is_function(each)}
         for function in reversed(functions.values()):
             yield Definition(where, cls, function, layers, function is declared, is_replaced, place == 0)

@@ -1,4 +1,11 @@
-"""Adds the constraints and validators of an implementation's annotation to the type that the interface declares."""
+"""Adds the constraints and validators of an implementation's annotation to the type that the interface declares.
+
+A server decodes arguments with the interface's types. If the interface declares `count: int` and the class writes
+`count: Annotated[int, Field(gt=0)]`, that constraint would be ignored unless the two types were merged.
+
+Here, `declared` and `ours` refer to the interface, and `own` and `theirs` to the implementation. A "note" is one item
+of `Annotated` metadata.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +17,7 @@ import enum
 import inspect
 import types
 from collections.abc import Callable, Iterable
-from typing import Annotated, Any, Literal, Union
+from typing import Annotated, Any, Literal, NamedTuple, Union
 
 from rpcfw._core.hints import (
     ARRAYS,
@@ -46,101 +53,171 @@ _REFINEMENTS = (
 _MAX_DEPTH = 8
 """Stops the expansion of recursive aliases."""
 
+_Report = Callable[[str], None]
+"""Receives the name of a part of the implementation's type that will not be enforced."""
 
-def merged_type(declared: Any, own: Any, report: Callable[[str], None], depth: int = 0) -> Any:
-    """Return `declared` with the metadata of `own`.
+
+class _Annotation(NamedTuple):
+    """A type without `Annotated` and aliases, and the metadata that was around it."""
+
+    type: Any
+    notes: list[Any]
+
+
+def merged_type(declared: Any, own: Any, report: _Report, depth: int = 0) -> Any:
+    """Return `declared` with the metadata of `own`, or `declared` itself if `own` adds nothing.
 
     `report` is called with the name of each part of `own` that is stricter than the result.
     """
     if own is Any or declared is ... or own == declared or depth > _MAX_DEPTH:
         return declared
-    (inner, notes), (other, others) = _unwrapped(declared), _unwrapped(own)
-    members, candidates = _members(inner), _members(other)
-    if others and not any(_includes(each, member) for each in candidates for member in members):
+    ours, theirs = _unwrapped(declared), _unwrapped(own)
+    members, candidates = _members(ours.type), _members(theirs.type)
+    if theirs.notes and not any(_includes(each, member) for each in candidates for member in members):
         report(label(own))
         return declared
-    if len(members) > 1 and len(candidates) == 1:  # the constraints only apply to one member
-        candidates = (Annotated[(other, *rules)] if (rules := [*filter(_is_rule, others)]) else other,)
-        others = [note for note in others if not _is_rule(note)]
-    known = [*notes, *(note for each in members for note in _unwrapped(each)[1])]
-    added: list[Any] = []
-    for note in others:  # a repeated constraint also applies to the output of a new validator
-        if _is_new(note, known, report) or (_limited(note) and any(map(_replaces_output, added))):
-            added.append(note)
-    added = [_SecondCheck(_without_items(inner), note) if _overlaps(note, known) else note for note in added]
-    for note in others:  # its constraints were dropped or moved above, but its source still applies
-        if _source(note) and _overlaps(note, known) and _source(note) not in map(_source, known):
-            added.append(copy.copy(note))
-            added[-1].metadata = []
-    # msgspec would reject it.
-    if len(members) == 1 and (inner in (Any, object) or (inner, other) == (int, float)):
-        cls = int if inner is int else _without_items(other)
-        added = [_SecondCheck(cls, note) if type(note).__module__ == "msgspec" else note for note in added]
-    merged = inner
+    if len(members) > 1 and len(candidates) == 1:
+        # The implementation names one member of a union, so its constraints only apply to that member.
+        rules, other_notes = _split_rules(theirs.notes)
+        candidates = (_annotated(theirs.type, rules),)
+        theirs = _Annotation(theirs.type, other_notes)
+    added = _added_notes(ours, theirs, report)
+    merged = ours.type
     if len(members) > 1 or len(candidates) > 1:
-        parts = []
-        for member in members:
-            noted = Annotated[(member, *notes)] if notes else member
-            part = merged_type(noted, _counterpart(member, candidates, report), report, depth + 1)
-            parts.append(member if part is noted else _without(part, notes))
-        merged = rebuilt(inner, tuple(parts)) if len(parts) > 1 else parts[0]
-    elif (
-        _class_of(other) is tuple is not _class_of(inner) and ... not in parts_of(other) and _has_rules(other)
-    ):
-        report(label(other))
-    elif (ours := parts_of(inner)) and (theirs := parts_of(other)):
-        pairs = zip(
-            ours,
-            [theirs[0]] * len(ours)
-            if theirs[1:] in ((), (...,)) and _class_of(inner) is tuple
-            else (*theirs, *[Any] * len(ours)),
-            strict=False,
-        )
-        merged = rebuilt(inner, tuple(merged_type(*pair, report, depth + 1) for pair in pairs))
-    elif _is_stricter(other, inner):
-        if _class_of(other) is Literal or label(other).endswith(_REFINEMENTS):
-            added.insert(0, _SecondCheck(other))
+        merged = _merged_union(ours, candidates, report, depth)
+    elif _adds_rules_by_position(ours.type, theirs.type):
+        report(label(theirs.type))
+    elif pairs := _paired_arguments(ours.type, theirs.type):
+        merged = rebuilt(ours.type, tuple(merged_type(*pair, report, depth + 1) for pair in pairs))
+    elif _is_stricter(theirs.type, ours.type):
+        if _is_refinement(theirs.type):
+            added.insert(0, _SecondCheck(theirs.type))
         else:
-            report(label(other))
-    if merged == inner and not added:
+            report(label(theirs.type))
+    if merged == ours.type and not added:
         return declared
-    return Annotated[(merged, *notes, *added)] if notes or added else merged
+    return _annotated(merged, [*ours.notes, *added])
+
+
+def _split_rules(notes: list[Any]) -> tuple[list[Any], list[Any]]:
+    """Return the notes that validate a value, and the remaining ones."""
+    return [note for note in notes if _is_rule(note)], [note for note in notes if not _is_rule(note)]
+
+
+def _added_notes(ours: _Annotation, theirs: _Annotation, report: _Report) -> list[Any]:
+    """Return the notes to append to the interface's, so that those of the implementation are enforced too."""
+    members = _members(ours.type)
+    known = [*ours.notes, *(note for each in members for note in _unwrapped(each).notes)]
+    added = [
+        _SecondCheck(_without_items(ours.type), note) if _overlaps(note, known) else note
+        for note in _new_notes(theirs.notes, known, report)
+    ]
+    # A FastAPI marker such as `Query(gt=0)` holds both a constraint and the source of the value. If the marker was
+    # dropped or wrapped above because of its constraint, add a copy that only names the source.
+    for note in theirs.notes:
+        if _source(note) and _overlaps(note, known) and _source(note) not in map(_source, known):
+            source_only = copy.copy(note)
+            source_only.metadata = []
+            added.append(source_only)
+    # msgspec rejects its own `Meta` on `Any`, and the bounds of a float on an int, so pydantic must check those.
+    if len(members) == 1 and (ours.type in (Any, object) or (ours.type, theirs.type) == (int, float)):
+        cls = int if ours.type is int else _without_items(theirs.type)
+        added = [_SecondCheck(cls, note) if type(note).__module__ == "msgspec" else note for note in added]
+    return added
+
+
+def _new_notes(notes: list[Any], known: list[Any], report: _Report) -> list[Any]:
+    """Return the notes that do not merely repeat a known one."""
+    new: list[Any] = []
+    for note in notes:
+        # A repeated constraint is kept after a new validator, because it must also hold for that validator's output.
+        if _is_new(note, known, report) or (_constraint_names(note) and any(map(_replaces_output, new))):
+            new.append(note)
+    return new
+
+
+def _merged_union(ours: _Annotation, candidates: tuple[Any, ...], report: _Report, depth: int) -> Any:
+    """Merge each member of the interface's type with its counterpart among the implementation's members."""
+    parts = []
+    for member in _members(ours.type):
+        # The member temporarily gets the notes of the whole union, so that they are not added a second time.
+        noted = _annotated(member, ours.notes)
+        part = merged_type(noted, _counterpart(member, candidates, report), report, depth + 1)
+        parts.append(member if part is noted else _without(part, ours.notes))
+    return rebuilt(ours.type, tuple(parts)) if len(parts) > 1 else parts[0]
+
+
+def _adds_rules_by_position(declared: Any, own: Any) -> bool:
+    """Return whether `own` is a fixed-length tuple with rules, which cannot be merged into a type such as a list."""
+    is_fixed_tuple = _class_of(own) is tuple and ... not in parts_of(own)
+    return is_fixed_tuple and _class_of(declared) is not tuple and _has_rules(own)
+
+
+def _paired_arguments(declared: Any, own: Any) -> list[tuple[Any, Any]]:
+    """Pair each type argument of `declared` with that of `own`. The list is empty unless both have arguments."""
+    ours, theirs = parts_of(declared), parts_of(own)
+    if not (ours and theirs):
+        return []
+    has_one_item_type = theirs[1:] in ((), (...,))  # as in `list[int]` and `tuple[int, ...]`
+    if has_one_item_type and _class_of(declared) is tuple:
+        return [(each, theirs[0]) for each in ours]
+    padding = [Any] * len(ours)
+    return list(zip(ours, [*theirs, *padding], strict=False))
+
+
+def _is_refinement(hint: Any) -> bool:
+    """Return whether a type only restricts the values of a built-in type."""
+    return _class_of(hint) is Literal or label(hint).endswith(_REFINEMENTS)
+
+
+def _has_function(note: Any) -> bool:
+    """Return whether a note runs user code, as pydantic's validators and serializers do."""
+    return hasattr(note, "func")
 
 
 def _replaces_output(note: Any) -> bool:
-    return hasattr(note, "func") and type(note).__name__ != "BeforeValidator"
+    return _has_function(note) and type(note).__name__ != "BeforeValidator"
 
 
 def copied_type(declared: Any, merged: Any, is_changed: bool = False, depth: int = 0) -> Any:
-    """Return the type for copies of a validated value, which an added validator may have moved out of its limits."""
+    """Return the type with which a validated argument is copied, for example to another process.
+
+    This is `declared`, so that the implementation's validators do not run again. Such a validator may return a value
+    outside the interface's constraints, so those are removed where one applies. `is_changed` is true inside that part.
+    """
     if (merged == declared and not is_changed) or declared is ... or depth > _MAX_DEPTH:
         return declared
-    (inner, notes), (other, others) = _unwrapped(declared), _unwrapped(merged)
-    is_changed = is_changed or any(hasattr(note, "func") and note not in notes for note in others)
-    ours, theirs = parts_of(inner), parts_of(other)
+    inner, notes = _unwrapped(declared)
+    merged_inner, merged_notes = _unwrapped(merged)
+    is_changed = is_changed or any(_has_function(note) and note not in notes for note in merged_notes)
+    ours, theirs = parts_of(inner), parts_of(merged_inner)
     pairs = zip(ours, theirs if len(ours) == len(theirs) else ours, strict=True)
     parts = tuple(copied_type(*pair, is_changed, depth + 1) for pair in pairs)
-    kept = [note for note in notes if not (is_changed and _limited(note))]
+    kept = [note for note in notes if not (is_changed and _constraint_names(note))]
     if parts != tuple(ours):
         inner = rebuilt(inner, parts)
     elif len(kept) == len(notes):
         return declared
-    return Annotated[(inner, *kept)] if kept else inner
+    return _annotated(inner, kept)
 
 
-def _unwrapped(hint: Any) -> tuple[Any, list[Any]]:
+def _unwrapped(hint: Any) -> _Annotation:
     inner, notes = without_annotations(hint)
     with contextlib.suppress(UnresolvedAnnotation):
         if is_alias(inner):
             inner, others = _unwrapped(aliased(inner))
             notes = others + notes
-    return inner, notes
+    return _Annotation(inner, notes)
+
+
+def _annotated(hint: Any, notes: list[Any]) -> Any:
+    return Annotated[(hint, *notes)] if notes else hint
 
 
 def _without(hint: Any, notes: list[Any]) -> Any:
     inner, found = without_annotations(hint)
     kept = [note for note in found if not any(note is each for each in notes)]
-    return Annotated[(inner, *kept)] if kept else inner
+    return _annotated(inner, kept)
 
 
 def _members(hint: Any) -> tuple[Any, ...]:
@@ -158,24 +235,30 @@ def _class_of(hint: Any) -> Any:
     return node.inner if node.cls is object else node.cls
 
 
-def _counterpart(member: Any, candidates: tuple[Any, ...], report: Callable[[str], None]) -> Any:
+def _counterpart(member: Any, candidates: tuple[Any, ...], report: _Report) -> Any:
     """Return the member of the implementation's union that corresponds to one of the interface's, or `Any`."""
     choices = [each for each in candidates if each is not types.NoneType and _includes(each, member)]
     if member is types.NoneType or member in candidates:
         return Any
+    # Prefer the exact class, such as `int` over `float`. Literals and types such as `EmailStr` must stay, because they
+    # accept further values of the member.
     if _class_of(member) is not str and Literal not in map(_class_of, choices):
         choices = [each for each in choices if _class_of(each) is _class_of(member)] or choices
     if len(choices) == 1:
         return choices[0]
-    notes = [note for each in choices for note in _unwrapped(each)[1]]
-    is_repeatable = not any(hasattr(note, "func") or type(note).__module__ == "msgspec" for note in notes)
-    if choices and is_repeatable and _class_of(member) in (str, int, float):
+    if choices and _can_check_twice(choices) and _class_of(member) in (str, int, float):
         return Annotated[_class_of(member), _SecondCheck(Union[tuple(choices)])]  # noqa: UP007  # a tuple of members
     if any(
         _has_rules(each) or _is_stricter(each, member) for each in candidates if each is not types.NoneType
     ):
         report(" | ".join(map(label, candidates)))
     return Any
+
+
+def _can_check_twice(choices: list[Any]) -> bool:
+    """Return whether pydantic can enforce all notes of some types without running user code."""
+    notes = [note for each in choices for note in _unwrapped(each).notes]
+    return not any(_has_function(note) or type(note).__module__ == "msgspec" for note in notes)
 
 
 def _has_rules(hint: Any, depth: int = 0) -> bool:
@@ -221,14 +304,15 @@ def _is_stricter(own: Any, declared: Any) -> bool:
 
 
 def _is_rule(note: Any) -> bool:
+    """Return whether a note is a constraint or a validator."""
     return (
         type(note).__module__ == "msgspec"
-        or bool(_limited(note))
+        or bool(_constraint_names(note))
         or hasattr(note, "__get_pydantic_core_schema__")
     )
 
 
-def _is_new(note: Any, known: list[Any], report: Callable[[str], None]) -> bool:
+def _is_new(note: Any, known: list[Any], report: _Report) -> bool:
     if _identity(note) in map(_identity, known):
         return False
     if type(note).__name__ in _ENCODINGS:
@@ -239,12 +323,13 @@ def _is_new(note: Any, known: list[Any], report: Callable[[str], None]) -> bool:
 
 def _overlaps(note: Any, known: list[Any]) -> bool:
     """Return whether a constraint would replace one of `known`, as in pydantic, or be rejected, as in msgspec."""
-    return any(_limited(note) & _limited(each) for each in known)
+    return any(_constraint_names(note) & _constraint_names(each) for each in known)
 
 
-def _limited(note: Any) -> set[str]:
+def _constraint_names(note: Any) -> set[str]:
     """Return the names of the constraints in an annotation, without distinguishing inclusive bounds."""
-    parts = inner if isinstance(inner := getattr(note, "metadata", None), list) else [note]
+    metadata = getattr(note, "metadata", None)  # pydantic's `Field` holds its constraints in this list
+    parts = metadata if isinstance(metadata, list) else [note]
     return {
         {"ge": "gt", "le": "lt"}.get(name, name)
         for part in parts
@@ -262,7 +347,8 @@ class _SecondCheck:
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> Any:
         second = handler.generate_schema(Annotated[self.hint, self.note])
-        if type(self.note).__module__ == "msgspec":  # pydantic ignores it, but uses the same names
+        # pydantic ignores `msgspec.Meta`, but its schemas have the same names for constraints.
+        if type(self.note).__module__ == "msgspec":
             second = {**second, **constraints_in([self.note]), "regex_engine": "python-re"}
             if self.note.tz is not None:
                 second["tz_constraint"] = "aware" if self.note.tz else "naive"
@@ -275,7 +361,9 @@ class _SecondCheck:
 
 
 def _keep_class(value: Any, validate: Callable[[Any], Any]) -> Any:
-    return result if type(result := validate(value)) is type(value) else value
+    """Validate a value, but discard a conversion to another class, because the interface determines the class."""
+    result = validate(value)
+    return result if type(result) is type(value) else value
 
 
 def _without_items(hint: Any) -> Any:
@@ -283,13 +371,16 @@ def _without_items(hint: Any) -> Any:
     classes = [_class_of(each) for each in _members(hint) if each is not types.NoneType]
     if len(classes) > 1:
         return Any
-    return list if classes[0] in ARRAYS else dict if classes[0] in MAPS else classes[0]
+    if classes[0] in ARRAYS:
+        return list
+    return dict if classes[0] in MAPS else classes[0]
 
 
 def _identity(note: Any) -> Any:
     """Return a value that is equal for two copies of an annotation, so that a repeated validator runs once."""
     if (function := getattr(note, "func", None)) is not None:
         return type(note), equivalence_key(function)
+    # The default `repr` shows an address, which differs between copies.
     if repr(note) == object.__repr__(note):
         return type(note), equivalence_key(object.__getstate__(note))
     return repr(getattr(note, "metadata", None) or note)  # the description of a `Field` does not matter

@@ -1,4 +1,8 @@
-"""Checks that a provider's parameter can receive the method's argument of the same name."""
+"""Checks that a provider's parameter can receive the method's argument of the same name.
+
+A provider is the function in `Depends(provider)` or `guard(provider)`. It receives arguments that were only validated
+against the method's types, so it must not expect anything stricter.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,8 @@ def check_argument(provider: str, parameter: inspect.Parameter, method: MethodSp
         )
     elif sent.is_stream:
         problem = f"only {method.path} can read its stream, so check the items there"
-    elif isinstance(hint, str) and hint != getattr(sent.type, "__name__", None):  # it may hide a `Depends`
+    elif isinstance(hint, str) and hint != getattr(sent.type, "__name__", None):
+        # An unresolved name could be an alias for `Annotated[..., Depends(...)]`, which the caller must not supply.
         problem = f"its annotation {hint!r} cannot be resolved, so import that type at run time"
     elif not _fits(node_of(sent.type), node_of(hint)):
         given, expected = map(inspect.formatannotation, (sent.type, hint))
@@ -38,7 +43,7 @@ def check_argument(provider: str, parameter: inspect.Parameter, method: MethodSp
 
 
 def _fits(given: Node, expected: Node, depth: int = 4) -> bool:
-    """Return False if a value of one type clearly may not have another type. `depth` limits recursive aliases."""
+    """Return False if a `given` value clearly need not be of the `expected` type. `depth` limits recursion."""
     choices = _members(expected)
     return all(any(_member_fits(member, choice, depth) for choice in choices) for member in _members(given))
 

@@ -63,6 +63,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
     for error in server["raises"]:
         if error["name"] in known:
             drifts = comparison.types(error["type"], known[error["name"]], error["name"])
+            # False means that the difference does not affect every call, since a call need not fail.
             received += ((drift, False) for drift, _ in drifts)
     by_server, by_client = _Refusals("this client", "the server"), _Refusals("the server", "this client")
     for drift, always in sent:
@@ -81,6 +82,7 @@ class _Refusals:
         self.obstacles: dict[str, None] = {}
 
     def add(self, path: str, effect: Effect, always: bool) -> None:
+        """Record the effect of a difference. `always` is true if every message contains the part that differs."""
         if effect.fit is Fit.ALL:
             return
         text = effect.text.replace("{writer}", self._writer).replace("{reader}", self._reader)

@@ -2,6 +2,9 @@
 
 Class names are ignored, except in untagged unions, which send them.
 Classes are compared in pairs. Each pair is compared once, however many types and methods use it.
+
+A `Drift` is one difference. It comes with a flag, `always`, which is true if it affects every message, and false if it
+is inside a union member or a field that may be absent.
 """
 
 from __future__ import annotations
@@ -16,12 +19,12 @@ from rpcfw._core.interface.notation import spell
 from rpcfw._core.interface.unions import member_key
 from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit, Level
 from rpcfw._core.interface.versions.members import (
+    MatchedMembers,
     Owner,
-    SortedOut,
     by_name,
-    by_place,
+    by_position,
     drifts_of_members,
-    drifts_of_places,
+    drifts_of_positions,
     presence_problem,
 )
 
@@ -34,6 +37,7 @@ _READ_AS: Final[Mapping[str, Mapping[str, Fit]]] = {
     "int": {"float": Fit.ALL, "decimal": Fit.ALL},
     "float": {"decimal": Fit.ALL},
 }
+"""How many values of a sender's type (the outer key) a receiver can read as another type (the inner key)."""
 _ARRAYS: Final = ("array", "set", "tuple")
 
 Found = tuple[Drift, bool]
@@ -50,6 +54,7 @@ class _Differences:
     """
 
     drifts: list[Found] = dataclasses.field(default_factory=list)
+    # Each entry has the old and the new name of a class, and whether every message contains that class.
     classes: list[tuple[tuple[str, str], bool]] = dataclasses.field(default_factory=list)
 
     def add(self, drift: Drift | None, always: bool = True) -> None:
@@ -107,11 +112,13 @@ class Comparison:
         return self._with_classes(found)
 
     def _with_classes(self, found: _Differences) -> Iterator[Found]:
+        """Yield the differences that were found, and those of all classes that can be reached from there."""
         yield from found.drifts
         entered: dict[tuple[str, str], bool] = {}
         waiting = found.classes[::-1]
         while waiting:
             pair, always = waiting.pop()
+            # Visit a pair again only if it was first reached through an optional part, and is now in every message.
             if entered.get(pair) or (pair in entered and not always):
                 continue
             entered[pair] = always
@@ -133,10 +140,19 @@ class Comparison:
     ) -> None:
         if self.full_contract:
             old, new = old.get("narrowed", old), new.get("narrowed", new)
-        kinds = old["kind"], new["kind"]
         if old.get("alternatives") != new.get("alternatives"):
             found.add(self._alternatives(old, new, path), always)
             return
+        self._structures(old, new, path, found, always, none_suffices)
+        found.add(self._custom_types(old, new, path), always)
+        if old["kind"] == new["kind"] and self._has_constraints:
+            found.add(constraint_drift(old, new, path), always)
+
+    def _structures(
+        self, old: Schema, new: Schema, path: str, found: _Differences, always: bool, none_suffices: bool
+    ) -> None:
+        """Compare the encoded forms of two types, including their members and items."""
+        kinds = old["kind"], new["kind"]
         if bool(old.get("untagged")) != bool(new.get("untagged")):
             found.add(self._other_naming(old, new, path, none_suffices), always)
         elif "union" in kinds and "any" not in kinds:
@@ -162,14 +178,16 @@ class Comparison:
             # The message can still be decoded. The methods are compared when the reference is called.
             text = f"{self._was(old, new)}: calls on it fail unless both are the same service; add a new field instead"
             found.add(Drift(path, "reference changed", text, at_least="breaking"), always)
+
+    def _custom_types(self, old: Schema, new: Schema, path: str) -> Drift | None:
+        """Compare the protobuf messages or registered classes to which two encoded values are converted."""
         if (was := old.get("message")) and (now := new.get("message")) and was != now:
             text = f"{self._was(old, new)}: the receiver would misread its fields; add a new field or method instead"
-            found.add(Drift(path, "type changed", text, _expecting(now, was), _expecting(was, now)), always)
-        elif kinds[0] == kinds[1] and old.get("custom") != new.get("custom"):
+            return Drift(path, "type changed", text, _expecting(now, was), _expecting(was, now))
+        if old["kind"] == new["kind"] and old.get("custom") != new.get("custom"):
             text = f"{self._was(old, new)}: the wire type is the same, but the receiver may reject or misread values"
-            found.add(Drift(path, "custom type changed", text, at_least="warning"), always)
-        if kinds[0] == kinds[1] and self._has_constraints:
-            found.add(constraint_drift(old, new, path), always)
+            return Drift(path, "custom type changed", text, at_least="warning")
+        return None
 
     def _alternatives(self, old: Schema, new: Schema, path: str) -> Drift:
         """Compare the overlapping types that an implementation accepts, such as ``PositiveInt | Literal[-1]``."""
@@ -222,6 +240,7 @@ class Comparison:
         if not both:
             found.add(self._other_type(old, new, path), always)
             return
+        # A difference in one member only affects every message if the versions share no other member.
         alternatives = sum(none_suffices or before[key]["kind"] != "null" for key in both)
         for key in both:
             self._types(before[key], after[key], path, found, always=always and alternatives < 2)
@@ -243,25 +262,24 @@ class Comparison:
         field = old.get("discriminator", new.get("discriminator"))
         before = _members_of(old, field, self._old)
         after = _members_of(new, new.get("discriminator", field), self._new)
-        self._pair_relatives(before, after)
+        self._pair_changed_members(before, after)
         return before, after
 
-    def _pair_relatives(self, before: _Members, after: _Members) -> None:
+    def _pair_changed_members(self, before: _Members, after: _Members) -> None:
         """Pair up union members that changed between the old and the new version.
 
         For example, `int` may have become `float`, or a class may have a new tag.
         """
-        gone, come = (
-            [key for key in one if key not in other] for one, other in ((before, after), (after, before))
-        )
-        names = {self._relative(after[key], self._new): key for key in come}
-        for key in gone:
-            name = self._relative(before[key], self._old)
+        removed = [key for key in before if key not in after]
+        added = [key for key in after if key not in before]
+        names = {self._pairing_name(after[key], self._new): key for key in added}
+        for key in removed:
+            name = self._pairing_name(before[key], self._old)
             if name in names:
                 after[key] = after.pop(names.pop(name))
 
     @staticmethod
-    def _relative(member: Schema, definitions: Definitions) -> str:
+    def _pairing_name(member: Schema, definitions: Definitions) -> str:
         return "number" if member["kind"] in ("int", "float") else spell(member, definitions)
 
     def _objects(self, old: Schema, new: Schema) -> _Differences:
@@ -276,20 +294,21 @@ class Comparison:
         owner = Owner(path, "field", (bool(old.get("closed")), bool(new.get("closed"))))
         if old["layout"] == "map":
             self._members(by_name(old["fields"], new["fields"]), owner, found)
-            for drift in (*_json_names(old, new), *_computed(old, new)) if self.full_contract else ():
-                found.add(drift)
+            if self.full_contract:
+                for drift in (*_json_names(old, new), *_computed(old, new)):
+                    found.add(drift)
             return found
-        pairs = by_place(old["fields"], new["fields"])
-        moved = drifts_of_places(pairs[0], old, new)
+        members = by_position(old["fields"], new["fields"])
+        moved = drifts_of_positions(members.pairs, old, new)
         found.drifts += [(drift, True) for drift in moved]
         if not any(drift.level == "breaking" for drift in moved):
-            self._members(pairs, owner, found)
+            self._members(members, owner, found)
         return found
 
-    def _members(self, members: SortedOut, owner: Owner, found: _Differences) -> None:
+    def _members(self, members: MatchedMembers, owner: Owner, found: _Differences) -> None:
         for drift in drifts_of_members(members, owner, (self._old, self._new), self._grpc):
             found.add(drift)
-        for old, new in members[0]:
+        for old, new in members.pairs:
             can_be_absent = bool(old.get("may_be_absent") and new.get("may_be_absent"))
             self._types(
                 old["type"], new["type"], f"{owner.path}.{new['name']}", found, always=not can_be_absent
@@ -325,7 +344,8 @@ def _computed(old: Schema, new: Schema) -> Iterator[Drift]:
         if was and (now := new.get("computed", {}).get(name)):
             inner = Comparison(was["definitions"], now["definitions"], full_contract=True)
             for drift, _ in inner.types(was["type"], now["type"], f"{new['name']}.{name}"):
-                written = dataclasses.replace(drift, forward=FINE, only_if="written")  # no server reads it
+                # Only servers send computed fields, so it does not matter whether the new version can read them.
+                written = dataclasses.replace(drift, forward=FINE, only_if="written")
                 if drift.only_if != "read" and written.level != "safe":
                     yield written
 
@@ -353,7 +373,6 @@ def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: boo
 
 def _tags(old: Schema, new: Schema) -> Drift | None:
     """Compare the msgspec tags of two versions of a class, and return the difference or None."""
-    # Return None if there is no difference to report.
     # A class that is sent as a map can still be decoded if the tag field is missing or unexpected.
     tags: list[Any] = [old.get("tag"), new.get("tag")]
     if tags[0] == tags[1]:

@@ -53,13 +53,23 @@ def compare(old: Schema, new: Schema) -> list[Change]:
     have_constraints = bool(old.get("constrained") and new.get("constrained"))
     are_full = bool(old.get("full_contract") and new.get("full_contract"))
     old, new = comparable(old, new)
-    grpc: Level = "breaking" if is_numbered(old) else "warning" if "full_contract" in {*old, *new} else "safe"
+    grpc = _grpc_level(old, new)
     comparison = Comparison(*definitions, constraints=have_constraints, full_contract=are_full, grpc=grpc)
     return _changes(_service(old, new, comparison))
 
 
+def _grpc_level(old: Schema, new: Schema) -> Level:
+    """Return the severity of a change that only corrupts values over gRPC."""
+    if is_numbered(old):  # fixed field numbers show that the service is meant for gRPC
+        return "breaking"
+    # `rpcfw check` compares full contracts. Other schemas only describe the native protocol.
+    return "warning" if "full_contract" in old or "full_contract" in new else "safe"
+
+
 def comparable(old: Schema, new: Schema) -> list[Schema]:
     """Return two versions of a service, without their implementations' declarations unless both record them."""
+    # A schema has "implementations" if no single implementing class was found. "declared" holds the methods as the
+    # interface alone declares them; see `contract_schema`.
     if all(each.get("full_contract") and "implementations" not in each for each in (old, new)):
         return [old, new]
     return [{**each, "methods": {**each["methods"], **each.get("declared", {})}} for each in (old, new)]
@@ -79,19 +89,24 @@ def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
             changes += compare(schema, after[name])
         else:
             text = "the service was removed: its clients get UNIMPLEMENTED; keep it until they are gone"
-            level: Level = "warning" if schema.get("imported") else "breaking"  # it may have been a fake
+            # If the checked code only imported the interface, its implementation may have been a test double.
+            level: Level = "warning" if schema.get("imported") else "breaking"
             changes += _changes([("", Drift(name, "service removed", text, at_least=level))])
     added = (Drift(name, "service added", "the service was added") for name in after if name not in before)
     return changes + _changes(("", drift) for drift in added)
 
 
 def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
-    """Convert schema differences to `Change` objects. Duplicates are merged, and the affected methods are listed."""
+    """Convert schema differences to `Change` objects. Duplicates are merged, and the affected methods are listed.
+
+    Each difference comes with the path of the method in which it was found, or "" if it concerns no method.
+    """
     users: dict[Drift, dict[str, None]] = {}
     for user, drift in found:
         users.setdefault(drift, {})[user] = None
     changes = []
     for drift, names in users.items():
+        # A path that does not start with a method's path belongs to a message class, which methods can share.
         is_message = all(names) and not any(
             drift.path == name or drift.path.startswith(f"{name}.") for name in names
         )
@@ -188,4 +203,5 @@ def _raises(old: list[Schema], new: list[Schema], path: str, comparison: Compari
 
 
 def _drifts(found: Iterable[tuple[Drift, bool]], use: str) -> Iterator[Drift]:
+    """Return the differences that matter for a message that is "read" or "written" by the server."""
     return (drift for drift, _ in found if drift.only_if in ("", use))

@@ -8,14 +8,19 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from rpcfw._core.interface.kinds import Definitions, Schema
 from rpcfw._core.interface.notation import spell
 from rpcfw._core.interface.versions.drift import FINE, Drift, Effect, Fit, Level
 
-SortedOut = tuple[list[tuple[Schema, Schema]], list[Schema], list[Schema]]
-"""The result of matching fields or parameters between two versions: (matched pairs, removed, added)."""
+
+class MatchedMembers(NamedTuple):
+    """The fields or parameters of two versions. `pairs` has the old and new form of those that exist in both."""
+
+    pairs: list[tuple[Schema, Schema]]
+    removed: list[Schema]
+    added: list[Schema]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,31 +38,31 @@ class Owner:
     closed: tuple[bool, bool] = (False, False)
 
 
-def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
+def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> MatchedMembers:
     """Match the fields or parameters of two versions by name."""
     before, after = ({member["name"]: member for member in members} for members in (old, new))
-    return (
+    return MatchedMembers(
         [(member, after[name]) for name, member in before.items() if name in after],
         [member for name, member in before.items() if name not in after],
         [member for name, member in after.items() if name not in before],
     )
 
 
-def by_place(old: Sequence[Schema], new: Sequence[Schema]) -> SortedOut:
+def by_position(old: Sequence[Schema], new: Sequence[Schema]) -> MatchedMembers:
     """Match the fields of two versions by position."""
     count = min(len(old), len(new))
-    return list(zip(old, new, strict=False)), [*old[count:]], [*new[count:]]
+    return MatchedMembers(list(zip(old, new, strict=False)), [*old[count:]], [*new[count:]])
 
 
 def drifts_of_members(
-    members: SortedOut, owner: Owner, definitions: tuple[Definitions, Definitions], grpc: Level
+    members: MatchedMembers, owner: Owner, definitions: tuple[Definitions, Definitions], grpc: Level
 ) -> Iterator[Drift]:
     """Yield a `Drift` for each field or parameter that was added or removed, or whose default changed.
 
     Types are not compared. `grpc` is the level of a change that corrupts values only over gRPC.
     """
-    both, gone, come = members
-    renamed = _renamed(gone, come, definitions)
+    both, removed, added = members
+    renamed = _renamed(removed, added, definitions)
     names_before = {new: old for old, new in renamed.items()}
     for old, new in both:
         problem = presence_problem(old, new) if grpc != "safe" else ""
@@ -69,13 +74,13 @@ def drifts_of_members(
         for drift in drifts:
             worse = dataclasses.replace(drift, text=f"{drift.text}. {problem}", at_least=grpc)
             yield worse if problem and drift.level != "breaking" else drift
-    for member in gone:
+    for member in removed:
         yield _removed(member, owner, renamed.get(member["name"]))
-    for member in come:
+    for member in added:
         yield _added(member, owner, names_before.get(member["name"]))
 
 
-def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: Schema) -> list[Drift]:
+def drifts_of_positions(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: Schema) -> list[Drift]:
     """Compare the field names in two versions of a class that is sent as an array, and return the differences."""
     names = [[field["name"] for field in version["fields"]] for version in (old, new)]
     moved = [(was["name"], now["name"]) for was, now in pairs if was["name"] != now["name"]]
@@ -99,14 +104,14 @@ def drifts_of_places(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new: S
 
 
 def _renamed(
-    gone: Sequence[Schema], come: Sequence[Schema], definitions: tuple[Definitions, Definitions]
+    removed: Sequence[Schema], added: Sequence[Schema], definitions: tuple[Definitions, Definitions]
 ) -> dict[str, str]:
     """Guess which fields or parameters were renamed, by pairing removed and added ones that have the same type."""
     candidates: dict[str, list[str]] = {}
-    for member in reversed(come):
+    for member in reversed(added):
         candidates.setdefault(spell(member["type"], definitions[1]), []).append(member["name"])
     found = {}
-    for member in gone:
+    for member in removed:
         if of_same_type := candidates.get(spell(member["type"], definitions[0])):
             found[member["name"]] = of_same_type.pop()
     return found
@@ -136,6 +141,8 @@ def _removed(member: Schema, owner: Owner, name_now: str | None) -> Drift:
 
 def presence_problem(old: Schema, new: Schema) -> str:
     """Describe how a changed default corrupts values in protobuf, or return an empty string."""
+    # protobuf omits zero values, which is only harmless if the reader's default is also zero. A default that the schema
+    # does not record, such as one from a factory, counts as nonzero.
     is_nonzero = [bool(each.get("default", not each["required"])) for each in (old, new)]
     if old["type"]["kind"] in ("array", "set", "map") and is_nonzero[0] != is_nonzero[1]:
         return "Over gRPC, only a collection with a non-empty default is wrapped in a message; add a new field instead"
@@ -178,6 +185,7 @@ def _drift(
     hint: str = "",
     at_least: Level = "safe",
 ) -> Drift:
+    """Build the `Drift` for a `case` in `_TEXTS`. The text before the comma in `case` is the kind of change."""
     it = "the field" if owner.noun == "field" else f"parameter {member['name']!r}"
     kind = case.partition(", ")[0]
     text = f"{it} {_TEXTS[owner.noun][case]}{hint}"
