@@ -31,7 +31,8 @@ class AsgiApp:
 
     def __init__(self, implementations: tuple[Any, ...], http: Http, options: dict[str, Any]) -> None:
         self._implementations, self._http, self._options = implementations, http, options
-        self._has_lifespan = self._create()[0].has_lifespan  # this also validates the arguments
+        server, _ = self._create()  # this also validates the arguments
+        self._has_lifespan = server.has_lifespan
         self._running: dict[asyncio.AbstractEventLoop, asyncio.Future[tuple[Server, Application]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -48,11 +49,14 @@ class AsgiApp:
         except Exception as error:
             if not started.done():
                 started.set_exception(error)
-                started.exception()  # the error propagates from here even if no request is waiting
+                # Mark the exception as retrieved. It is raised below, so asyncio need not log it if no request waits.
+                started.exception()
             raise
         finally:
             del self._running[loop]
-            if not server._drain.cut.is_set():  # uvicorn raises SIGTERM again, which would also end the pool
+            # After the lifespan, uvicorn ends the process by raising SIGTERM again. Let the pool's processes run their
+            # exit hooks first, unless the shutdown was cut short.
+            if not server._drain.cut.is_set():
                 await server._executors.wait_for_exit()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -92,7 +96,8 @@ class AsgiApp:
 
     async def _run_until_cancelled(self) -> None:
         async with self.lifespan():
-            self._running[asyncio.get_running_loop()].result()[0]._background.warning = _NO_LIFESPAN
+            server, _ = self._running[asyncio.get_running_loop()].result()
+            server._background.warning = _NO_LIFESPAN
             await asyncio.Event().wait()
 
     async def _follow_lifespan(self, receive: Receive, send: Send) -> None:
@@ -111,7 +116,10 @@ class AsgiApp:
 
 @contextlib.asynccontextmanager
 async def _following_uvicorn(shutting_down: asyncio.Event) -> AsyncIterator[None]:
-    """Set an event when uvicorn starts to shut down. It ends the lifespan only after all streams have ended."""
+    """Set an event when uvicorn starts to shut down.
+
+    The end of the lifespan would be too late, because uvicorn first waits for the streams that wait for this event.
+    """
     uvicorn = running_uvicorn()
 
     async def poll() -> None:
@@ -147,7 +155,8 @@ def asgi(*implementations: Any, http: Http | None = None, **options: Any) -> Asg
         app.mount("/rpc", rpcfw.http.asgi(Greeter()))
         ```
     """
-    check_objects(protocols := options.get("protocols", ()), "protocols", "drain", "Http()")
+    protocols = options.get("protocols", ())
+    check_objects(protocols, "protocols", "drain", "Http()")
     http, others = _split_protocols(http, protocols)
     if not options.get("listen"):
         _check_reachable(http, others)
@@ -181,7 +190,8 @@ def _check_reachable(http: Http, protocols: Sequence[Any]) -> None:
     for each in protocols:
         if not isinstance(each, HttpProtocol) or each.listen is not None:
             continue
-        is_passed_on = each.paths and http.listen is None  # `http` hands over the requests for those paths
+        # A protocol with its own URL paths, such as MCP, receives their requests from the mounted `Http`.
+        is_passed_on = each.paths and http.listen is None
         if not is_passed_on:
             name = type(each).__name__
             raise ValueError(

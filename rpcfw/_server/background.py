@@ -87,8 +87,10 @@ class Background:
             self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, work: functools.partial[Any], name: str) -> None:
-        await asyncio.sleep(0)  # a protocol may schedule its write of the reply after this task
+        # Let the reply go first. A protocol may have scheduled its write after this task.
+        await asyncio.sleep(0)
         try:
+            # A stub's method returns an awaitable and needs the event loop, even if it is not an `async def`.
             if is_async(work.func) or isinstance(getattr(work.func, "__self__", None), Stub):
                 result = work()
             else:
@@ -150,6 +152,8 @@ def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwa
 
 
 def _start_after(context: ServerContext | None, start: Callable[[], None]) -> None:
+    """Call `start` when the call succeeds, or now if there is no call in progress."""
+    # `is_held` means that the handler continues after its call has ended, because a retry waits for its result.
     if context is None or (context.ended and not (context.after_reply and context.after_reply.is_held)):
         start()
     else:
@@ -170,7 +174,8 @@ async def wait_for_shutdown() -> None:
     Raises:
         LookupError: Called outside a server's handler or background work.
     """
-    await _current_server("wait_for_shutdown")[2].shutting_down.wait()
+    _, _, background = _current_server("wait_for_shutdown")
+    await background.shutting_down.wait()
 
 
 def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Background]:

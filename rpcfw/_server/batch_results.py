@@ -1,4 +1,9 @@
-"""Divides the results of a batch among its callers, as `batched(copy=True)` or `batched(copy=False)` specifies."""
+"""Divides the results of a batch among its callers, as `batched(copy=True)` or `batched(copy=False)` specifies.
+
+Results may share objects with each other, or a buffer with the next batch, so callers may need copies. A result may
+also hold a remote object, which is passed by reference. If its caller was cancelled, that object must be released,
+unless another caller receives it too.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from rpcfw._core.snapshot import ROW, UNSENT, Copier, Found, copier_of, copy_wit
 from rpcfw._core.tree import node_of
 
 
-class Caller(NamedTuple):
+class BatchCaller(NamedTuple):
     """One caller of a batch.
 
     Attributes:
@@ -35,20 +40,21 @@ class BatchResults(NamedTuple):
 
     Attributes:
         items: The result of each caller.
-        disposable: The IDs of the objects that a caller who leaves can release without affecting another.
+        disposable: The IDs of the objects that can be released for a cancelled caller without affecting another.
     """
 
     items: list[Any]
     disposable: set[int]
 
 
-def divide(items: list[Any], callers: Sequence[Caller], *, copies: bool) -> BatchResults:
+def divide(items: list[Any], callers: Sequence[BatchCaller], *, copies: bool) -> BatchResults:
     """Return the result of each caller, or a copy of it. The copies replace the originals in `items`."""
     references = {each for caller in callers for each in copier_of(caller.declared).references}
     disposable = _disposable(items, callers) if references else set[int]()
     if copies:
         rules = _copier_for(frozenset(references))
-        # Freeing each original at once saves the garbage collections that twice as many objects would cause.
+        # Replace the items one by one. Keeping all originals beside their copies would trigger more garbage
+        # collections.
         for index, item in enumerate(items):
             items[index] = _copied(rules, item)
     return BatchResults(items, disposable)
@@ -59,6 +65,7 @@ def remote_objects_in(result: object, declared: object) -> Found:
     found: Found = []
     if copier_of(declared).references:
         snapshot(result, declared, found)
+    # `snapshot` also lists ORM rows, with `ROW` in place of an interface.
     return [(each, interface) for each, interface in found if interface is not ROW]
 
 
@@ -68,7 +75,7 @@ def has_cleanup_hook(cls: type) -> bool:
     return any(inspect.isfunction(each) and hasattr(each, RELEASE_HOOK) for each in members)
 
 
-def _disposable(items: list[Any], callers: Sequence[Caller]) -> set[int]:
+def _disposable(items: list[Any], callers: Sequence[BatchCaller]) -> set[int]:
     """Return the IDs of the remote objects that are in one result only, or that no waiting caller receives."""
     receivers = Counter[int]()
     awaited = set[int]()
@@ -84,10 +91,12 @@ class _BatchCopier(Copier):
     """Also copies instances of ordinary classes, because a caller may read any attribute of its result."""
 
     def __init__(self, references: Iterable[Any]) -> None:
+        # `UNSENT` stands for a value of any type that user code reads next, so its copy must keep its class.
         super().__init__(node_of(UNSENT))
         self.references = [*references]
 
     def _rule(self, cls: Any) -> Any:
+        """Return the function that copies the instances of a class, or None if they are shared instead."""
         if has_cleanup_hook(cls) or hasattr(cls, SERVICE_ATTRIBUTE):
             return None
         is_standard = str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
@@ -100,6 +109,7 @@ class _BatchCopier(Copier):
             return None
         if hasattr(cls, "__deepcopy__"):
             return _deep_copy
+        # A class with `__new__` may keep state outside its attributes, and `__del__` would run for each copy.
         if cls.__new__ is object.__new__ and not hasattr(cls, "__del__"):
             return functools.partial(_copy_attributes, slots_of(cls))
         return None

@@ -112,11 +112,13 @@ class Drain:
                 running,
             )
         self._executors.kill_if_busy()
-        self._background.stop()  # stop waiting for threads
+        # Cancelled work waits for its thread to finish. Cancelling it a second time ends that wait.
+        self._background.stop()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ENDING_S):
                 await self._end_protocols("close")
                 await self._executors.idle()
+        # Log how often repeated errors were suppressed, before those counts are lost.
         log_counts()
         await self._connections.wait_closed()
 
@@ -127,6 +129,7 @@ class Drain:
             await self._dispatcher.idle()
         await self._background.idle()
         self.on_idle()
+        # The server's connections to itself close last. Their calls may start more background work.
         await self._connections.drain_local()
         await self._background.idle()
         await self._executors.idle()

@@ -27,9 +27,14 @@ logger = get_logger("rpcfw")
 _LONG_WAIT_S = 5.0
 """How long a call waits for a reserved thread before the server warns."""
 _LAST_WAIT_S = 0.9
-"""Less than `drain.ENDING_S`, so that a handler's cleanup still runs before the lifespan exits."""
+"""How long a call that is cancelled a second time still waits for its work.
+
+This is less than `drain.ENDING_S`, so that a handler's cleanup still runs before the lifespan exits.
+"""
+_DEFAULT_THREADS = 32  # the largest default of ThreadPoolExecutor
 _MAX_DEFAULT_PROCESSES = 61 if sys.platform == "win32" else sys.maxsize  # as in ProcessPoolExecutor
-_keys = itertools.count()  # `id()` is reused, and in a simulation all pools share one process
+_keys = itertools.count()
+"""Numbers the services of all servers, because in a simulation their pools share one process. `id()` can be reused."""
 
 
 async def wait_for_abandoned(work: asyncio.Future[Any]) -> None:
@@ -61,18 +66,19 @@ class Executors:
     """
 
     def __init__(self, threads: int, processes: int) -> None:
-        self._sizes = threads, processes or min(os.cpu_count() or 1, _MAX_DEFAULT_PROCESSES)
+        self._max_threads = threads
+        self._max_processes = processes or min(os.cpu_count() or 1, _MAX_DEFAULT_PROCESSES)
         self._threads: ThreadPoolExecutor | None = None
         self._servicer_threads: ServicerPool | None = None
         self._processes: ProcessPool | None = None
         self._close_processes: Callable[[], object] = lambda: None
-        self._reservations = asyncio.Semaphore(threads or 32)  # None means the executor's default, at most 32
+        self._reservations = asyncio.Semaphore(threads or _DEFAULT_THREADS)
         self._unreserved: list[Executor] = []
         self._closed = self._has_warned = False
         self.snapshots: dict[int, PoolState] = {}
         # Each submitted pool call has a slot in `_deadlines`, which is shared with the processes. Two slots per
         # process let it start its next call without waiting for the event loop.
-        self._deadlines: Any = [0.0] * 2 * self._sizes[1]
+        self._deadlines: Any = [0.0] * 2 * self._max_processes
         self._free_slots = list(range(len(self._deadlines)))
         self._slots = asyncio.Semaphore(len(self._free_slots))
         self._submitted: set[asyncio.Future[Any]] = set()
@@ -87,20 +93,21 @@ class Executors:
         """Return the thread pool."""
         if self._threads is None:
             self._check_open()
-            self._threads = ThreadPool(self._sizes[0], "rpcfw-handler", _real_loop())
+            self._threads = ThreadPool(self._max_threads, "rpcfw-handler", _real_loop())
         return self._threads
 
     def servicer_threads(self) -> ServicerPool:
         """Return the thread pool for the methods of grpcio servicers."""
         if self._servicer_threads is None:
             self._check_open()
-            self._servicer_threads = ServicerPool(self._sizes[0] or 32, _real_loop())
+            self._servicer_threads = ServicerPool(self._max_threads or _DEFAULT_THREADS, _real_loop())
         return self._servicer_threads
 
     @contextlib.asynccontextmanager
     async def reserve_thread(self) -> AsyncIterator[Executor]:
         """Wait for a thread that only the caller uses. There are as many of these as the pool has threads."""
-        loop, is_full = asyncio.get_running_loop(), self._reservations.locked()
+        loop = asyncio.get_running_loop()
+        is_full = self._reservations.locked()
         # A short wait is normal under load. A long one usually means that streams hold all threads.
         timer = loop.call_later(_LONG_WAIT_S, self._report_long_wait) if is_full else None
         try:
@@ -143,15 +150,16 @@ class Executors:
                 raise RpcError(Code.UNAVAILABLE, "the server's process is exiting")
             if isinstance(self._deadlines, list):
                 self._deadlines = RawArray("d", self._deadlines)
-            self._processes = ProcessPool(self._sizes[1], self._deadlines)
+            self._processes = ProcessPool(self._max_processes, self._deadlines)
             # The pool also ends if the server is collected without being closed.
-            self._close_processes = closer = weakref.finalize(self, self._processes.close)
-            closer.atexit = False
+            closer = weakref.finalize(self, self._processes.close)
+            self._close_processes = closer
+            closer.atexit = False  # the pool has its own exit hook
         return self._processes
 
     def full_pool(self) -> tuple[Executor, int]:
         """Return the process pool and its size."""
-        return self.processes(), self._sizes[1]
+        return self.processes(), self._max_processes
 
     async def run_in_process(
         self, next_work: Callable[[Any], Callable[[int], Any] | None], deadline: float
@@ -159,11 +167,13 @@ class Executors:
         """Run the steps of a call in the pool, and return the last result. Raises BrokenExecutor if a process dies.
 
         `next_work` receives the previous result, at first None, and returns the next step or None. The call only
-        waits for a slot once. An executor cannot cancel its queued work, so a step must pass its argument to
-        `worker.is_abandoned`. `deadline` is on the event loop's clock.
+        waits for a slot once. An executor cannot cancel its queued work, so each step receives the call's slot, and
+        must check it with `worker.is_abandoned`. `deadline` is on the event loop's clock.
         """
         await self._slots.acquire()
-        slot, future, result = self._free_slots.pop(), None, None
+        slot = self._free_slots.pop()
+        future: asyncio.Future[Any] | None = None
+        result = None
 
         def release(_: object = None) -> None:
             self._free_slots.append(slot)
@@ -172,13 +182,15 @@ class Executors:
         try:
             self._deadlines[slot] = deadline - asyncio.get_running_loop().time() + time.monotonic()
             while (work := next_work(result)) is not None:
-                await asyncio.wait([future := self._submit(work, slot)])
+                future = self._submit(work, slot)
+                await asyncio.wait([future])
                 result = future.result()
             return result
         finally:
             if future is None or future.done():
                 release()
             else:
+                # The call was cancelled. A deadline in the past makes the process skip it if it has not started.
                 self._deadlines[slot] = 0.0
                 future.add_done_callback(release)
 
@@ -188,12 +200,14 @@ class Executors:
             if not done.cancelled() and isinstance(done.exception(), BrokenExecutor):
                 self._discard(pool)
 
-        loop, pool = asyncio.get_running_loop(), self.processes()
+        loop = asyncio.get_running_loop()
+        pool = self.processes()
         try:
             future = loop.run_in_executor(pool, work, slot)
         except BrokenExecutor:  # it broke while idle, so no call is lost
             self._discard(pool)
-            future = loop.run_in_executor(pool := self.processes(), work, slot)
+            pool = self.processes()
+            future = loop.run_in_executor(pool, work, slot)
         self._submitted.add(future)
         future.add_done_callback(finish)
         return future

@@ -27,16 +27,20 @@ from rpcfw.errors import InterfaceError
 class _CheckedGuard(Guard):
     """A guard that fails on a function that is not a remote method, because nothing would run it."""
 
+    # Each subclass of `Marker` becomes a dataclass, which would otherwise generate its own `__repr__`.
     __repr__ = Guard.__repr__
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         problem = f"{name_of(function)} is not a remote method, so {self!r} has no effect; move it to one"
-        is_in_class = name_of(function).rpartition("<locals>.")[2].count(".")
+        is_in_class = "." in name_of(function).rpartition("<locals>.")[2]
         first = next(iter(signature_of(function).parameters.values()), None)
-        if not (is_in_class or (first and (first.name == "self" or first.kind is first.VAR_POSITIONAL))):
+        may_take_self = first is not None and (first.name == "self" or first.kind is first.VAR_POSITIONAL)
+        if not (is_in_class or may_take_self):
             raise InterfaceError(problem)
 
-        def check(instance: object = None, *_: Any) -> None:  # at startup, a helper class looks like a mixin
+        # Any class could later become a base of a service, so a misplaced guard on a method only shows when it is
+        # called.
+        def check(instance: object = None, *_: Any) -> None:
             if (
                 (call := serving())
                 and self not in call.method.markers
@@ -69,6 +73,7 @@ def guard(provider: Provider, /, *providers: Provider) -> Marker:
         async def cancel(self, order_id: int) -> None: ...
         ```
     """
+    # `dependency_of` finds the `Depends` in an `Annotated` type, but expects it as the annotation of a parameter.
     given: list[Any] = [
         dependency_of(
             "guard()", inspect.Parameter("provider", inspect.Parameter.KEYWORD_ONLY, annotation=each)

@@ -1,4 +1,8 @@
-"""Decides whether None from a guard admits a call. A guard says so with its annotation: `-> None` or `-> bool`."""
+"""Decides whether None from a guard admits a call. A guard says so with its annotation: `-> None` or `-> bool`.
+
+A guard is a function that runs before a remote method and can reject the call. None is ambiguous: a guard that raises
+errors returns it on success, whereas a lookup returns it on failure.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,8 @@ def on_none_of(guard: Dependency) -> OnNone:
     if not values or returns_nothing(function):
         return "admit"
     if guard.enter or any(class_of(each) in _ENTERED for each in values):
-        return "admit"  # None comes from entering the result, as it does from a lock
+        # The guard returns a context manager, and None is the value of entering it, as with an `asyncio.Lock`.
+        return "admit"
     if values == declared and not any(each in _UNKNOWN for each in values):
         return "reject"  # a guard that is declared `-> User` has found no user
     return infer_on_none(function)

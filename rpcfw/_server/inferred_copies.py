@@ -4,7 +4,7 @@ Programs for release 0.4.0 rely on this inference. Do not extend it; `batch_resu
 
 Buffers are copied, because the next batch may overwrite them. An object that the service keeps is not copied, because
 its caller may have loaded it to modify it. Only its reference count distinguishes it from an object that was created
-for this batch.
+for this batch, which is called "new" here. A new object is copied if the results of several callers contain it.
 """
 
 from __future__ import annotations
@@ -24,15 +24,19 @@ from typing import Any
 from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.interface.markers import SERVICE_ATTRIBUTE
 from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, is_mapped, slots_of, snapshot
-from rpcfw._server.batch_results import BatchResults, Caller, has_cleanup_hook
+from rpcfw._server.batch_results import BatchCaller, BatchResults, has_cleanup_hook
 
 _MAX_DEPTH = 16
 _by_class: Callable[[Any], Callable[[type], Any]] = functools.lru_cache(maxsize=256)
 _Parts = list[tuple[Any, Any, Any]]
-"""The mutable parts of an object, each after a function like `setitem` that replaces it, and its key."""
+"""The mutable parts of an object, as `(put, key, part)`.
+
+``put(holder, key, other)`` replaces the part. `put` is None for the item of a tuple and the base of a buffer.
+"""
+_MAX_CHECKED_ATTRIBUTES = 100
 
 
-def divide_by_inference(results: Iterable[Any], callers: Sequence[Caller]) -> BatchResults:
+def divide_by_inference(results: Iterable[Any], callers: Sequence[BatchCaller]) -> BatchResults:
     """Return the result of each caller, with copies of the parts that the batch may reuse."""
     inference = _Inference(results, callers)
     return BatchResults(inference.items, inference.disposable)
@@ -53,42 +57,47 @@ class _Inference:
 
     Attributes:
         items: The results, with copies of their buffers and of the new objects that several of them contain.
-        disposable: The IDs of the new objects that a caller who leaves can release without affecting another.
+        disposable: The IDs of the new objects that can be released for a cancelled caller without affecting another.
     """
 
-    def __init__(self, results: Iterable[Any], callers: Sequence[Caller]) -> None:
+    def __init__(self, results: Iterable[Any], callers: Sequence[BatchCaller]) -> None:
         copiers = (copier_of(caller.declared) for caller in callers)
         self._copiers = {id(each): each for each in copiers if each.references}.values()
         numpy = sys.modules.get("numpy")
         arrays = getattr(numpy, "ndarray", ()), getattr(numpy, "void", ())
         self._buffers: Any = (memoryview, bytearray, array.array, *arrays)
-        self._new: dict[int, _Parts] = {}
-        self._links = Counter[int]()
-        self._users: dict[int, set[int]] = {}
+        # These three are keyed by `id()`, because further references would distort the reference counts.
+        self._new: dict[int, _Parts] = {}  # the parts of each new object
+        self._links = Counter[int]()  # how often the results and new objects refer to an object
+        self._users: dict[int, set[int]] = {}  # the indexes of the callers whose results contain a new object
         self._classes: set[type] = set()
-        self._find_new(items := [*results])
+        items = [*results]
+        self._find_new(items)
         for item in items:
             if id(item) not in self._new or type(item) is MappingProxyType:
                 self._report_views(item)
         has_buffers = any(issubclass(cls, self._buffers) for cls in self._classes)
         if not has_buffers and all(self._links[key] == 1 for key in self._new):
-            self.items, self.disposable = items, set(self._new)
+            self.items = items
+            self.disposable = set(self._new)
             return
         for index, item in enumerate(items):
             self._mark(item, index)
         active = {index for index, caller in enumerate(callers) if caller.is_waiting}
         self.disposable = {key for key, users in self._users.items() if len(users) == 1 or not users & active}
-        self.items = [self._own(item, {}, 1) for item in items]
+        self.items = [self._own(item, copies={}, users=1) for item in items]
 
     def _find_new(self, items: list[Any]) -> None:
         """Find the objects that only the results and other new objects refer to."""
+        # Measure the count of an object that only one collection holds, in the same way as for `level` below.
         (once,) = map(sys.getrefcount, [object()])
         self._links.update(map(id, items))
         level = {id(item): item for item in items if not _is_leaf(type(item))}
         for _ in range(_MAX_DEPTH):
             self._classes.update(map(type, level.values()))
             counts = zip(level, [*map(sys.getrefcount, level.values())], strict=True)
-            # Each link counts twice, because `items` or a list of parts repeats it.
+            # An object is new if the known links explain its whole count. Each link accounts for two references: the
+            # original one, and the one that this class holds in `items` or in a list of parts.
             keys = [key for key, count in counts if count <= once + 2 * self._links[key]]
             for key in keys:
                 self._new[key] = self._parts(level[key])
@@ -102,7 +111,7 @@ class _Inference:
     def _report_views(self, value: Any) -> None:
         """Warn if a result that is returned unchanged has an attribute that views another buffer."""
         state = value if type(value) is MappingProxyType else getattr(value, "__dict__", {})
-        parts = [*itertools.islice(state.values(), 100)]
+        parts = [*itertools.islice(state.values(), _MAX_CHECKED_ATTRIBUTES)]
         if any(issubclass(type(each), self._buffers) and _base_of(each) is not None for each in parts):
             warn_once(
                 f"a batched method returned a {type(value).__qualname__} with a view of a buffer, which is not copied "
@@ -119,7 +128,7 @@ class _Inference:
             if issubclass(cls, base):
                 pairs = dict.items(value) if base is dict else enumerate(base.__iter__(value))
                 groups.append((getattr(base, "__setitem__", None), pairs))
-        if cls.__dictoffset__:
+        if cls.__dictoffset__:  # its instances have a `__dict__`
             groups.append((_set_attribute, getattr(value, "__dict__", {}).items()))
         for slot in _slots(cls):
             with contextlib.suppress(AttributeError):  # the slot is empty
@@ -132,13 +141,18 @@ class _Inference:
         ]
 
     def _mark(self, value: Any, index: int) -> None:
+        """Record that the caller with this index receives a new object and the new objects in it."""
         if id(value) in self._new and index not in (users := self._users.setdefault(id(value), set())):
             users.add(index)
             for _, _, part in self._new[id(value)]:
                 self._mark(part, index)
 
     def _own(self, value: Any, copies: dict[int, Any], users: int) -> Any:
-        """Return one caller's version of a value. `users` is the number of callers that must share its holder."""
+        """Return one caller's version of a value. `copies` has that caller's earlier results of this method.
+
+        `users` is the number of callers that may share the value. It is 1, except inside an object that cannot be
+        copied.
+        """
         if id(value) not in copies:
             if issubclass(type(value), self._buffers):
                 copies[id(value)] = value if self._is_internal(value, users) else snapshot(value, UNSENT)
@@ -154,7 +168,10 @@ class _Inference:
         return is_own and self._links[id(buffer)] > 1
 
     def _rebuilt(self, value: Any, copies: dict[int, Any], users: int) -> Any:
-        parts, count = self._new[id(value)], len(self._users[id(value)])
+        """Return a new object with one caller's versions of its parts. It is copied if it is shared or would change."""
+        parts = self._new[id(value)]
+        count = len(self._users[id(value)])
+        # An object whose identity matters is never copied. Its parts are replaced in place instead.
         is_unique = _has_identity(type(value)) or weakref.getweakrefcount(value)
         is_unique = is_unique or any(each.interface_of(value) for each in self._copiers)
         users = count if is_unique else users
@@ -174,7 +191,11 @@ class _Inference:
 
 
 def _base_of(buffer: Any) -> Any:
-    """Return the object whose memory a buffer views. A slice of a memoryview has no reference of its own to it."""
+    """Return the object whose memory a buffer views, None if it owns its memory, or `...` for an untracked owner.
+
+    The slices of a memoryview share one reference to their base, so its reference count does not reveal them. The base
+    is therefore only tracked for a view of a whole bytearray.
+    """
     if isinstance(buffer, memoryview):
         return buffer.obj if isinstance(buffer.obj, bytearray) and buffer.nbytes == len(buffer.obj) else ...
     return getattr(buffer, "base", None)

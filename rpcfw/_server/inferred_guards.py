@@ -50,6 +50,7 @@ def infer_on_none(function: FunctionType) -> OnNone:
 
 
 def _effect(kinds: frozenset[_Kind]) -> OnNone:
+    """Return the likely meaning of None. From a condition or a lookup, it means "no". Beside True, it is unclear."""
     if "condition" in kinds or "lookup" in kinds:
         return "reject"
     return "fail" if "true" in kinds else "admit"
@@ -63,7 +64,10 @@ def _is_ambiguous(kinds: frozenset[_Kind]) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _returned_kinds(code: CodeType, file: str) -> frozenset[_Kind] | None:
-    """Return the kinds of a function's results, or None without source. Code in two files can compare as equal."""
+    """Return the kinds of a function's results, or None if its source is unavailable.
+
+    `file` only extends the cache key, because code objects from two files can compare as equal.
+    """
     definition = definition_of(code)
     if not isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef) or definition.name != code.co_name:
         return None

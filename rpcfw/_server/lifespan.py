@@ -24,8 +24,10 @@ _EXAMPLE = (
     "a function decorated with @contextlib.asynccontextmanager, or an object with __aenter__ and __aexit__"
 )
 # The type returned by a function decorated with @contextlib.asynccontextmanager.
-_Once: Any = contextlib._AsyncGeneratorContextManager
-_NOTES = ("during lifespan startup", "during lifespan shutdown")
+_GeneratorManager: Any = contextlib._AsyncGeneratorContextManager
+_STARTUP_NOTE = "during lifespan startup"
+_SHUTDOWN_NOTE = "during lifespan shutdown"
+_MIN_EXIT_S = 0.2
 
 
 def is_manager(value: object) -> bool:
@@ -35,8 +37,10 @@ def is_manager(value: object) -> bool:
 
 def sources_of(lifespan: Any) -> list[LifespanSource]:
     """Return a `lifespan` argument as a list. Raise TypeError if an item cannot provide an async context manager."""
+    if lifespan is None:
+        return []
     is_list = isinstance(lifespan, list | tuple) and not is_manager(lifespan) and not callable(lifespan)
-    sources: list[Any] = [*lifespan] if is_list else [] if lifespan is None else [lifespan]
+    sources: list[Any] = [*lifespan] if is_list else [lifespan]
     for source in sources:
         if inspect.isasyncgenfunction(source) or inspect.iscoroutinefunction(source):
             raise TypeError(
@@ -61,7 +65,8 @@ def _create(factory: Callable[[], object]) -> object:
     try:
         return factory()
     except TypeError as error:
-        if not requires_arguments(factory):  # not checked earlier, because a decorator may supply them
+        # The signature is not checked before the call, because a decorator may supply the arguments.
+        if not requires_arguments(factory):
             raise
         fix = f"remove its parameters, or use `lifespan=lambda: {name_of(factory)}(app)`"
         raise TypeError(f"{error}; a lifespan is called without arguments, so {fix}") from error
@@ -72,7 +77,9 @@ def failed_in(error: BaseException) -> str:
 
     Returns an empty string if the exception has no such note.
     """
-    return next((note for note in getattr(error, "__notes__", ()) if note in _NOTES), "")
+    return next(
+        (note for note in getattr(error, "__notes__", ()) if note in (_STARTUP_NOTE, _SHUTDOWN_NOTE)), ""
+    )
 
 
 @contextlib.asynccontextmanager
@@ -90,7 +97,8 @@ async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> As
             raise TypeError(
                 f"{name_of(source)} returned {manager!r}, which is not an async context manager; use {_EXAMPLE}"
             )
-        if isinstance(manager, _Once) and not hasattr(manager, "args"):
+        # contextlib deletes `args` when the context manager is entered.
+        if isinstance(manager, _GeneratorManager) and not hasattr(manager, "args"):
             name = name_of(manager)
             raise RuntimeError(
                 f"the context manager returned by {name}() can only be entered once; pass the function instead: "
@@ -98,7 +106,7 @@ async def entered(source: LifespanSource, patience_s: Callable[[], float]) -> As
             )
         value = await manager.__aenter__()
     except Exception as error:
-        error.add_note(_NOTES[0])
+        error.add_note(_STARTUP_NOTE)
         raise
     try:
         yield value
@@ -120,10 +128,10 @@ async def _leave(
     except Exception as error:
         if limit.expired():
             late = TimeoutError(f"{name_of(manager)} did not exit within {patience_s:g} s")
-            late.add_note(_NOTES[1])
+            late.add_note(_SHUTDOWN_NOTE)
             raise late from None
         if error is not cause:
-            error.add_note(_NOTES[1])
+            error.add_note(_SHUTDOWN_NOTE)
         raise
 
 
@@ -144,7 +152,8 @@ class Lifespan:
     def __init__(self, sources: Sequence[LifespanSource], on_end: Callable[[], object]) -> None:
         self._sources = sources
         self._on_end = on_end
-        self._patience_s, self._exit_began_at = PATIENCE_S, math.inf
+        self._patience_s = PATIENCE_S
+        self._exit_began_at = math.inf
         self._leaving = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.context = contextvars.Context()
@@ -153,8 +162,9 @@ class Lifespan:
         """Enter the lifespan and propagate its exceptions. Cancelling this call also cancels the lifespan."""
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
-        self.context, self._exit_began_at = contextvars.copy_context(), math.inf
-        self._leaving.clear()  # after a failed start
+        self.context = contextvars.copy_context()
+        self._exit_began_at = math.inf
+        self._leaving.clear()  # it is still set if an earlier start has failed
         self._task = loop.create_task(self._live(begun), name="rpcfw-lifespan", context=self.context)
         try:
             await asyncio.wait([begun, self._task], return_when=asyncio.FIRST_COMPLETED)
@@ -191,7 +201,7 @@ class Lifespan:
         """Return the time for the next exit. All share one limit, but each gets a moment to release its resources."""
         now = asyncio.get_running_loop().time()
         self._exit_began_at = min(self._exit_began_at, now)
-        return max(round(self._patience_s - (now - self._exit_began_at), 3), 0.2)
+        return max(round(self._patience_s - (now - self._exit_began_at), 3), _MIN_EXIT_S)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not self._leaving.is_set() and not task.cancelled():

@@ -33,7 +33,8 @@ def listenable(listen: Sequence[str | Endpoint], transports: Mapping[str, Transp
             raise ValueError(
                 f"{endpoint.address} is not encrypted, but has the option {tls_options[0]}=; use grpcs://"
             )
-        if endpoint.scheme == "tcp" and "cert" in tls_options:  # not an error, because releases accept it
+        # Earlier releases accepted this, so an error would break existing programs.
+        if endpoint.scheme == "tcp" and "cert" in tls_options:
             logger.warning(
                 "%s is not encrypted and ignores cert=; use tls://, or remove the option", endpoint.address
             )

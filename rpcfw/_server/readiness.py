@@ -29,9 +29,8 @@ def check_readiness(checks: object) -> None:
             f"readiness must be a list of functions, got {name_of(checks)}; use readiness=[check]"
         )
     for check in checks:
-        yields = inspect.isgeneratorfunction(inner := inspect.unwrap(check)) or inspect.isasyncgenfunction(
-            inner
-        )
+        inner = inspect.unwrap(check)
+        yields = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
         if not callable(check) or yields or requires_arguments(check, follow_wrapped=False):
             raise TypeError(
                 f"a readiness check must be a function without parameters or yield, got {name_of(check)}"
@@ -47,15 +46,18 @@ async def polling(checks: Sequence[Callable[[], object]], health: Health) -> Asy
             await poller.has_result.wait()
         yield
     finally:
-        if tasks := [task for poller in pollers for task in (poller.task, poller.attempt) if task.cancel()]:
-            await asyncio.wait(tasks, timeout=_CANCEL_S)
+        tasks = [task for poller in pollers for task in (poller.task, poller.attempt)]
+        cancelled = [task for task in tasks if task.cancel()]
+        if cancelled:
+            await asyncio.wait(cancelled, timeout=_CANCEL_S)
 
 
 class _Poller:
     """Runs one check repeatedly, with at most one attempt at a time."""
 
     def __init__(self, check: Callable[[], object], health: Health) -> None:
-        self._check, self._thread = check, _DaemonThread()
+        self._check = check
+        self._thread = _DaemonThread()
         self.has_result = asyncio.Event()
         self.attempt = asyncio.create_task(self._find_problem())
         self.task = asyncio.create_task(self._poll(health), name="rpcfw-readiness")
@@ -64,7 +66,7 @@ class _Poller:
         name = name_of(self._check)
         while True:
             await asyncio.wait([self.attempt], timeout=TIMEOUT_S)
-            self.attempt.cancel()
+            self.attempt.cancel()  # has no effect if the attempt has finished
             is_late = self.attempt.cancelling() or self.attempt.cancelled()
             problem = f"it did not finish within {TIMEOUT_S:g} s" if is_late else self.attempt.result()
             if problem and self not in health._failing:
@@ -76,17 +78,21 @@ class _Poller:
                 health._changed.notify()
             self.has_result.set()
             await asyncio.sleep(INTERVAL_S)
+            # A thread cannot be cancelled. While a check hangs, it keeps counting as late, and is not started again.
             if self.attempt.done() and not (self._thread.last and self._thread.last.is_alive()):
                 self.attempt = asyncio.create_task(self._find_problem())
 
     async def _find_problem(self) -> str:
-        check, loop = self._check, asyncio.get_running_loop()
+        check = self._check
+        loop = asyncio.get_running_loop()
         try:
             if inspect.iscoroutinefunction(check):
                 result: object = check()
             else:
                 result = await loop.run_in_executor(self._thread, contextvars.copy_context().run, check)
-            if hasattr(result, "gen") and hasattr(result, "func"):  # from contextlib, as in `engine.begin()`
+            # These attributes identify a context manager from contextlib, such as SQLAlchemy's `engine.begin()`. It has
+            # checked nothing until it is entered.
+            if hasattr(result, "gen") and hasattr(result, "func"):
                 return "it returned a context manager; enter that in the check"
             while inspect.isawaitable(result):
                 result = await result

@@ -83,7 +83,7 @@ class ServiceRegistration:
         self._endpoints = endpoints
         self._describe = describe
         self._task: asyncio.Task[None] | None = None
-        self._tried = asyncio.Event()
+        self._tried = asyncio.Event()  # set after the first attempt, even if it has failed
         self._leaving = asyncio.Event()
         self._wakeup = asyncio.Event()  # set to leave, or to update the registrations
         self._is_registering = True
@@ -125,6 +125,7 @@ class ServiceRegistration:
         """
         given = [*self._endpoints, Endpoint.parse(endpoint)]
         names = [spec.name for spec in self._server.specs] or ["*"]
+        # This only creates a context manager. Nothing is registered, because it is not entered.
         refused = self._registry.register(Registration(names[0], given[0]))
         return refused.message if isinstance(refused, RefusedRegistration) else ""
 

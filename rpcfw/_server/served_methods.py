@@ -46,7 +46,8 @@ class ServedMethods:
     def extend(self, other: ServedMethods) -> None:
         """Add the methods of `other`, which must not use references."""
         own, added = self.table, other.table
-        services, offset = cast(dict[str, Any], own.hello.services), len(own.entries) - 1
+        services = cast(dict[str, Any], own.hello.services)
+        offset = len(own.entries) - 1  # entry 0 of each table is unused
         for name, (version, methods) in added.hello.services.items():
             if name in services:
                 raise InterfaceError(f"the server already has the service {name}; enable it only once")
@@ -80,10 +81,11 @@ def serve_methods(
         InterfaceError: two implementations provide a service with the same name.
         ValueError: the middleware is in the wrong order.
     """
-    entries: list[ServedMethod | None] = [None]
+    entries: list[ServedMethod | None] = [None]  # method IDs start at 1
     by_name: dict[str, ServedMethod] = {}
     codes: dict[CodeType, str] = {}
     services: dict[str, tuple[str, dict[str, MethodEntry]]] = {}
+    caches = [wrap for wrap in middleware if isinstance(wrap, IdempotencyCache)]
     for implementation, spec in served:
         if spec.name in services:
             raise InterfaceError(
@@ -97,12 +99,11 @@ def serve_methods(
             methods[method.name] = MethodEntry(len(entries), method.fingerprint, method.places)
             by_name[method.path] = entry
             entries.append(entry)
-            for wrap in middleware:
-                if (
-                    isinstance(wrap, IdempotencyCache)
-                    and getattr(handler, "__module__", "") == dependency_handler.__module__
-                ):
-                    wrap._with_dependencies.add(method.path)
+            # A replay from the cache runs no dependencies, so the cache warns about the methods that have some.
+            has_dependencies = getattr(handler, "__module__", "") == dependency_handler.__module__
+            if has_dependencies:
+                for cache in caches:
+                    cache._with_dependencies.add(method.path)
             code = getattr(
                 inspect.unwrap(getattr(implementation, method.attribute, handler)), "__code__", None
             )
@@ -110,7 +111,7 @@ def serve_methods(
                 codes[code] = method.path
         check_start_hooks(implementation)
         if getattr(implementation, "_grpcio_interceptors", None) and any(
-            isinstance(wrap, IdempotencyCache) and wrap._scope is None for wrap in middleware
+            cache._scope is None for cache in caches
         ):
             raise ValueError(
                 f"IdempotencyCache would return stored results of {spec.name} without running its interceptors; pass "
@@ -118,7 +119,7 @@ def serve_methods(
             )
         services[spec.name] = (spec.version, methods)
     _check_idempotency_cache(middleware)
-    for cache in (wrap for wrap in middleware if isinstance(wrap, IdempotencyCache)):
+    for cache in caches:
         cache._has_issuers |= has_several_issuers(middleware)
     return ServedMethods(MethodTable(entries, Hello(limits, services, memory_of(middleware))), by_name, codes)
 
@@ -130,20 +131,28 @@ def guarding_replays(
     place = next((index for index, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), None)
     if place is None or not method.marker(Guard):
         return middleware
-    for wrap in middleware:  # the guards of a transaction's step may use its session
+    # The transaction middleware supplies its own handler, because the guards of a step may use its database session.
+    for wrap in middleware:
         run_guards = getattr(wrap, "replay_guards_of", lambda _: None)(method) or run_guards
     run_guards = chain([wrap for wrap in middleware[place:] if isinstance(wrap, ErrorCodes)], run_guards)
 
     async def check(call: Call, *, has_changes: bool = False) -> None:
+        """Run the guards if a call with an idempotency key has not reached its handler, and so is a replay.
+
+        `has_changes` means that the cache also replays the status and headers of the first response.
+        """
         context: Any = context_of(call) or context_of(serving())
         if PACKED_KEY in call.metadata_bytes and not context.begun:
-            context.begun = True  # an error must not tell the caller that the method has never run
+            # The first attempt has run the method, so a rejection must not be reported as "not executed".
+            context.begun = True
             before = {
                 name: getattr(context, name) for name in ("status", "reply_headers") if hasattr(context, name)
             }
             await run_guards(call)
-            for name in before if has_changes else ():  # the stored changes include those of the guards
-                setattr(context, name, before[name])
+            if has_changes:
+                # Undo the guards' changes to the response, because the stored ones already include them.
+                for name, value in before.items():
+                    setattr(context, name, value)
 
     def guard_replays(handler: Handler) -> Handler:
         async def replay(call: Call) -> Any:
@@ -155,12 +164,15 @@ def guarding_replays(
                 if getattr(error, "executed", None) is not False:
                     await check(call)
                 raise
-            await check(call)  # this only waits if the result is the cache's copy
+            # No other code can change the result meanwhile: `check` only suspends for a replay, whose result is a copy.
+            await check(call)
             return result
 
         return replay
 
-    guard_replays.__dict__["_rpcfw_settles_results"] = True  # the cache inside it has done so
+    # The server normally encodes a result early if middleware may wait while holding it. This flag says that it need
+    # not, because the cache has already done so.
+    guard_replays.__dict__["_rpcfw_settles_results"] = True
     return [*middleware[:place], guard_replays, *middleware[place:]]
 
 
@@ -204,6 +216,7 @@ def _check_rate_limits(middleware: Sequence[Middleware], method: MethodSpec) -> 
     """Raise ValueError if a limit per user comes before authentication, where every caller is anonymous."""
     is_limited = False
     for wrap in _applied(middleware, method):
+        # Authentication middleware, such as `Login`, is recognized by its `admit` method.
         if is_limited and hasattr(wrap, "admit"):
             raise ValueError(
                 f"RateLimit(per_user=True) must come after {type(wrap).__name__} in the middleware list"
@@ -217,9 +230,9 @@ def _check_rate_limits(middleware: Sequence[Middleware], method: MethodSpec) -> 
 
 def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
     """Raise ValueError if an `IdempotencyCache` comes before authentication middleware or is wrapped in `only_for`."""
-    remembers = False
+    is_after_cache = False
     for wrap in middleware:
-        remembers = remembers or isinstance(wrap, IdempotencyCache)
+        is_after_cache = is_after_cache or isinstance(wrap, IdempotencyCache)
         for each in getattr(wrap, "scoped", (wrap,)):  # set by `only_for`
             if each is not wrap and isinstance(each, IdempotencyCache):
                 raise ValueError(
@@ -227,7 +240,7 @@ def _check_idempotency_cache(middleware: Sequence[Middleware]) -> None:
                     "whole server; add IdempotencyCache() directly to the middleware list. It only affects calls "
                     "that have an idempotency key"
                 )
-            if remembers and callable(getattr(each, "admit", None)):
+            if is_after_cache and callable(getattr(each, "admit", None)):
                 name = type(each).__name__
                 raise ValueError(
                     f"IdempotencyCache must come after {name} in the middleware list, or it would return cached "

@@ -146,7 +146,8 @@ class Server:
         self._listen = listenable(listen, self._transports)
         self._has_default_address = any(url is DEFAULT_LISTEN for url in listen)
         self._own_lifespans = sources_of(lifespan)
-        self._has_user_lifespan = bool(self._own_lifespans)  # `Transactions.serve` passes one of its own
+        # `Transactions.serve` always passes a lifespan of its own, so it overwrites this flag.
+        self._has_user_lifespan = bool(self._own_lifespans)
         self.implementations = implementations
         self.middleware = tuple(middleware)
         check_observers(observers)
@@ -165,21 +166,24 @@ class Server:
         self.specs = [spec for _, spec in served]
         check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
         for one in (one for wrap in middleware for one in getattr(wrap, "scoped", [wrap])):
-            if hasattr(type(one), "_add_services"):  # TrafficRules, which is in a higher layer
+            # `TrafficRules` needs to know the services. It is in a higher layer, so it cannot be imported here.
+            if hasattr(type(one), "_add_services"):
                 cast(Any, one)._add_services(self.specs)
         self.health = Health(spec.name for spec in self.specs)
         sources = [
             cast(Any, wrap).server_lifespan for wrap in middleware if hasattr(type(wrap), "server_lifespan")
         ]
         sources += self._own_lifespans
-        sources += [functools.partial(polling, tuple(readiness), self.health)] if readiness else []
+        if readiness:
+            sources.append(functools.partial(polling, tuple(readiness), self.health))
         self._lifespan = Lifespan(sources, self._begin_drain) if sources else None
         self.instance = f"{new_rng().getrandbits(64):016x}"
         own = services_of([Reflection(self.specs), self.health])
         methods = serve_methods([*served, *own], middleware, self._executors, self.limits.connection)
         self._methods = methods
         self._dispatcher.methods = methods.by_name
-        self._dispatcher.gate, self._dispatcher.executors = Gate(middleware), self._executors
+        self._dispatcher.gate = Gate(middleware)
+        self._dispatcher.executors = self._executors
         self._dispatcher.has_cache = any(isinstance(wrap, IdempotencyCache) for wrap in middleware)
         self._host = Host(
             self._dispatcher,
@@ -200,7 +204,9 @@ class Server:
             self._report_load,
             self._host.connections,
         )
+        # `Transactions` sets this, so that the server can call its own methods.
         self._local_transport: Transport | None = None
+        # `rpcfw run` sets this hook in its worker processes.
         self._before_listening: Callable[[], Awaitable[None]] | None = None
         self._callback_middleware = tuple(callback_middleware)
         self._references = References(
@@ -258,7 +264,7 @@ class Server:
         """The number of references to the server's objects that clients hold."""
         return self._references.exported
 
-    def reconfigure(  # independent options
+    def reconfigure(
         self,
         *,
         listen: Sequence[str | Endpoint] = (),
@@ -365,8 +371,9 @@ class Server:
         if self._lifespan is None:
             await self._open()
             return
-        for snapshot in self._executors.snapshots.values() if self.has_lifespan else ():
-            snapshot.before_lifespan()
+        if self.has_lifespan:
+            for snapshot in self._executors.snapshots.values():
+                snapshot.before_lifespan()
         await self._lifespan.enter()
         try:
             self._check_not_ended()  # it may have been closed in the meantime
@@ -397,7 +404,7 @@ class Server:
         for snapshot in self._executors.snapshots.values():
             snapshot.take()
         self._dispatcher.start()
-        self._host.connections.closed = False  # after a failed start
+        self._host.connections.closed = False  # it is still set if an earlier start has failed
         try:
             await start_pool(self._executors)
             self._check_not_ended()
@@ -500,15 +507,16 @@ class Server:
         return load
 
     async def _end(self, grace_s: float) -> None:
-        loop, drain = asyncio.get_running_loop(), self._drain
+        loop = asyncio.get_running_loop()
+        drain = self._drain
         ends_at = loop.time() + grace_s
         if drain.before and grace_s > 0:
             await drain.run_hooks(min(grace_s, PARTING_S))
         self._dispatcher.draining = True
         self.health.end()
-        self._connections.hang_up()
+        self._connections.hang_up()  # stops listening
         try:
-            self._connections.send_away()
+            self._connections.send_away()  # asks the clients to disconnect
             await drain.wait_for_calls(max(0.0, ends_at - loop.time()))
         finally:
             try:

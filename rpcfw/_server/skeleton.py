@@ -89,6 +89,7 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
             raise
         return _unimplemented_handler(str(error))
     dependencies = dependencies_of(function, [parameter.name for parameter in method.parameters])
+    # Add those that only the interface or a base class declares. One without a key runs, but fills no parameter.
     dependencies = {**dependencies, **{key: each for key, each in method.inherited.dependencies if key}}
     function = unguarded(function)
     problem = misfit(function, method, dependencies)

@@ -37,7 +37,7 @@ class Job:
         self.error: BaseException | None = None
 
     def call(self) -> Any:
-        """Return the function's result. It raises no exception that a future would treat specially."""
+        """Return the function's result. Exceptions that asyncio treats specially, such as SystemExit, are converted."""
         try:
             return None if self.is_skipped else self._work()
         except EXITS as error:
@@ -78,9 +78,10 @@ class ThreadPool(ThreadPoolExecutor):
         self.loop = loop
         self._queued = collections.deque[Job]()
         self._finished = collections.deque[Job]()
+        # The lengths of these two lists are thread-safe counters of the runners that are waiting and running.
         self._spares: list[None] = []
         self._runners: list[None] = []
-        self._others = set[Future[Any]]()
+        self._others = set[Future[Any]]()  # the unfinished work from `submit`
         self._is_notified = self._is_shut_down = False
 
     def start(self, job: Job) -> None:
@@ -106,7 +107,7 @@ class ThreadPool(ThreadPoolExecutor):
         """Stop accepting work. With `cancel_futures`, cancel the waiters of the jobs that have not begun."""
         self._is_shut_down = True
         with contextlib.suppress(IndexError):
-            while cancel_futures:
+            while cancel_futures:  # ends with IndexError when the queue is empty
                 job = self._queued.popleft()
                 job.is_finished = True
                 with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -126,7 +127,7 @@ class ThreadPool(ThreadPoolExecutor):
     def _run(self) -> None:
         queued, spares, runners = self._queued, self._spares, self._runners
         runners.append(None)
-        del spares[-1:]
+        del spares[-1:]  # unlike `pop`, this accepts an empty list
         try:
             while True:
                 try:
@@ -141,6 +142,7 @@ class ThreadPool(ThreadPoolExecutor):
                 del job
                 if not self._is_notified:
                     self._notify()
+                # Free this thread for the work from `submit`. A spare runner takes over the remaining jobs.
                 if self._others and spares:
                     return
         finally:

@@ -1,4 +1,9 @@
-"""Summarizes a value, so that a pool process can compare it with the server's without receiving it."""
+"""Summarizes a value, so that a pool process can compare it with the server's without receiving it.
+
+A digest is the hash of a pickle that is never loaded. It only has to be equal for equal values in two processes, so
+parts that vary or cannot be pickled are replaced with descriptions. A "table" is a long collection of simple items,
+which has a faster path.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,7 @@ import os
 import pickle  # noqa: TID251  # only between a server and its own pool, never for a peer's bytes
 import types
 from collections import defaultdict
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple, NoReturn
 
 from rpcfw._server.processes.pickled_attributes import attributes_of, full_name
@@ -19,6 +24,10 @@ from rpcfw._server.processes.pickled_attributes import attributes_of, full_name
 _FEW_ITEMS = 16
 _MIN_TABLE_ITEMS = 1024
 """The length from which a collection is tried with `table_digest`."""
+_MAX_BYTES_PER_ITEM = 512
+_MEMO_ENTRY_BYTES = 5
+"""The most bytes that pickle needs to record an object in its memo, or to refer to it."""
+_PROTOCOL = 5
 _COLLECTIONS = frozenset({dict, list, tuple, set, frozenset})
 
 
@@ -32,6 +41,8 @@ class Digest(NamedTuple):
 
 
 class _DigestPickler(pickle.Pickler):
+    """Pickles a value in a form that is the same in every process. `owner` is the service that holds the value."""
+
     owner: object = None
     has_generator = is_mapped = False
     table_bytes = 0
@@ -46,34 +57,38 @@ class _DigestPickler(pickle.Pickler):
             return None
         if id(value) not in self.substitutes:
             is_simple = is_set and {str, int}.issuperset(map(type, value))
-            items = sorted(value, key=repr if is_simple else _sort_key) if is_set else None
+            sort_key: Callable[[Any], str] = repr if is_simple else _sort_key
+            items = sorted(value, key=sort_key) if is_set else None
             if is_simple and len(value) <= _FEW_ITEMS:
                 return f"{kind.__name__}{items}"
             if table := table_digest(items or value):
                 self.table_bytes += table.size
             parts = [table.sha256] if table else items
+            # If `parts` is None, the collection is pickled as usual.
             self.substitutes[id(value)] = value, parts and [kind.__name__, *parts]
         return self.substitutes[id(value)][1]
 
     def reducer_override(self, value: Any, /) -> Any:
         """Substitute the type's name for the service, a random number generator or a part that cannot be pickled."""
+        # A result has the form of `__reduce__`: a callable, its arguments, and optionally a state. `str` is only a
+        # placeholder for the callable. It must itself be pickled as usual, or the recursion would not end.
         if value is str:
             return NotImplemented
-        if isinstance(value, (type, types.FunctionType)):
-            cells = (
-                (value.__closure__, value.__defaults__, value.__kwdefaults__)
-                if not isinstance(value, type) and "<locals>" in value.__qualname__
-                else None
-            )
-            return str, (full_name(value) + outline_of(value, int(not isinstance(value, type))),), cells
+        if isinstance(value, type):
+            return str, (full_name(value) + outline_of(value, depth=0),), None
+        if isinstance(value, types.FunctionType):
+            is_local = "<locals>" in value.__qualname__
+            captured = (value.__closure__, value.__defaults__, value.__kwdefaults__) if is_local else None
+            return str, (full_name(value) + outline_of(value, depth=1),), captured
         if type(value).__name__ == "ndarray":
             self.is_mapped |= _is_mapped(value)
-        if type(value).__name__ == "memmap" and value.mode in ("r", "r+", "w+"):  # processes share the file
+        # In these modes, all processes see the same file, so the position of the array in it identifies the content.
+        if type(value).__name__ == "memmap" and value.mode in ("r", "r+", "w+"):
             start = value.offset + value.ctypes.data - getattr(value.base, "ctypes", value.ctypes).data
             return str, (f"{value.filename} {start} {value.strides} {value.shape} {value.dtype}",)
         if type(value) is types.MappingProxyType:
             return str, (), dict(value)
-        if type(value) is defaultdict:  # as a dict, it can be a table
+        if type(value) is defaultdict:  # only a plain dict can use `table_digest`
             return str, (), (value.default_factory, dict(value))
         if type(value) is types.CellType:
             with contextlib.suppress(ValueError):  # the variable is not set
@@ -83,7 +98,7 @@ class _DigestPickler(pickle.Pickler):
         elif value is not self.owner:
             with contextlib.suppress(Exception):
                 reduce = copyreg.dispatch_table.get(type(value))
-                parts = reduce(value) if reduce else value.__reduce_ex__(5)
+                parts = reduce(value) if reduce else value.__reduce_ex__(_PROTOCOL)
                 if isinstance(parts, str):
                     return str, (full_name(value, parts),)
                 return str, (parts[:2],), *parts[2:]
@@ -98,7 +113,8 @@ def _sort_key(value: Any, depth: int = 3) -> str:
         return ""
     if isinstance(value, frozenset):
         return " ".join(sorted(_sort_key(part, 0) for part in value)) if len(value) <= _FEW_ITEMS else ""
-    if parts := value if isinstance(value, tuple) else [*attributes_of(value).values()]:
+    parts = value if isinstance(value, tuple) else [*attributes_of(value).values()]
+    if parts:
         return " ".join([_sort_key(part, depth - 1) for part in parts[:_FEW_ITEMS]])
     return repr(value) if isinstance(value, Hashable) else ""
 
@@ -116,7 +132,7 @@ def _unpack_records(table: Any) -> object:
     kind = kinds.pop()
     if not kinds and kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__:
         if kind.__new__ is object.__new__:
-            next(iter(rows)).__reduce_ex__(5)  # raises TypeError if the class keeps its state in C
+            next(iter(rows)).__reduce_ex__(_PROTOCOL)  # raises TypeError if the class keeps its state in C
             return full_name(kind), [*keys], [*map(kind.__getstate__, rows)]
         if kind.__base__ is tuple and not kind.__dictoffset__:  # a named tuple
             return full_name(kind), [*keys], [*map(tuple, rows)]
@@ -130,20 +146,25 @@ def table_digest(value: Any) -> Digest | None:
     """
     if type(value) not in _COLLECTIONS or len(value) < _MIN_TABLE_ITEMS:
         return None
-    digest, seen, size = hashlib.sha256(), list[object](), 0
+    digest = hashlib.sha256()
+    seen: list[object] = []  # the objects that were pickled since the last write
+    size = 0
 
     def write(data: bytes) -> None:
         nonlocal size
-        size += len(data) + 5 * len(seen)  # at least the size with a memo
-        # The size is limited because shared items are written repeatedly.
-        if size > 512 * len(value) or not {set, frozenset}.isdisjoint(map(type, seen)):
+        # Include the memo that an ordinary pickle would have, so that the size of a copy is not underestimated.
+        size += len(data) + _MEMO_ENTRY_BYTES * len(seen)
+        # Give up if the output grows too much, since shared items are written repeatedly without a memo. Also give up
+        # on sets, whose order differs between processes.
+        if size > _MAX_BYTES_PER_ITEM * len(value) or not {set, frozenset}.isdisjoint(map(type, seen)):
             raise OverflowError
         digest.update(data)
         seen.clear()
 
     file: Any = types.SimpleNamespace(write=write)
-    pickler: Any = _TablePickler(file, 5)
-    pickler.fast, pickler.persistent_id = True, seen.append
+    pickler: Any = _TablePickler(file, _PROTOCOL)
+    pickler.fast = True  # disables the memo
+    pickler.persistent_id = seen.append  # receives every object, and returns None to pickle it as usual
     with contextlib.suppress(Exception):
         pickler.dump(_unpack_records(value))
         return Digest(size, digest.digest(), has_generator=False, is_mapped=False)
@@ -152,7 +173,8 @@ def table_digest(value: Any) -> Digest | None:
 
 def digest_of(value: object, owner: object = None) -> Digest:
     """Return a digest of a value's content, for comparison with a value in another process."""
-    digest, sizes = hashlib.sha256(), list[int]()
+    digest = hashlib.sha256()
+    sizes: list[int] = []
 
     def write(data: Any) -> None:
         view = pickle.PickleBuffer(data).raw()
@@ -160,8 +182,9 @@ def digest_of(value: object, owner: object = None) -> Digest:
         sizes.append(len(view))
 
     file: Any = types.SimpleNamespace(write=write)
-    pickler = _DigestPickler(file, 5)
-    pickler.owner, pickler.substitutes = owner, {}
+    pickler = _DigestPickler(file, _PROTOCOL)
+    pickler.owner = owner
+    pickler.substitutes = {}
     try:
         pickler.dump(value)
     except Exception:  # it cannot be compared, so it counts as different
@@ -171,9 +194,11 @@ def digest_of(value: object, owner: object = None) -> Digest:
 
 def _is_mapped(array: Any) -> bool:
     """Return whether an array uses shared memory or a mapped file, whose updates a copy would miss."""
-    while (base := array.obj if isinstance(array, memoryview) else getattr(array, "base", None)) is not None:
+    while True:
+        base = array.obj if isinstance(array, memoryview) else getattr(array, "base", None)
+        if base is None:
+            return isinstance(array, mmap.mmap)
         array = base
-    return isinstance(array, mmap.mmap)
 
 
 def outline_of(value: object, depth: int = 2) -> str:

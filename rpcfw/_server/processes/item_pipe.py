@@ -18,6 +18,7 @@ from typing import Any
 from rpcfw.transport.private_port import PrivatePort, connect_to_parent
 
 _LENGTH_BYTES = 8
+_MAX_READ_BYTES = 256 * 1024
 
 
 class ItemPipe:
@@ -37,7 +38,7 @@ class ItemPipe:
             self.path = self._listening.address
             return
         with contextlib.ExitStack() as opened:
-            # The path of a socket is limited to about 100 bytes.
+            # The path of a socket is limited to about 100 bytes, and the names below need some of them.
             parent = None if len(os.fsencode(tempfile.gettempdir())) < 70 else "/tmp"
             directory = opened.enter_context(tempfile.TemporaryDirectory(prefix="rpcfw-", dir=parent))
             self.path = os.path.join(directory, "items")
@@ -80,7 +81,7 @@ class ItemPipe:
     async def _read(self, connection: socket.socket, size: int) -> bytes:
         parts: list[bytes] = []
         while size:
-            parts.append(await self._loop.sock_recv(connection, min(size, 1 << 18)))
+            parts.append(await self._loop.sock_recv(connection, min(size, _MAX_READ_BYTES)))
             if not parts[-1]:
                 raise EOFError
             size -= len(parts[-1])

@@ -44,7 +44,8 @@ class PoolState:
 
     def take(self) -> ObjectCopy:
         """Capture and return the current state, so that all processes start with the same one."""
-        before, self._values = self._values, attributes_of(self.served)
+        before = self._values
+        self._values = attributes_of(self.served)
         assigned = {name for name, value in self._values.items() if before.get(name) is not value}
         copy = ObjectCopy.of(self.served)
         self._copy = copy._replace(captured=copy.captured.after_lifespan(assigned, self._digests))
@@ -85,7 +86,11 @@ class ObjectCopy(NamedTuple):
         return cls(kind.__module__, kind.__qualname__, captured, class_digests, whole)
 
     def restore(self, default: object = None) -> Any:
-        """Recreate the object in the current process. Raises MissingAttributes if that requires more data."""
+        """Recreate the object in the current process.
+
+        Raises MissingAttributes if that requires large attributes that were left out. On the next attempt, pass that
+        error's `default` instance, so that the constructor does not run again.
+        """
         made = self._create(default) if self.whole is None else pickle.loads(self.whole)
         for name, value in _class_data(made).items():
             if self.class_digests.get(name) not in (None, digest_of(value)):

@@ -42,7 +42,8 @@ def attributes_of(instance: object) -> dict[str, Any]:
 
 def pickled_or_none(value: object, limit: int | None = None) -> bytes | None:
     """Return a pickled value, or None if it cannot be pickled or exceeds `limit` bytes."""
-    pickler = _Pickler(buffer := _Buffer(limit))
+    buffer = _Buffer(limit)
+    pickler = _Pickler(buffer)
     try:
         pickler.dump(value)
     except Exception:
@@ -54,13 +55,16 @@ def can_pickle(value: object) -> bool:
     """Return whether a value can be pickled, without keeping the result in memory."""
     with contextlib.suppress(Exception):
         file: Any = types.SimpleNamespace(write=lambda data: None)
-        _Pickler(file, 5).dump(value)
+        _Pickler(file, protocol=5).dump(value)
         return True
     return False
 
 
 def full_name(value: Any, name: str = "") -> str:
-    """Return the name of a class or function in the server. A script's module has another name in a pool process."""
+    """Return the qualified name of a class or function, in the same form in every process.
+
+    multiprocessing imports the main script as `__mp_main__` in a pool process.
+    """
     return f"{getattr(value, '__module__', '')}.{name or value.__qualname__}".replace(
         "__mp_main__", "__main__"
     )

@@ -20,7 +20,7 @@ from concurrent.futures import BrokenExecutor, Executor, Future
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
 from rpcfw._core.text.logs import get_logger
-from rpcfw._server.processes.worker import KILL_S, Shared, Worker, is_pool_process
+from rpcfw._server.processes.worker import KILL_S, SharedPoolObjects, Worker, is_pool_process
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class ProcessPool(Executor):
 
     def __init__(self, size: int, deadlines: Sequence[float] = ()) -> None:
         self._max_workers = size
-        self._shared = Shared(multiprocessing.get_context("spawn").Barrier(size), deadlines)
+        self._shared = SharedPoolObjects(multiprocessing.get_context("spawn").Barrier(size), deadlines)
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()  # None follows the last job
         self._lock = threading.RLock()  # the garbage collector may call `close` at any time
         self._threads: dict[Worker, threading.Thread] = {}
@@ -104,7 +104,9 @@ class ProcessPool(Executor):
                     await asyncio.sleep(0.01)
 
     def _add_worker(self) -> None:
-        _running.add(self)  # first, so that either `_end_pools` finds this pool or `is_exiting` is true
+        # Register before checking. If the process exits concurrently, either `_end_pools` finds this pool or the check
+        # fails.
+        _running.add(self)
         if is_exiting():
             raise BrokenExecutor("the server's process is exiting")
         worker = Worker(self._shared, self._on_process_exit)
@@ -139,7 +141,8 @@ class ProcessPool(Executor):
         if not job.future.set_running_or_notify_cancel():
             self._count_finished()
             return
-        # A job is counted first, so that the caller's next job does not start another process.
+        # Count the job as finished before completing its future. Otherwise, the caller's next job would find this
+        # process busy and start another.
         try:
             result = self._call(job.function, worker)
         except Exception as error:
@@ -178,14 +181,15 @@ def in_new_process(function: Callable[..., T], *arguments: object) -> T | None:
 
 _running: set[ProcessPool] = set()
 """The pools that have processes. A script may end without closing its server."""
-_exiting: set[int] = set()  # holds the pid, because a forked child inherits it
+_exiting: set[int] = set()
+"""Holds the ID of this process once it is exiting. A forked child would inherit a plain flag."""
 
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_running.clear)
 
 
 def is_exiting() -> bool:
-    """Return whether this process has begun to exit. If it has not, it will end its pools when it does."""
+    """Return whether this process has begun to exit. The first call also registers the hooks that end the pools."""
     pid = os.getpid()
     _register_exit_hooks(pid)
     return pid in _exiting

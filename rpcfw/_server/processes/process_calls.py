@@ -36,7 +36,7 @@ from rpcfw._server.offload import with_keywords
 from rpcfw._server.processes.item_pipe import ItemPipe, send_items
 from rpcfw._server.processes.object_copy import ObjectCopy
 from rpcfw._server.processes.recreated_attributes import MissingAttributes
-from rpcfw._server.processes.source_digests import Source, changed_module, sources_of
+from rpcfw._server.processes.source_digests import ModuleDigest, changed_module, sources_of
 from rpcfw._server.processes.worker_state import IN_POOL_CALL, start_hooks
 from rpcfw.errors import Code, InterfaceError, Origin, RpcError
 
@@ -48,7 +48,8 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
 
     Raises InterfaceError if the other process cannot import the class.
     """
-    cls, codec = type(implementation), codec_of(method, stored=True)
+    cls = type(implementation)
+    codec = codec_of(method, stored=True)
     if "<locals>" in cls.__qualname__:
         raise InterfaceError(
             f"{cls.__qualname__}.{method.attribute}: offload='process' requires a class defined at module level"
@@ -112,9 +113,11 @@ async def start_pool(executors: Executors) -> None:
     if not any(start_hooks(each.served) for each in snapshots.values()):
         return
     services = [
-        _Where(key, "", "", each.copy(), sources=sources_of(each.served)) for key, each in snapshots.items()
+        _Where(key, service="", method="", copy=each.copy(), sources=sources_of(each.served))
+        for key, each in snapshots.items()
     ]
-    (pool, size), loop = executors.full_pool(), asyncio.get_running_loop()
+    pool, size = executors.full_pool()
+    loop = asyncio.get_running_loop()
     try:
         outcomes = await asyncio.gather(
             *(loop.run_in_executor(pool, _start_process, services) for _ in range(size))
@@ -126,6 +129,7 @@ async def start_pool(executors: Executors) -> None:
         ) from error
     for key, outcome in filter(None, outcomes):
         if outcome.needs:
+            # Add the large attributes that a process has requested to the snapshot, and try again.
             snapshots[key].copy(outcome.needs)
             await start_pool(executors)
             return
@@ -139,13 +143,16 @@ async def start_pool(executors: Executors) -> None:
 
 
 async def _in_process(
-    executors: Executors, where: _Where, sources: tuple[Source, ...], data: bytes, call: Call
+    executors: Executors, where: _Where, sources: tuple[ModuleDigest, ...], data: bytes, call: Call
 ) -> _Outcome:
-    path, limits = call.method.path, (LIMITS.max_values, LIMITS.max_containers, LIMITS.decoded_bytes)
-    # A retry with the same key may wait for this run beyond its deadline. If none does, the run is cancelled.
+    path = call.method.path
+    limits = (LIMITS.max_values, LIMITS.max_containers, LIMITS.decoded_bytes)
+    # A call with an idempotency key has no deadline in the pool, because a retry may still want its result. If no retry
+    # waits for it, the call is cancelled instead.
     deadline = math.inf if PACKED_KEY in call.metadata_bytes else call.deadline
 
     def next_work(previous: _Outcome | None) -> functools.partial[_Outcome] | None:
+        """Send the call without the service first, and repeat it with a copy for as long as a process requests one."""
         target = where
         if previous is not None:
             if previous.needs is None:
@@ -176,7 +183,7 @@ class _Where(NamedTuple):
     method: str
     copy: ObjectCopy | None = None
     pipe: str = ""
-    sources: tuple[Source, ...] = ()
+    sources: tuple[ModuleDigest, ...] = ()
     caller: tuple[str, ...] = ("",)
 
 
@@ -217,14 +224,18 @@ class _RemoteTraceback(Exception):
 _restored: dict[int, Any] = {}
 """The service instances that have been recreated in this worker process, by key."""
 _incomplete: dict[int, tuple[tuple[str, ...], object]] = {}
-"""The missing attributes and the default instance of each service, because the call that started to load it may end."""
+"""The missing attributes and the default instance of each partly restored service.
+
+They are kept for the next call, because the call that started to load the service may be cancelled.
+"""
 
 
 def _start_process(services: list[_Where]) -> tuple[int, _Outcome] | None:
     """Recreate the services in a pool process. If one fails, return its key and the failure."""
     from rpcfw._server.processes.worker import wait_for_pool  # imported here, as few servers need it
 
-    wait_for_pool()  # otherwise, one process could take the task of another
+    # The server submits this function once per process. The barrier keeps one process from running it twice.
+    wait_for_pool()
     for where in services:
         if (failure := _restore(where)) is not None:
             return where.key, failure
@@ -273,10 +284,8 @@ def _run_in_process(
         worker = _restored[where.key]
         method = _method_of(where.key, where.service, where.method)
         codec = codec_of(method, stored=True)
-        function, arguments = (
-            with_keywords(getattr(worker, method.attribute), method),
-            receiving_arrays(codec.arguments.decode_stored)(data),
-        )
+        function = with_keywords(getattr(worker, method.attribute), method)
+        arguments = receiving_arrays(codec.arguments.decode_stored)(data)
         if is_abandoned(slot):
             raise RpcError(
                 Code.DEADLINE_EXCEEDED, f"{method.path}: the deadline passed before a process was free"
@@ -290,7 +299,7 @@ def _run_in_process(
         if isinstance(result, Awaitable):
             result = asyncio.run(_awaited(result))
         return _Outcome(result=_encoded(codec, result))
-    except BaseException as error:  # even SystemExit, which would otherwise be pickled
+    except BaseException as error:  # even SystemExit is reported as the outcome of the call
         if codec is not None:
             sent = translated(error, codec.spec.raises)
             if isinstance(sent, RpcError) or declared_as(codec, sent) is not None:
@@ -304,7 +313,7 @@ def _run_in_process(
 
 @functools.cache
 def _method_of(key: int, service: str, name: str) -> MethodSpec:
-    """Return a method with the errors of its implementation."""
+    """Return the spec of a method, including the errors that only its implementation declares."""
     spec = next(spec for spec in specs_of(_restored[key]) if spec.name == service)
     return implemented_spec(spec, _restored[key]).methods[name]
 

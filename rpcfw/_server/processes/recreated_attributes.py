@@ -2,6 +2,10 @@
 
 Programs for releases 0.2.0 to 0.4.0 rely on this inference, because 0.2.0 called the constructor in each process. Do
 not extend it; `on_process_start` is the explicit way to create state there.
+
+Copying is not always possible or right: a connection cannot be pickled, a model may be huge, and copies of a random
+number generator repeat each other. So a process creates a "default instance" by calling the class without arguments,
+compares it with the served instance, and only takes the attributes that the program has configured.
 """
 
 from __future__ import annotations
@@ -56,7 +60,8 @@ class CapturedAttributes(NamedTuple):
     @classmethod
     def of(cls, served: object) -> CapturedAttributes:
         """Capture the current attributes of an object."""
-        values, attributes = attributes_of(served), _pickled_attributes(served)
+        values = attributes_of(served)
+        attributes = _pickled_attributes(served)
         outlines = _outlines(served, attributes) if _has_parameters(type(served)) else {}
         digests = digests_of(served)
         omitted = {name for name, data in attributes.items() if data is None and name not in outlines}
@@ -97,59 +102,147 @@ class CapturedAttributes(NamedTuple):
         Returns a tuple of two items: the attribute values to set on the default instance, and the names of the
         attributes that could not be copied and have no usable default.
         """
-        own, pickled, digests = attributes_of(default), _pickled_attributes(default), digests_of(default)
-        differing = {name for name in self.attributes if digests.get(name) != self.digests[name]}
-        # A copy of an equal attribute would lose its links to the service and to other attributes.
-        same = {name for name in self.attributes.keys() - differing if not digests[name].has_generator}
-        varying: set[str] = set()
-        changed = {
-            name
-            for name, value in values.items()
-            if pickled.get(name) != self.attributes[name] and not (name in own and _equal(own[name], value))
-        } - same
-        outlines = _outlines(default, pickled)
-        changed |= {name for name, outline in self.outlines.items() if outlines.get(name) != outline}
-        suspects = (changed | (differing & (values.keys() | self.large)) - self.loaded) & own.keys()
-        if suspects - self.requested:
-            # Values that differ between two default instances, such as random generators, are not configuration.
-            try:
-                other = type(default)()
-            except Exception:  # it only works once per process, for example because it registers a metric
-                if any(self.digests[name].has_generator for name in changed - self.requested):
-                    raise
-                other = default
-            second = _pickled_attributes(other)
-            changed -= {name for name, _ in pickled.items() ^ second.items()}
-            changed -= {name for name, _ in outlines.items() ^ _outlines(other, second).items()}
-            varying = {name for name, _ in digests.items() ^ digests_of(other).items()} - self.loaded
-        mapped = {name for name in self.large & own.keys() if self.digests[name].is_mapped}
-        varying |= {name for name in mapped if digests[name].is_mapped}
-        # State that depends on the process, such as the hashes of strings, is not configuration either.
-        kind: Any = type(default)
-        unexplained = {name for name in own if (name in values if pickled[name] else name in self.large)}
-        unexplained &= differing - varying - changed - self.loaded
-        if unexplained and not _has_parameters(kind) and (elsewhere := _digests_elsewhere(kind)):
-            varying |= {name for name in unexplained if elsewhere.get(name) != digests[name]}
-        if needed := (differing - varying) & self.large:
-            raise MissingAttributes(*needed, default=default)
-        replaced = {name for name in missing - same if name not in own or pickled[name] is not None}
-        has_parameters = _has_parameters(type(default))
-        if has_parameters and (changed | replaced) & own.keys():
+        return _DefaultComparison(self, default, values).resolve(missing)
+
+
+class _DefaultComparison:
+    """Sorts the attributes of a served instance by how they compare with those of a default instance.
+
+    There are two comparisons. Pickles show whether a copy would change anything. Digests also cover values that are
+    large or cannot be pickled, and ignore the state of random number generators.
+
+    Args:
+        served: The captured state of the served instance.
+        default: The default instance.
+        values: The attributes of the served instance that this process could unpickle.
+
+    Attributes:
+        differing: The attributes whose digests differ.
+        same: Those with equal digests and no generator. They are never copied, because a copy would lose its links to
+            the service and to other attributes.
+        configured: Those whose pickles or outlines differ, presumably because the program has set them.
+        varying: Those whose digests differ even between default instances, so that a difference means nothing.
+    """
+
+    def __init__(self, served: CapturedAttributes, default: object, values: dict[str, Any]) -> None:
+        self._served = served
+        self._default = default
+        self._values = values
+        self._own = attributes_of(default)
+        self._pickled = _pickled_attributes(default)
+        self._digests = digests_of(default)
+        self.differing = {
+            name for name in served.attributes if self._digests.get(name) != served.digests[name]
+        }
+        equal = served.attributes.keys() - self.differing
+        self.same = {name for name in equal if not self._digests[name].has_generator}
+        self.configured = {name for name in values if not self._equals_default(name)} - self.same
+        self._outlines = _outlines(default, self._pickled)
+        self.configured |= {
+            name for name, each in served.outlines.items() if self._outlines.get(name) != each
+        }
+        self.varying: set[str] = set()
+
+    def resolve(self, missing: set[str]) -> tuple[dict[str, Any], set[str]]:
+        """Return the values to set on the default instance, and the `missing` attributes that it cannot supply."""
+        if self._needs_second_instance():
+            second = self._second_instance()
+            self._ignore_variation_between_instances(second)
+        self._ignore_mapped_memory()
+        self._ignore_variation_between_processes()
+        if needed := (self.differing - self.varying) & self._served.large:
+            raise MissingAttributes(*needed, default=self._default)
+        # A default that can be pickled, such as None, is no substitute for a value that could not be.
+        unavailable = {
+            name for name in missing - self.same if name not in self._own or self._pickled[name] is not None
+        }
+        if _has_parameters(type(self._default)) and (self.configured | unavailable) & self._own.keys():
             # With other arguments, the constructor might have built the missing attributes differently.
-            return values, missing
-        copied = changed | (values.keys() - _generators(values) if has_parameters else set())
-        large = {name for name in changed & own.keys() if pickled[name] is None}
-        for name in values.keys() & ((differing - varying) | (self.loaded - same)) - (copied - large):
-            copied.add(name)
-            if self.digests[name].has_generator and self.attributes[name] != pickled.get(name):
+            return self._values, missing
+        copied = self._select_copies()
+        for name in sorted(self._possibly_different(missing, copied) - copied - unavailable):
+            report_difference(
+                self._default, name, f"{DIFFERS} each process calls the constructor to create it"
+            )
+        return {name: self._values[name] for name in self._values.keys() & copied}, unavailable
+
+    def _equals_default(self, name: str) -> bool:
+        if self._pickled.get(name) == self._served.attributes[name]:
+            return True
+        return name in self._own and _equal(self._own[name], self._values[name])
+
+    def _needs_second_instance(self) -> bool:
+        """Return whether the constructor may have caused a difference that no earlier attempt has examined."""
+        copyable = self._values.keys() | self._served.large
+        unexplained = (self.differing & copyable) - self._served.loaded
+        suspects = (self.configured | unexplained) & self._own.keys()
+        return bool(suspects - self._served.requested)
+
+    def _second_instance(self) -> object:
+        try:
+            return type(self._default)()
+        except Exception:
+            # Some constructors only work once per process, for example because they register a metric. All differences
+            # then count as configuration, which is not acceptable if that would copy a random number generator.
+            if any(
+                self._served.digests[name].has_generator for name in self.configured - self._served.requested
+            ):
+                raise
+            return self._default
+
+    def _ignore_variation_between_instances(self, second: object) -> None:
+        """Exclude the values that differ between two default instances, such as random number generators."""
+        pickled = _pickled_attributes(second)
+        self.configured -= _unequal_keys(self._pickled, pickled)
+        self.configured -= _unequal_keys(self._outlines, _outlines(second, pickled))
+        self.varying |= _unequal_keys(self._digests, digests_of(second)) - self._served.loaded
+
+    def _ignore_mapped_memory(self) -> None:
+        """Exclude large arrays in shared memory or mapped files, because a copy would miss their updates."""
+        for name in self._served.large & self._own.keys():
+            if self._served.digests[name].is_mapped and self._digests[name].is_mapped:
+                self.varying.add(name)
+
+    def _ignore_variation_between_processes(self) -> None:
+        """Exclude state that depends on the process, such as the hashes of strings."""
+        kind: Any = type(self._default)
+        small = {name for name in self._own if self._pickled[name] and name in self._values}
+        large = {name for name in self._own if not self._pickled[name] and name in self._served.large}
+        unexplained = (small | large) & (
+            self.differing - self.varying - self.configured - self._served.loaded
+        )
+        if unexplained and not _has_parameters(kind) and (elsewhere := _digests_elsewhere(kind)):
+            self.varying |= {name for name in unexplained if elsewhere.get(name) != self._digests[name]}
+
+    def _select_copies(self) -> set[str]:
+        """Return the attributes to take from the served instance, and warn about the generators in modified ones."""
+        served = self._served
+        copied = set(self.configured)
+        if _has_parameters(type(self._default)):
+            copied |= self._values.keys() - _generators(self._values)
+        large = {name for name in self.configured & self._own.keys() if self._pickled[name] is None}
+        copied_silently = copied - large
+        modified = self._values.keys() & ((self.differing - self.varying) | (served.loaded - self.same))
+        for name in modified - copied_silently:
+            if served.digests[name].has_generator and served.attributes[name] != self._pickled.get(name):
                 report_difference(
-                    default, name, "is copied, so all worker processes draw the same random numbers from it"
+                    self._default,
+                    name,
+                    "is copied, so all worker processes draw the same random numbers from it",
                 )
-        # An attribute that cannot be pickled, such as a closure, may refer to one that is replaced.
-        unchecked = (missing - self.large) & (missing if copied & differing & own.keys() else self.loaded)
-        for name in sorted((differing | unchecked) - copied - replaced):
-            report_difference(default, name, f"{DIFFERS} each process calls the constructor to create it")
-        return {name: values[name] for name in values.keys() & copied}, replaced
+        return copied | modified
+
+    def _possibly_different(self, missing: set[str], copied: set[str]) -> set[str]:
+        """Return the attributes whose default may not match the server's value."""
+        unpicklable = missing - self._served.large
+        if copied & self.differing & self._own.keys():
+            # An attribute that cannot be pickled, such as a closure, may refer to a default that a copy replaces.
+            return self.differing | unpicklable
+        return self.differing | (unpicklable & self._served.loaded)
+
+
+def _unequal_keys(one: Mapping[str, object], other: Mapping[str, object]) -> set[str]:
+    return {name for name, _ in one.items() ^ other.items()}
 
 
 def report_difference(service: object, name: str, problem: str) -> None:

@@ -1,4 +1,7 @@
-"""Detects that a pool process would import other code for a service than its server did."""
+"""Detects that a pool process would import other code for a service than its server did.
+
+A pool process imports modules from disk when it starts, which can be after a deployment has replaced the files.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 
-class Source(NamedTuple):
+class ModuleDigest(NamedTuple):
     """A module's file, and the digest of its content when the server was created."""
 
     module: str
@@ -17,28 +20,29 @@ class Source(NamedTuple):
     digest: bytes
 
 
-_imported: dict[Source, bytes] = {}
+_imported: dict[ModuleDigest, bytes] = {}
 """The digest of the version of each module that this pool process uses."""
 
 
-def sources_of(service: object) -> tuple[Source, ...]:
+def sources_of(service: object) -> tuple[ModuleDigest, ...]:
     """Return the modules that define a service's class and its base classes."""
     cls: Any = type(service)
     return _sources(cls)
 
 
 @functools.cache
-def _sources(cls: type) -> tuple[Source, ...]:
+def _sources(cls: type) -> tuple[ModuleDigest, ...]:
     paths = {
         base.__module__: getattr(sys.modules.get(base.__module__), "__file__", None) for base in cls.__mro__
     }
-    return tuple(Source(module, path, _digest(path)) for module, path in paths.items() if path)
+    return tuple(ModuleDigest(module, path, _digest(path)) for module, path in paths.items() if path)
 
 
-def changed_module(sources: tuple[Source, ...]) -> str:
+def changed_module(sources: tuple[ModuleDigest, ...]) -> str:
     """Return the name of the first module that differs in this process, or an empty string."""
     for source in sources:
         found = _imported.get(source) or _digest(source.path)
+        # Once a module is imported, or is about to be, later changes to its file do not affect this process.
         if found == source.digest or source.module in sys.modules:
             _imported[source] = found
         if found != source.digest:

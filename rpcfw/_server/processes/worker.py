@@ -39,7 +39,7 @@ KILL_S = EXIT_S + 1
 _SIGNALS = (signal.SIGINT, getattr(signal, "SIGBREAK", signal.SIGTERM))  # Windows has Ctrl-Break instead
 
 
-class Shared(NamedTuple):
+class SharedPoolObjects(NamedTuple):
     """The objects that all processes of a pool share. `deadlines` has one slot for each submitted call."""
 
     barrier: Barrier
@@ -61,7 +61,7 @@ class Worker:
         on_exit: Called in another thread when the process has exited.
     """
 
-    def __init__(self, shared: Shared, on_exit: Callable[[], None]) -> None:
+    def __init__(self, shared: SharedPoolObjects, on_exit: Callable[[], None]) -> None:
         self._pipe, other_end = multiprocessing.Pipe()
         self._is_ready = False
         close_on_fork(self._pipe)
@@ -137,7 +137,8 @@ class PoolProcess(SpawnProcess):
         if sys.platform == "win32":
             super().start()
             return
-        # Starting the resource tracker would unblock them, but creating the pool's barrier has already started it.
+        # multiprocessing unblocks these signals when it starts its resource tracker. That cannot happen here, because
+        # creating the pool's barrier has already started the tracker.
         before = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         try:
             super().start()
@@ -155,6 +156,7 @@ class PoolProcess(SpawnProcess):
         if self._line_buffering and isinstance(sys.stdout, io.TextIOWrapper):
             sys.stdout.reconfigure(line_buffering=True)
         super().run()
+        # If a thread or an exit hook keeps the process alive, print the stacks to stderr and exit.
         faulthandler.dump_traceback_later(EXIT_S, file=2, exit=True)
 
     def terminate(self) -> None:
@@ -164,8 +166,8 @@ class PoolProcess(SpawnProcess):
 
 # ------------------------------------------------------------------------------------------ inside a worker process
 
-_shared: Shared | None = None
-"""None in the server, where a simulation also runs the pool's calls."""
+_shared: SharedPoolObjects | None = None
+"""Only set in a pool process. A simulation has none, and calls the functions below in the server's process."""
 
 
 def is_pool_process() -> bool:
@@ -184,7 +186,7 @@ def is_abandoned(slot: int) -> bool:
     return _shared is not None and _shared.deadlines[slot] <= time.monotonic()
 
 
-def _serve(pipe: Connection, shared: Shared) -> None:
+def _serve(pipe: Connection, shared: SharedPoolObjects) -> None:
     """Report that the process is ready, then call the functions that the server sends, until it sends None."""
     global _shared
     _shared = shared

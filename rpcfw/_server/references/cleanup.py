@@ -1,4 +1,8 @@
-"""Decides which server or client runs the cleanup hooks of an object that several of them have exported."""
+"""Decides which server or client runs the cleanup hooks of an object that several of them have exported.
+
+An object is "exported" while a peer holds a reference to it. Its `@rpcfw.on_release` hooks must run once, after the
+last use, although each server and client of the process only counts its own uses.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ class Cleanup:
     __slots__ = ("__weakref__", "_exports", "_is_needed")
 
     def __init__(self) -> None:
+        # The event loop of each export, and whether it belongs to a client.
         self._exports: dict[Export, tuple[asyncio.AbstractEventLoop, bool]] = {}
         self._is_needed = False
 
@@ -32,7 +37,8 @@ class Cleanup:
         """Record that an object has been passed, and return its cleanup."""
         with _lock:
             cleanup = _by_id.setdefault(id(export.target), cls())
-            cleanup._exports[export], cleanup._is_needed = (asyncio.get_running_loop(), is_client), True
+            cleanup._exports[export] = (asyncio.get_running_loop(), is_client)
+            cleanup._is_needed = True
         return cleanup
 
     def remove(self, export: Export) -> None:
@@ -46,7 +52,7 @@ class Cleanup:
         A server does not wait for clients, because the hooks may end the subscriptions that hold the object.
         """
         with _lock:
-            waits_for_clients = self._exports[export][1]
+            _, waits_for_clients = self._exports[export]
             for other, (loop, is_client) in self._exports.items():
                 runs = getattr(loop, "runs", None)  # simulated loops know which hosts have crashed
                 is_alive = not loop.is_closed() and (runs is None or runs(other.context))

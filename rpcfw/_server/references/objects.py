@@ -1,4 +1,9 @@
-"""The objects that a server or client has passed by reference, the methods that reach them, and their cleanup hooks."""
+"""The objects that a server or client has passed by reference, the methods that reach them, and their cleanup hooks.
+
+The "owner" exports an object, and the peer that receives the reference is its "holder". The holder calls the object
+through a "tunnel", which is a connection nested in the one that carried the reference. The owner counts references and
+calls, and runs the object's `@rpcfw.on_release` hooks when none is left.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +70,7 @@ class Exported:
         is_due: Whether its cleanup hooks are waiting to start.
         is_passed_by_hook: Whether its running hooks have passed it to a peer, so that calls must not wait for them.
         cleanup: Shared with the other servers and clients that have exported it. None if it has no hooks.
-        on_forget: Release the objects that a middleware replaced with this one.
+        on_forget: Called after its last use. They release the objects that a middleware has replaced with this one.
     """
 
     target: Any
@@ -80,7 +85,7 @@ class Exported:
     handlers: dict[MethodSpec, Handler] = dataclasses.field(default_factory=dict)
 
 
-Exports = Mapping[int, tuple[Exported, "Kind"]]
+Exports = Mapping[int, tuple[Exported, "ObjectKind"]]
 """The references that one connection's peer holds, by ID."""
 current_exports: contextvars.ContextVar[Exports] = contextvars.ContextVar("rpcfw_exports")
 """Set in the context of a tunnel, so that its calls can only reach the references of their own connection."""
@@ -89,7 +94,7 @@ _running_hooks: contextvars.ContextVar[asyncio.Lock] = contextvars.ContextVar("r
 
 
 @dataclasses.dataclass(eq=False, slots=True)
-class Kind:
+class ObjectKind:
     """The methods of one interface, with the access rules of an implementation. Each kind has its own tunnel."""
 
     number: int
@@ -122,8 +127,8 @@ class ExportedObjects:
         self._is_client = is_client
         self._middleware, self._executors, self._limits = middleware, executors, limits
         self._objects: dict[int, Exported] = {}
-        self._kinds: dict[tuple[type, tuple[ServiceSpec, ...]], Kind] = {}
-        self._kinds_by_class = weakref.WeakKeyDictionary[type, dict[type, Kind]]()
+        self._kinds: dict[tuple[type, tuple[ServiceSpec, ...]], ObjectKind] = {}
+        self._kinds_by_class = weakref.WeakKeyDictionary[type, dict[type, ObjectKind]]()
         self._delayed: dict[object, tuple[asyncio.TimerHandle, Sequence[Exported]]] = {}
         self._keys = itertools.count(1)
         self._has_cache = bool(memory_of(middleware))
@@ -131,7 +136,9 @@ class ExportedObjects:
         self._due: deque[Exported] = deque()
         self._hooks: set[asyncio.Task[None]] = set()
 
-    def acquire(self, target: Any, interface: type, context: contextvars.Context) -> tuple[Exported, Kind]:
+    def acquire(
+        self, target: Any, interface: type, context: contextvars.Context
+    ) -> tuple[Exported, ObjectKind]:
         """Count a new reference to an object. Raises InterfaceError if the object does not implement the interface."""
         cls: Any = type(target)
         kinds = self._kinds_by_class.setdefault(cls, {})
@@ -142,7 +149,7 @@ class ExportedObjects:
             exported.closing = asyncio.Lock() if _hooks_of(cls) else None
             if self._has_cache and id(target) not in self.identities:
                 self.identities[id(target)] = new_rng().randbytes(16)
-                if cls.__weakrefoffset__:
+                if cls.__weakrefoffset__:  # its instances support weak references
                     weakref.finalize(target, self.identities.pop, id(target))
         exported.uses += 1
         if exported.closing is not None:
@@ -169,15 +176,26 @@ class ExportedObjects:
             asyncio.get_running_loop().call_soon(self._start_hooks, context=exported.context.copy())
 
     def replace(self, originals: Sequence[Exported], ids: Iterable[int]) -> None:
-        """Release objects after those that may wrap them, given by `id()`. If those have hooks, they do the cleanup."""
+        """Release the objects that a middleware has replaced in a result. `ids` has the `id()` of each replacement.
+
+        A replacement may wrap an original, so the originals are kept until all replacements are released. If a
+        replacement has cleanup hooks, it is responsible for the cleanup, and the hooks of the originals do not run.
+        """
         wrappers = [self._objects[key] for key in ids if key in self._objects]
         if not wrappers or any(each.closing for each in wrappers):
             for exported in originals:
                 self.release(exported, runs_hooks=not wrappers)
             return
-        remaining = itertools.count(len(wrappers) - 1, -1)
+        remaining = len(wrappers)
+
+        def release_after_last() -> None:
+            nonlocal remaining
+            remaining -= 1
+            if remaining == 0:
+                self._release_all(originals)
+
         for each in wrappers:
-            each.on_forget.append(lambda: self._release_all(() if next(remaining) else originals))
+            each.on_forget.append(release_after_last)
 
     def _forget(self, exported: Exported) -> None:
         while exported.on_forget:
@@ -209,7 +227,8 @@ class ExportedObjects:
 
         def release_after(delay_s: float) -> None:
             if objects and delay_s > 0:
-                timer = asyncio.get_running_loop().call_later(delay_s, self._end_delay, key := object())
+                key = object()
+                timer = asyncio.get_running_loop().call_later(delay_s, self._end_delay, key)
                 self._delayed[key] = timer, objects
             else:
                 self._release_all(objects)
@@ -229,8 +248,9 @@ class ExportedObjects:
         """Wait for the remaining calls and cleanup hooks after all connections have closed, up to a timeout."""
         try:
             async with asyncio.timeout(timeout_s):
-                # A hook may be the caller.
-                while len(self._objects) > (asyncio.current_task() in self._hooks):
+                # If a cleanup hook has started the shutdown, its own object cannot be released until this returns.
+                own_objects = 1 if asyncio.current_task() in self._hooks else 0
+                while len(self._objects) > own_objects:
                     for key in list(self._delayed):
                         self._end_delay(key)
                     await asyncio.sleep(0.005)
@@ -275,7 +295,7 @@ class ExportedObjects:
             except Exception:
                 logger.exception("the cleanup hook %s.%s failed", cls.__qualname__, name)
 
-    def _kind_of(self, target: Any, interface: type) -> Kind:
+    def _kind_of(self, target: Any, interface: type) -> ObjectKind:
         """Check an object against an interface, and return its kind. Classes without their own rules share one."""
         specs = tuple(self._implemented(spec, target) for spec in specs_of(interface))
         return self._kinds.get((interface, specs)) or self._new_kind(interface, specs)
@@ -295,23 +315,23 @@ class ExportedObjects:
         handlers_of(target, spec, self._executors)  # raises if a method is missing
         return spec
 
-    def _new_kind(self, interface: type, specs: tuple[ServiceSpec, ...]) -> Kind:
+    def _new_kind(self, interface: type, specs: tuple[ServiceSpec, ...]) -> ObjectKind:
         check_handled((method for spec in specs for method in spec.methods.values()), self._middleware)
-        kind = Kind(len(self._kinds) + 1, interface)
-        call, reflection = functools.partial(self._call, kind), spec_of(Reflection)
+        kind = ObjectKind(len(self._kinds) + 1, interface)
+        call = functools.partial(self._call, kind)
+        reflection = spec_of(Reflection)
         handlers: dict[ServiceSpec, Mapping[MethodSpec, Handler]] = {
             spec: dict.fromkeys(spec.methods.values(), call) for spec in specs
         }
         # The holder uses reflection to compare versions of the interface.
         handlers[reflection] = handlers_of(Reflection(specs), reflection, self._executors)
-        entries: list[ServedMethod | None] = [None]
+        entries: list[ServedMethod | None] = [None]  # method IDs start at 1
         services: dict[str, tuple[str, dict[str, MethodEntry]]] = {}
         for service, methods in handlers.items():
-            services[service.name] = service.version, {}
+            by_name: dict[str, MethodEntry] = {}
+            services[service.name] = service.version, by_name
             for method, handler in methods.items():
-                services[service.name][1][method.name] = MethodEntry(
-                    len(entries), method.fingerprint, method.places
-                )
+                by_name[method.name] = MethodEntry(len(entries), method.fingerprint, method.places)
                 middleware = (self._keep_during, *self._middleware) if method.oneway else self._middleware
                 own = guarding_replays(middleware, method, functools.partial(call, is_replay=True))
                 entries.append(ServedMethod(codec_of(method), handler, own))
@@ -319,16 +339,17 @@ class ExportedObjects:
         self._kinds[interface, specs] = kind
         return kind
 
-    async def _call(self, kind: Kind, call: Call, *, is_replay: bool = False) -> Any:
+    async def _call(self, kind: ObjectKind, call: Call, *, is_replay: bool = False) -> Any:
         """Run a method of the object that a call refers to, and keep that object in use until the call has ended."""
-        method, packed = call.method, call.metadata_bytes
+        method = call.method
+        packed = call.metadata_bytes
         found = current_exports.get().get(_cached_id(packed) if len(packed) == _ID_BYTES else _id_in(packed))
         if found is None or found[1] is not kind:
             raise RpcError(Code.NOT_FOUND, f"{method.path}: this connection holds no such reference")
         exported = found[0]
         exported.uses += 1
         try:
-            if is_replay:
+            if is_replay:  # the idempotency cache has the result, so only the guards run
                 return await guard_handler(exported.target, method, self._executors)(call)
             handler = exported.handlers.get(method) or await self._handler(exported, method)
             result = await handler(call)
@@ -364,7 +385,7 @@ class ExportedObjects:
         return keep
 
     async def _handler(self, exported: Exported, method: MethodSpec) -> Handler:
-        # The object may have been passed again while its hooks run.
+        # If the object was passed to a peer again while its cleanup hooks are running, wait for them to finish.
         if exported.closing is not None and not exported.is_passed_by_hook:
             await exported.closing.acquire()
             exported.closing.release()
@@ -385,7 +406,7 @@ def _id_in(metadata: bytes) -> int:
 
 
 _cached_id = functools.lru_cache(maxsize=1024)(_id_in)
-"""For metadata that holds only the ID. Other metadata may be large, or contain a token."""
+"""Caches `_id_in` for metadata that holds only the ID. Other metadata may be large, or contain a token."""
 
 
 def _forwarder(function: Callable[..., Any], method: MethodSpec) -> Handler:

@@ -1,4 +1,8 @@
-"""Proxies for remote objects. A proxy is a stub whose calls go through a tunnel to the object's owner."""
+"""Proxies for remote objects. A proxy is a stub whose calls go through a tunnel to the object's owner.
+
+A tunnel is a connection nested in the one that carried the reference. A proxy can be passed on to a third party, whose
+calls this process then forwards to the owner.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import Origin, ReferenceLost, RpcError
 
 _LOST = "reference_lost"
+"""The error detail that tells a third party that the connection to the owner has closed."""
 
 
 class Holder(Protocol):
@@ -107,7 +112,7 @@ class Handle:
             result = await self.holder.handler_for(self.kind)(call)
             if not call.method.kind.streams_out:
                 return result
-            self.calls += 1
+            self.calls += 1  # the stream counts until `_stream_ended`
             return through(
                 result,
                 lambda items: WatchedItems(items, functools.partial(self._stream_ended, call.method.path)),
@@ -131,7 +136,9 @@ class Handle:
         holder = self.holder
         runs = getattr(holder.loop, "runs", None)  # simulated loops know which hosts have crashed
         if not (self.is_released or holder.lost or (runs is not None and not runs(holder.context))):
-            self.is_released = True  # the loop's thread may run before the weak reference to this is cleared
+            # The table only releases a handle that is gone or marked. The loop's thread may check that before Python
+            # has cleared the table's weak reference to this handle.
+            self.is_released = True
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 holder.loop.call_soon_threadsafe(holder.release, self.number, context=holder.context)
 
@@ -159,8 +166,9 @@ def _check_forwarded(error: BaseException | None) -> None:
 async def call_owner(holder: Holder, connection: ClientConnection, call: Call) -> Any:
     """Send a call through a tunnel. This is the innermost handler for calls on references."""
     try:
-        if connection.hello is None:
-            # A cancelled timer keeps its context until it is due, and a handler's context contains its proxies.
+        if connection.hello is None:  # the tunnel's handshake has not finished
+            # Wait in a task with a neutral context. A cancelled timer keeps its context until it is due, and the
+            # context of a handler refers to its proxies, whose release would be delayed.
             context = holder.context.copy()
             if not await holder.loop.create_task(_opened(connection, call.deadline), context=context):
                 raise deadline_passed(call)
@@ -179,7 +187,8 @@ async def _opened(connection: ClientConnection, deadline: float) -> bool:
     try:
         async with asyncio.timeout_at(None if deadline == math.inf else deadline):
             await connection.wait_opened()
-    except TimeoutError:  # as the task's exception, it would keep the callers' frames in a cycle
+    except TimeoutError:
+        # If the task raised this, a reference cycle would keep the callers' frames, and their proxies, alive.
         return False
     except RpcError as error:  # the connection keeps this error, so it must not keep the callers' frames
         error.__traceback__ = None
@@ -202,7 +211,11 @@ class Proxy(Stub):
 
     def __repr__(self) -> str:
         handle = self._client
-        state = ", released" if handle.is_released else ", lost" if handle.holder.lost else ""
+        state = ""
+        if handle.is_released:
+            state = ", released"
+        elif handle.holder.lost:
+            state = ", lost"
         return f"<Ref[{self.service.name}] at {handle.holder.peer}{state}>"
 
     def __eq__(self, other: object) -> bool:
@@ -253,7 +266,7 @@ def _blocking_in_threads(start: Callable[..., Any]) -> Callable[..., Any]:
     def call(proxy: Proxy, /, *arguments: Any, **named: Any) -> Any:
         try:
             return start(proxy, *arguments, **named)
-        except RuntimeError:
+        except RuntimeError:  # this thread may have no event loop
             handle = proxy.__rpcfw_handle__
             handle.check(start.__qualname__)
             if running_loop() is not None or not handle.holder.loop.is_running():

@@ -1,4 +1,11 @@
-"""The references on one connection: those that the peer holds, those that this end holds, and their tunnels."""
+"""The references on one connection: those that the peer holds, those that this end holds, and their tunnels.
+
+In a message, an object that is passed by reference is replaced with a text "token". The holder calls the object through
+a "tunnel", which is a connection nested in this one. There is one tunnel for each `ObjectKind`.
+
+A message may never be decoded, for example the reply to a cancelled call. Its references would leak, so the sender
+lists them again in a SETTLE frame, and the receiver releases those that it has not seen.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,7 @@ from rpcfw._protocols.native.server.connection import ServerConnection
 from rpcfw._protocols.native.session import Session
 from rpcfw._protocols.native.tunnel import Tunnel
 from rpcfw._protocols.native.wire.frames import REFERENCE
-from rpcfw._server.references.objects import Exported, ExportedObjects, Kind, current_exports
+from rpcfw._server.references.objects import Exported, ExportedObjects, ObjectKind, current_exports
 from rpcfw._server.references.proxies import Handle, call_owner, handle_of, proxy_class
 from rpcfw.errors import Code, ProtocolError, ReferenceLost, RpcError
 
@@ -86,6 +93,8 @@ class ConnectionReferences:
     Attributes:
         exports: The references that the peer holds, by ID.
         held: The references that this end holds, by ID.
+        returned: The IDs of this end's own objects in the message that was decoded last.
+        lost: Why the connection has closed, or an empty string while it is open.
     """
 
     def __init__(self, references: References, session: Session) -> None:
@@ -95,14 +104,14 @@ class ConnectionReferences:
         self.peer = session.peer_name
         self.lost = session.reason if session.closed else ""
         self.timeout_s = references.timeout_s
-        self.exports: dict[int, tuple[Exported, Kind]] = {}
+        self.exports: dict[int, tuple[Exported, ObjectKind]] = {}
         self.held: dict[int, weakref.ref[Handle]] = {}
         self.returned: list[int] = []
         self._calls = 0  # the calls in progress that can pass references
-        self._unsettled: set[int] = set()
-        self._released: list[int] = []
-        self._kinds: dict[int, Kind] = {}
-        self._tunnels: dict[tuple[int, int], Tunnel] = {}
+        self._unsettled: set[int] = set()  # the received references whose SETTLE frame has not arrived
+        self._released: list[int] = []  # the releases that have not been sent
+        self._kinds: dict[int, ObjectKind] = {}
+        self._tunnels: dict[tuple[int, int], Tunnel] = {}  # by the action of incoming frames, and the kind
         self._handlers: dict[int, Handler] = {}
         self._callers: list[ClientConnection] = []
         self._callees: list[ServerConnection] = []
@@ -129,7 +138,7 @@ class ConnectionReferences:
         if (handle := handle_of(target)) is not None:
             handle.check(interface.__name__)
             if handle.holder is self:
-                handle.calls += 1
+                handle.calls += 1  # delays its release until `sent_back`
                 return f"{handle.number:x}", 0
         objects = self._references.objects
         exported, kind = objects.acquire(target, interface, self.context)
@@ -137,15 +146,17 @@ class ConnectionReferences:
             objects.release(exported)
             if not self.lost:
                 raise self._too_many()
-            return "0", 0
+            return "0", 0  # a placeholder, since a closed connection sends nothing
         number = self._rng.getrandbits(64) or 1
-        self.exports[number], self._kinds[kind.number] = (exported, kind), kind
+        self.exports[number] = (exported, kind)
+        self._kinds[kind.number] = kind
         key = exported.key if handle is None else handle.holder.forwarded_key(handle.key)
         return f"{number:x}.{kind.number}.{key}", number
 
     def forwarded_key(self, key: int) -> int:
         """Return the key that identifies a peer's object to third parties. A peer cannot choose it."""
         self._secret = self._secret or self._rng.randbytes(16)
+        # The shift leaves 63 bits, which fit in the 19 digits that a token allows.
         return int.from_bytes(hashlib.blake2b(b"%d" % key, digest_size=8, key=self._secret).digest()) >> 1
 
     def sent_back(self, proxy: Any) -> None:
@@ -182,14 +193,15 @@ class ConnectionReferences:
         if found is None:
             raise ValueError(f"expected a reference to an object that implements {interface.__name__}")
         number = int(found[1], 16)
-        if found[2] is None:
+        if found[2] is None:  # the peer returns one of this end's own objects
             exported, kind = self.exports.get(number) or (None, None)
             if exported is None or kind is None or interface not in kind.interface.__mro__:
                 raise ValueError(f"this connection holds no such reference to {interface.__name__}")
             self.returned.append(number)
             return exported.target
         known = self.held.get(number)
-        handle = None if known is None else known()  # a message is decoded again to explain an error
+        # The handle may exist already, because an invalid message is decoded a second time to explain its error.
+        handle = None if known is None else known()
         if handle is None:
             if max(len(self.held), len(self._unsettled)) >= self._references.max_references and known is None:
                 raise self._too_many()
@@ -253,7 +265,7 @@ class ConnectionReferences:
 
     def shut_down(self) -> None:
         """Tell the client to disconnect once its calls have finished, even if it holds references."""
-        self._session.writer.send(REFERENCE, Action.ENDING, 0, 0, 0)
+        self._session.writer.send(REFERENCE, Action.ENDING, 0, 0, 0)  # the other header fields are unused
 
     def close(self, reason: str) -> None:
         """Release all references and fail their calls, because the connection has closed."""

@@ -72,7 +72,8 @@ def _implementation(
     servicer: object, spec: MethodSpec, interceptors: Sequence[Any], spans: ServerSpans | None
 ) -> Any:
     """Return the method that runs a servicer's method, with the same rpcfw decorators."""
-    label, written = f"{type(servicer).__name__}.{spec.name}", getattr(servicer, spec.name, None)
+    label = f"{type(servicer).__name__}.{spec.name}"
+    written = getattr(servicer, spec.name, None)
     if not callable(written):
         raise InterfaceError(
             f"{label} is missing; define it, or subclass the generated servicer of {spec.service}"
@@ -93,7 +94,9 @@ def _implementation(
         return method.stream(request)
 
     function: Any = stream if spec.kind.streams_out else unary
-    function.__name__, function.__qualname__, function.__doc__ = spec.attribute, label, written.__doc__
+    function.__name__ = spec.attribute
+    function.__qualname__ = label
+    function.__doc__ = written.__doc__
     function.__annotations__ = _request_annotation(type(servicer), spec)
     attach(function, options)
     for marker in reversed(markers_of(spec.name, type(servicer))):
@@ -102,7 +105,7 @@ def _implementation(
 
 
 def _request_annotation(cls: type, spec: MethodSpec) -> dict[str, Any]:
-    """Return the annotation of a servicer's request as that of its wrapper, if it has validators."""
+    """Return the `__annotations__` for a method's wrapper, so that validators on the servicer's request still run."""
     for each in definitions_of(spec.name, cls, object):
         if own := each.parameters(spec).get(spec.parameters[0].name):
             hint = each.hint(own.name, cls, object)

@@ -72,7 +72,7 @@ class ServicerMethod:
             changed.notify()
             return sent
 
-        # The next step of an async method may block the event loop.
+        # An async method may block the event loop after it writes, so it only resumes once the response has been sent.
         turns = 0 if self._is_blocking else _TURNS_TO_SEND
         task = asyncio.create_task(self.run(request, send))
         task.add_done_callback(lambda _: changed.notify())
@@ -98,7 +98,8 @@ class ServicerMethod:
         handling = (
             self._spans.trace(self._path, self._handle, context) if self._spans else self._handle(context)
         )
-        # Cancellation waits for a thread, and the thread may wait for the context to end, so it needs its own task.
+        # The handler has its own task, so that this one can end the context on cancellation. A cancelled handler waits
+        # for its thread, which may in turn be waiting for the context to end.
         task = context._task = asyncio.create_task(handling)
         try:
             await asyncio.wait([task, context._interrupted], return_when=asyncio.FIRST_COMPLETED)
@@ -120,6 +121,7 @@ class ServicerMethod:
         """Return whether an exception only reports that the call has failed, so that it need not be logged."""
         if context._read_error is not None and isinstance(failure, self._grpc.RpcError | RpcError):
             return True
+        # In a sync method, `context.abort()` raises a bare `Exception`, as it does in grpcio.
         is_blocking_abort = type(failure) is Exception and not failure.args
         return is_blocking_abort or isinstance(failure, self._grpc.aio.BaseError | NotImplementedError)
 
@@ -165,6 +167,7 @@ class ServicerMethod:
         handler = self._handler
         has_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
         is_own = context._call.method.path == self._spec.path  # another method may call this one directly
+        # The idempotency cache and MCP, whose calls have `in_guards`, must know if an interceptor rejects the call.
         if is_own and (has_key or hasattr(context_of(context._call), "in_guards")):
             kind = _kind(handler.request_streaming, handler.response_streaming)
             handler = handler._replace(**{kind: _reporting_entry(getattr(handler, kind), context)})
@@ -226,10 +229,10 @@ def _thread_for(context: ServicerContext, handler: Any) -> contextlib.AbstractAs
 
 def _report_entry(context: ServicerContext) -> None:
     """Record whether the interceptors have rejected a call, in the same way as for guards."""
-    if context._has_entered is None:  # nothing needs to know
+    if context._has_entered is None:  # `_intercept` does not track this call
         return
     if not context._has_entered:
-        passed_guards.set(False)  # an idempotency key must not keep an interceptor's rejection
+        passed_guards.set(False)  # the idempotency cache must not store an interceptor's rejection
     own = context_of(context._call)
     if hasattr(own, "in_guards"):  # MCP asks its client to sign in only if the method has not started
         own.in_guards = not context._has_entered
@@ -272,6 +275,7 @@ def _is_blocking(function: Callable[..., Any]) -> bool:
 
 
 def _kind(*streams: bool) -> str:
+    """Return grpcio's name for a kind of call, such as "unary_stream", given whether each direction streams."""
     return "_".join("stream" if each else "unary" for each in streams)
 
 
@@ -324,7 +328,9 @@ async def _stop_handler(task: asyncio.Task[Any], context: ServicerContext) -> No
         return
     if context._read_error is None:
         await wait_for_abandoned(task)
-    else:  # the thread may wait forever for a reader thread that has failed, so only a shutdown waits for it
+    else:
+        # A servicer may read its requests in a second thread. If that has failed, the handler may wait for it forever,
+        # so the call ends now, and only a shutdown waits for the handler.
         context._dispatcher.background.track(task)
 
 

@@ -1,4 +1,8 @@
-"""`ServicerContext`, the `context` argument of a grpcio servicer's methods."""
+"""`ServicerContext`, the `context` argument of a grpcio servicer's methods.
+
+Existing servicers and interceptors must run unchanged, so the public methods imitate grpcio, including the differences
+between its sync and async servers. `calls` uses the private ones to run the call.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import itertools
 import math
 import threading
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
 from typing import Any, Final, NamedTuple, NoReturn, Self
 
 from google.rpc import status_pb2
@@ -31,10 +35,12 @@ logger = get_logger("rpcfw")
 
 _DETAILS: Final = "grpc-status-details-bin"
 _HEADERS: Final = {key: header for header, key in RESERVED_METADATA.items()}
+"""The header names of the metadata that rpcfw keeps under reserved keys."""
 _UNWIND_S: Final = 1.0
 """The time for a handler to end by itself after its call has failed in another task or thread."""
 _NAME_KINDS: Final = {"DNS": "peer_dns", "IP Address": "peer_ip", "URI": "peer_uri", "email": "peer_email"}
-_NAMES: Final = ("x509_subject_alternative_name", "x509_common_name")
+_IDENTITY_KEYS: Final = ("x509_subject_alternative_name", "x509_common_name")
+"""The entries of `auth_context` that can identify a peer, in order of preference."""
 
 
 class Metadatum(NamedTuple):
@@ -92,6 +98,24 @@ def _normalized(metadata: Any) -> list[Any]:
     ]
 
 
+def _certificate_properties(certificate: Mapping[str, Any]) -> dict[str, list[str]]:
+    """Return the names in a certificate from `ssl.SSLSocket.getpeercert`, under grpcio's keys."""
+    subject = [pair for part in certificate.get("subject", ()) for pair in part]
+    names = [
+        (kind, str(ipaddress.ip_address(name.strip())) if kind == "IP Address" else name)
+        for kind, name in certificate.get("subjectAltName", ())
+        if kind in _NAME_KINDS
+    ]
+    by_kind = {key: [name for kind, name in names if kind == wanted] for wanted, key in _NAME_KINDS.items()}
+    uris = by_kind["peer_uri"]
+    return {
+        "peer_spiffe_id": uris if len(uris) == 1 and uris[0].startswith("spiffe://") else [],
+        **by_kind,
+        "x509_subject_alternative_name": [name for _, name in names],
+        "x509_common_name": [name for key, name in subject if key == "commonName"],
+    }
+
+
 class ServicerContext:
     """The methods of both `grpc.ServicerContext` and `grpc.aio.ServicerContext`, for a call over any protocol."""
 
@@ -105,14 +129,15 @@ class ServicerContext:
         self._code: Any = None
         self._details = ""
         self._trailers: Any = ()
-        self._aborted: tuple[Any, str, Any] | None = None
+        self._aborted: tuple[Any, str, Any] | None = None  # the code, details and trailers of the first abort
         self._read_error: RpcError | None = None
         self._callbacks: list[Callable[[], object]] = []
         self._waiting: set[Any] = set()
         self._is_done = self._is_cancelled = self._is_blocking = False
         # Whether the interceptors have let the call pass. This is only tracked over MCP or with an idempotency key.
         self._has_entered: bool | None = None
-        self._variables = contextvars.copy_context()  # the handler of another call may use this object
+        # Keep this call's context variables, because a servicer may use this object while it handles another call.
+        self._variables = contextvars.copy_context()
         self._task: asyncio.Task[Any] | None = None
         # Cancelling this future ends the call, even if its handler has not returned.
         self._interrupted: asyncio.Future[None] = self._loop.create_future()
@@ -120,57 +145,54 @@ class ServicerContext:
     @property
     def _dispatcher(self) -> Any:
         server_context: Any = self._call.server_context
-        return server_context.locate()[1]
+        _, dispatcher = server_context.locate()
+        return dispatcher
 
     # The request
 
     def invocation_metadata(self) -> tuple[Metadatum, ...]:
         raw = getattr(getattr(self._call.server_context, "exchange", None), "raw_headers", ())
         sent = grouped((key.decode(errors="replace"), value.decode(errors="replace")) for key, value in raw)
-        return tuple(
-            Metadatum(
-                _HEADERS.get(key, key), part.hex() if key in _HEADERS and isinstance(part, bytes) else part
-            )
-            for key, value in self._call.metadata.items()  # middleware may have replaced a header
-            if key in _HEADERS or (key != "host" and key[0] != ":")
-            for part in (sent[key] if key in sent and ", ".join(sent[key]) == value else parts_of(value))
-        )
+        found: list[Metadatum] = []
+        for key, value in self._call.metadata.items():
+            if key not in _HEADERS and (key == "host" or key[0] == ":"):
+                continue
+            # grpcio lists a repeated header once per value, whereas rpcfw joins the values. Use the original ones,
+            # unless a middleware has replaced the header.
+            is_unchanged = key in sent and ", ".join(sent[key]) == value
+            parts = sent[key] if is_unchanged else parts_of(value)
+            for part in parts:
+                shown = part.hex() if key in _HEADERS and isinstance(part, bytes) else part
+                found.append(Metadatum(_HEADERS.get(key, key), shown))
+        return tuple(found)
 
     def peer(self) -> str:
         host, _, port = self._call.peer.partition(" ")[0].rpartition(":")
         if not port.isdigit():
             return "unix:"
+        # grpcio percent-encodes the brackets around an IPv6 address.
         return f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
 
     def auth_context(self) -> dict[str, list[bytes]]:
         certificate = getattr(self._call.server_context, "certificate", {})
-        subject = [pair for part in certificate.get("subject", ()) for pair in part]
-        names = [
-            (kind, str(ipaddress.ip_address(name.strip())) if kind == "IP Address" else name)
-            for kind, name in certificate.get("subjectAltName", ())
-            if kind in _NAME_KINDS
-        ]
-        context, uris = context_of(self._call), [name for kind, name in names if kind == "URI"]
-        if exchange := getattr(context, "exchange", None):
-            is_secure = exchange.scheme == "https"
-        else:
-            is_secure = hasattr(context, "connection") and context.connection.session.link.get_extra_info(
-                "cipher"
-            )
+        is_secure = self._uses_tls() or bool(certificate)
         found = {
-            "transport_security_type": ["ssl" if certificate or is_secure else "insecure"],
-            "security_level": [
-                "TSI_PRIVACY_AND_INTEGRITY" if certificate or is_secure else "TSI_SECURITY_NONE"
-            ],
-            "peer_spiffe_id": uris if len(uris) == 1 and uris[0].startswith("spiffe://") else [],
-            **{key: [name for kind, name in names if kind == wanted] for wanted, key in _NAME_KINDS.items()},
-            _NAMES[0]: [name for _, name in names],
-            _NAMES[1]: [name for key, name in subject if key == "commonName"],
+            "transport_security_type": ["ssl" if is_secure else "insecure"],
+            "security_level": ["TSI_PRIVACY_AND_INTEGRITY" if is_secure else "TSI_SECURITY_NONE"],
+            **_certificate_properties(certificate),
         }
         return {key: [value.encode() for value in values] for key, values in found.items() if values}
 
+    def _uses_tls(self) -> bool:
+        context = context_of(self._call)
+        if exchange := getattr(context, "exchange", None):  # a call over HTTP or gRPC
+            return bool(exchange.scheme == "https")
+        return hasattr(context, "connection") and bool(
+            context.connection.session.link.get_extra_info("cipher")
+        )
+
     def peer_identity_key(self) -> str | None:
-        return next((key for key in _NAMES if key in self.auth_context()), None)
+        return next((key for key in _IDENTITY_KEYS if key in self.auth_context()), None)
 
     def peer_identities(self) -> list[bytes] | None:
         return self.auth_context().get(self.peer_identity_key() or "")
@@ -269,10 +291,11 @@ class ServicerContext:
         self.abort(status.code, status.details, status.trailing_metadata)
 
     def set_compression(self, compression: Any) -> None:
-        if isinstance(call := self._call.server_context, GrpcCall) and not (compression and call.has_headers):
-            call.use_gzip = bool(compression) and "gzip" in call.exchange.headers.get(
-                "grpc-accept-encoding", ""
-            )
+        call = self._call.server_context
+        # Compression is announced in the headers, so it cannot be turned on after they have been sent.
+        if isinstance(call, GrpcCall) and not (compression and call.has_headers):
+            accepted = call.exchange.headers.get("grpc-accept-encoding", "")
+            call.use_gzip = bool(compression) and "gzip" in accepted
 
     def disable_next_message_compression(self) -> None:
         self.set_compression(None)
@@ -319,10 +342,11 @@ class ServicerContext:
 
     def _end(self, *, is_cancelled: bool) -> None:
         """Wake the threads that wait for the caller, and run the callbacks."""
-        self._is_done, self._is_cancelled = True, is_cancelled
+        self._is_done = True
+        self._is_cancelled = is_cancelled
         for future in [*self._waiting]:
             future.cancel()
-        # Not in the server's pool, whose threads may wait for a callback.
+        # Use the loop's default executor, because all threads of the server's pool may be waiting for a callback.
         if self._callbacks and self._is_blocking:
             self._loop.run_in_executor(None, self._variables.copy().run, self._run_callbacks)
         else:
@@ -344,11 +368,12 @@ class ServicerContext:
         if self._read_error is not None:
             return self._read_error
         given, message, trailers = self._code, self._details, self._trailers
-        # grpcio's blocking server accepts later changes.
+        # The first abort determines the status, except that grpcio's sync server lets a servicer change it afterwards.
         if self._aborted and not (self._is_blocking and given):
             given, message, trailers = self._aborted
         pairs: list[Any] = _normalized(trailers)
-        if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:  # from a relayed error
+        # rpcfw writes these two trailers itself. A servicer may have copied them from the error of another call.
+        if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:
             self._add_metadata("trailers", own)
         number = given.value[0] if isinstance(given, self._grpc.StatusCode) else given
         explains_failure = message and failure is not None and not isinstance(failure, RpcError)

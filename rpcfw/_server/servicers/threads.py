@@ -1,7 +1,8 @@
 """The threads of sync grpcio servicers.
 
-A servicer may rely on `max_workers`, for example by sharing state without a lock when it is 1. Its unary calls and its
-streams therefore use one pool. It is separate from the server's, so that open streams cannot stall other services.
+A servicer may rely on the size of grpcio's thread pool, for example by sharing state without a lock if there is only
+one thread. Its unary calls and its streams therefore use one pool. It is separate from the server's, so that open
+streams cannot stall other services.
 """
 
 from __future__ import annotations
