@@ -35,6 +35,7 @@ def aliases_in(function: Any, parameter: str) -> list[Alias]:
 
 
 def _named(source: str, module: str, names: Mapping[str, Any]) -> Iterator[Alias]:
+    """Yield the module-level type aliases that a string annotation names."""
     try:
         tree = ast.parse(source, mode="eval")
     except SyntaxError:

@@ -115,6 +115,7 @@ class _Writer:
         """Return the source of an ``Annotated`` metadata item, such as ``Meta(gt=0)``, or None if it is unsupported."""
         if (text := literal(item, self.names, self.homes)) is not None:
             return text
+        # `msgspec.Meta` is not a dataclass, but lists its arguments with this method.
         describe = getattr(item, "__rich_repr__", None)
         if describe is not None:
             pairs = list(describe())

@@ -112,8 +112,10 @@ class ServiceClasses:
         self, ending: str, default_doc: str, write: Callable[[MethodSpec], Iterator[str]]
     ) -> Iterator[str]:
         spec = self.interface.spec
-        is_remote = ending == "Skeleton" and Remote in spec.interface.__mro__
-        bases = ", ".join(f"{self.names.refer('rpcfw')}.{base}" for base in [ending, *["Remote"] * is_remote])
+        base_names = [ending]
+        if ending == "Skeleton" and Remote in spec.interface.__mro__:
+            base_names.append("Remote")
+        bases = ", ".join(f"{self.names.refer('rpcfw')}.{base}" for base in base_names)
         yield from ("", "", f"class {self.interface.name}{ending}({bases}):")
         yield from docstring(spec.doc or default_doc, INDENT)
         yield from ("", f"    service = {self.constants.service(self.interface)}")
@@ -150,6 +152,7 @@ class ServiceClasses:
     def _head(
         self, keyword: str, method: MethodSpec, result: Node, end: str, stream: str | None = None
     ) -> list[str]:
+        """Return the lines of a signature. A blocking stub passes "Iterable" as the type of a `stream` parameter."""
         parameters: list[Node] = [_receiver(method)]
         for index, parameter in enumerate(method.parameters):
             if parameter.keyword_only and not any(p.keyword_only for p in method.parameters[:index]):
@@ -187,6 +190,7 @@ class ServiceClasses:
         )
 
     def _forward(self, method: MethodSpec, through: str) -> Iterator[str]:
+        """Yield the body of a stub's method, which passes its arguments to `through`, such as ``self._call``."""
         arguments = tuple_of(parameter.name for parameter in method.parameters)
         receiver = _receiver(method)
         start = "" if flat(self._result(method, "Iterator")) == "None" else "return "
@@ -200,6 +204,7 @@ class ServiceClasses:
         return annotation(hint, self.names, self._homes(method), aliases, blocking=blocking)
 
     def _homes(self, method: MethodSpec) -> tuple[str, ...]:
+        """Return the modules whose globals a method's annotations may use."""
         declared_in = getattr(self.interface.function(method), "__module__", self.interface.module)
         return tuple(dict.fromkeys((self.interface.module, declared_in)))
 

@@ -15,6 +15,9 @@ from rpcfw_codegen.errors import CodegenError
 from rpcfw_codegen.import_paths import Homes, origin_of
 from rpcfw_codegen.names import Names
 
+_INT_LITERAL_LIMIT = 10**18
+"""Integers with more than 18 digits are not written out."""
+
 
 def literal(value: Any, names: Names, homes: Homes) -> str | None:
     """Return a value as a Python literal, or None if the value is mutable or has no literal form."""
@@ -24,8 +27,9 @@ def literal(value: Any, names: Names, homes: Homes) -> str | None:
     if value is None or kind is bool:
         return repr(value)
     if kind is int:
-        return repr(value) if abs(value) < 10**18 else None
+        return repr(value) if abs(value) < _INT_LITERAL_LIMIT else None
     if kind is float:
+        # `ruff format` writes exponents without a plus sign.
         return repr(value).replace("e+", "e") if math.isfinite(value) else None
     if kind is str or kind is bytes:
         return quoted(value)
@@ -48,7 +52,8 @@ def is_of(value: object, node: Node) -> bool:
             return not isinstance(node.declared, NewType) and is_of(value, wrapped)
         case Union():
             return any(is_of(value, member) for member in node.children)
-        case Choice(is_literal=True):  # "card" equals `Kind.CARD`, but is not of that type
+        # Compare the types too, because the member of a StrEnum equals its string.
+        case Choice(is_literal=True):
             return any(type(value) is type(each) and value == each for each in node.arguments)
         case Choice():
             return isinstance(value, node.cls)
@@ -72,7 +77,8 @@ def quoted(value: str | bytes) -> str:
         plain = body.replace("\\'", "'")
         if body.count('"') > plain.count("'"):
             return text
-        return f'{prefix}"{plain.replace(chr(34), chr(92) + chr(34))}"'
+        escaped = plain.replace('"', '\\"')
+        return f'{prefix}"{escaped}"'
     return text if '"' in body else f'{prefix}"{body}"'
 
 

@@ -92,9 +92,8 @@ def _root_of(name: str, directory: Path) -> Path:
     places = [Path(place).resolve().parent for place in spec.submodule_search_locations or ()]
     if spec.has_location and spec.origin and not places:
         return Path(spec.origin).resolve().parent
-    return next(
-        (place for place in places if _is_module(place.joinpath(*name.split(".")))), [*places, root][0]
-    )
+    fallback = places[0] if places else root
+    return next((place for place in places if _is_module(place.joinpath(*name.split(".")))), fallback)
 
 
 def _is_module(path: Path) -> bool:
@@ -170,8 +169,10 @@ def _modules_below(package: ModuleType, leave_out: str, skipped: list[str]) -> I
             f"{prefix}{folder.name}" for place in package.__path__ for folder in namespaces_in(Path(place))
         }
     for name in sorted(names):
-        if name == leave_out or name.endswith(".__main__") or is_lock(name):
-            skipped += [name] if name.endswith(".__main__") else []
+        if name.endswith(".__main__"):  # importing it could run the program
+            skipped.append(name)
+            continue
+        if name == leave_out or is_lock(name):
             continue
         try:
             module = _imported(name)

@@ -1,6 +1,10 @@
 """Prints the schemas of a module, package or directory as JSON: `python -m rpcfw_codegen.dump TARGET`.
 
 `rpcfw check` runs this in a subprocess, because one interpreter cannot import two versions of the same module.
+
+Routes and access rules can be declared on the class that implements a service. No server runs here, so this module must
+infer which class is served. Where that is uncertain, it adds entries to the schema, from which `rpcfw check` prints
+notes.
 """
 
 from __future__ import annotations
@@ -55,42 +59,66 @@ def services_in(text: str, directory: Path) -> list[Schema]:
     unread: list[str] = []
     modules = [*_modules(text, directory, unread)]
     classes = [cls for module in modules for _, cls in classes_in(module, module.__name__, set())]
-    found: dict[str, ServiceSpec] = {}
-    for spec in filter(None, map(own_spec, classes)):
-        cls, other = spec.interface, found.setdefault(spec.name, spec).interface
-        if other in cls.__mro__:
-            found[spec.name] = spec
-        elif cls not in other.__mro__:
-            raise CodegenError(
-                f"{text}: {_name(other)} and {_name(cls)} both declare the service {spec.name!r}; rename one of the "
-                "services"
-            )
-    own = {*found}
-    found = {spec.name: spec for cls in classes for spec in _served_by(cls)} | found  # imported interfaces
+    declared = _declared_services(text, classes)
+    implemented = {spec.name: spec for cls in classes for spec in _served_by(cls)}
+    found = implemented | declared
     if not found:
         raise CodegenError(
             f"{text} declares no interface; specify a module or directory that contains a class "
             "decorated with @rpcfw.service"
         )
-    pending, by_reference = [*found.values()], set[str]()
-    while pending:
-        for spec in _referenced(pending.pop()):
-            pending += [] if spec.name in found else [found.setdefault(spec.name, spec)]
-            by_reference.add(spec.name)
-    visible = {each for module in modules for each in vars(module).values() if issubclass(type(each), type)}
-    foreign = [
-        _name(cls) for cls in visible - {base for cls in classes for base in cls.__mro__} if _served_by(cls)
-    ]
+    by_reference = _add_referenced(found)
+    foreign = _imported_implementations(modules, classes)
     schemas: list[Schema] = []
     for name, spec in sorted(found.items()):
-        schema, skipped = _implemented(spec, classes, is_reference=name in by_reference)
-        skipped += [each for each in foreign if not each.startswith("rpcfw.")]
-        extra = {"skipped": sorted(skipped), "imported": bool(own) and name not in own}
-        extra["unread"] = [] if schema["declared"] else unread  # the class that was found may be a fake
-        schemas.append(
-            {**schema, **protobuf_schema(spec), **{key: each for key, each in extra.items() if each}}
-        )
+        chosen, skipped = _implemented(spec, classes, is_reference=name in by_reference)
+        schema = {**chosen, **protobuf_schema(spec)}
+        if skipped or foreign:
+            schema["skipped"] = sorted([*skipped, *foreign])
+        if declared and name not in declared:
+            schema["imported"] = True
+        # A class that adds nothing to the interface may be a test double. The real one may be in an unread module.
+        if unread and not schema["declared"]:
+            schema["unread"] = unread
+        schemas.append(schema)
     return schemas
+
+
+def _declared_services(target: str, classes: list[type]) -> dict[str, ServiceSpec]:
+    """Return the services that some classes declare, by name. A subclass replaces a base with the same name."""
+    found: dict[str, ServiceSpec] = {}
+    for spec in filter(None, map(own_spec, classes)):
+        cls = spec.interface
+        other = found.setdefault(spec.name, spec).interface
+        if other in cls.__mro__:
+            found[spec.name] = spec
+        elif cls not in other.__mro__:
+            raise CodegenError(
+                f"{target}: {_name(other)} and {_name(cls)} both declare the service {spec.name!r}; rename one of the "
+                "services"
+            )
+    return found
+
+
+def _add_referenced(services: dict[str, ServiceSpec]) -> set[str]:
+    """Add the services that are passed by reference, directly or indirectly, and return their names."""
+    names: set[str] = set()
+    pending = [*services.values()]
+    while pending:
+        for spec in _referenced(pending.pop()):
+            names.add(spec.name)
+            if spec.name not in services:
+                services[spec.name] = spec
+                pending.append(spec)
+    return names
+
+
+def _imported_implementations(modules: list[ModuleType], classes: list[type]) -> list[str]:
+    """Return the names of the implementations that the modules import without subclassing them, except rpcfw's own."""
+    visible = {each for module in modules for each in vars(module).values() if issubclass(type(each), type)}
+    covered = {base for cls in classes for base in cls.__mro__}
+    names = [_name(cls) for cls in visible - covered if _served_by(cls)]
+    return [name for name in names if not name.startswith("rpcfw.")]
 
 
 def _referenced(spec: ServiceSpec) -> Iterator[ServiceSpec]:
@@ -105,42 +133,70 @@ def _referenced(spec: ServiceSpec) -> Iterator[ServiceSpec]:
             yield spec_of(reference.interface)
 
 
+class _Implementations:
+    """The classes that may implement one service.
+
+    Attributes:
+        nominal: The concrete classes that declare or inherit the service.
+        structural: The classes that only have its methods, which is enough for an object that is passed by reference.
+        specs: The spec of each plausible class, including that class's own declarations.
+    """
+
+    def __init__(self, spec: ServiceSpec, classes: list[type], *, is_reference: bool) -> None:
+        self.nominal = [cls for cls in classes if _inherits(cls, spec)]
+        self.structural = [cls for cls in classes if is_reference and _has_methods(cls, spec)]
+        candidates = self.nominal + self.structural
+        self._bases = {base for cls in candidates for base in cls.__mro__[1:]}
+        # Errors in these classes propagate. Those of the others do not, because a base class may be incomplete, and a
+        # structural match may be unrelated.
+        self.specs = {
+            cls: implemented_class_spec(spec, cls) for cls in self.nominal if cls not in self._bases
+        }
+        for cls in candidates:
+            with contextlib.suppress(InterfaceError):
+                own = implemented_class_spec(spec, cls)
+                # Equal method names may be a coincidence, so a structural match must have markers of its own.
+                if cls in self.nominal or _markers(own) != _markers(spec):
+                    self.specs[cls] = own
+
+    def served(self) -> list[type]:
+        """Return the classes that a server may use.
+
+        These are the ones without subclasses. A base class also counts if its subclasses replace one of its markers,
+        because they may only exist for a demo or a test.
+        """
+        kept = [marker for cls in self.specs.keys() - self._bases for marker in _markers(self.specs[cls])]
+        plausible = [cls for cls in self.nominal or self.structural if cls in self.specs]
+        return [
+            cls
+            for cls in plausible
+            if cls not in self._bases or any(each not in kept for each in _markers(self.specs[cls]))
+        ]
+
+
 def _implemented(spec: ServiceSpec, classes: list[type], *, is_reference: bool) -> tuple[Schema, list[str]]:
     """Return the schema of a service with the declarations of its implementation, and the classes that differ from it.
 
     If there is no such class, or several that disagree, "implementations" lists them and only the interface counts.
     """
-    nominal = [
-        cls
-        for cls in classes
-        if any(
-            each.name == spec.name and spec.interface in each.interface.__mro__ for each in _served_by(cls)
-        )
-    ]
-    similar = [cls for cls in classes if is_reference and _has_methods(cls, spec)]
-    bases = {base for cls in nominal + similar for base in cls.__mro__[1:]}
-    specs = {cls: implemented_class_spec(spec, cls) for cls in nominal if cls not in bases}
-    for cls in nominal + similar:
-        # A base class may be incomplete, and a similar one unrelated.
-        with contextlib.suppress(InterfaceError):
-            own = implemented_class_spec(spec, cls)
-            if cls in nominal or _markers(own) != _markers(spec):  # equal names alone may be a coincidence
-                specs[cls] = own
-    plain, schemas = _schema(spec, spec.interface), {cls: _schema(each, cls) for cls, each in specs.items()}
-    kept = [marker for cls in specs.keys() - bases for marker in _markers(specs[cls])]
-    # A base class counts if a subclass replaces one of its markers, perhaps only for a demo.
-    served = [
-        cls
-        for cls in nominal or similar
-        if cls in specs and (cls not in bases or any(each not in kept for each in _markers(specs[cls])))
-    ]
-    declaring = [schemas[cls] for cls in served if schemas[cls] != plain]  # a fake usually declares nothing
+    found = _Implementations(spec, classes, is_reference=is_reference)
+    plain = _schema(spec, spec.interface)
+    schemas = {cls: _schema(each, cls) for cls, each in found.specs.items()}
+    served = found.served()
+    # A test double usually adds nothing to the interface, so it does not count as disagreeing.
+    declaring = [schemas[cls] for cls in served if schemas[cls] != plain]
     chosen = plain if spec.interface in served or not declaring else declaring[0]
-    if not (served or similar) or any(each != chosen for each in declaring):
+    if not (served or found.structural) or any(each != chosen for each in declaring):
         return {**plain, "implementations": [*map(_name, served)]}, []
     declared = {name: each for name, each in plain["methods"].items() if each != chosen["methods"][name]}
     skipped = [_name(cls) for cls, each in schemas.items() if each != chosen and cls is not spec.interface]
     return {**chosen, "declared": declared}, skipped
+
+
+def _inherits(cls: type, spec: ServiceSpec) -> bool:
+    return any(
+        each.name == spec.name and spec.interface in each.interface.__mro__ for each in _served_by(cls)
+    )
 
 
 def _has_methods(cls: type, spec: ServiceSpec) -> bool:
@@ -160,6 +216,7 @@ def _schema(spec: ServiceSpec, cls: type) -> Schema:
         providers += [each.provider for each in guards_in(method.markers)]
         rules: list[Any] = []
         for declared in providers:  # nested providers are appended
+            # If the provider is a method of the service, the class may override it.
             provider = getattr(cls, members.get(id(declared), ""), declared)
             rules += _rules_of(provider) or _rules_of(declared)
             nested = (dependency_of(name, each) for each in parameters_of(provider).values())
@@ -175,7 +232,8 @@ def _rules_of(provider: Any) -> list[Any]:
         return _rules_of(provider.func)
     called = provider.__init__ if issubclass(type(provider), type) else type(provider).__call__
     checks: list[Any] = checks_of(provider) or checks_of(called)
-    return [check.func.__self__ for check in checks if hasattr(check, "func")]  # a guard is not a rule
+    # The check of an access rule is a partial of one of the rule's bound methods. That of a guard is a plain function.
+    return [check.func.__self__ for check in checks if hasattr(check, "func")]
 
 
 def _served_by(cls: type) -> list[ServiceSpec]:
@@ -186,6 +244,7 @@ def _served_by(cls: type) -> list[ServiceSpec]:
 
 
 def _markers(spec: ServiceSpec) -> list[tuple[str, object]]:
+    """Return the markers that `rpcfw check` compares, such as access rules and routes, each after its method's name."""
     markers = ((name, each) for name, method in spec.methods.items() for each in method.markers)
     return [
         (name, each) for name, each in markers if each.schema_name == "access" or hasattr(each, "_contract")

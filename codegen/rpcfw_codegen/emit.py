@@ -31,6 +31,7 @@ def module_text(
     check_class_names(interfaces)
     names = Names(place, lambda origin: has_original_name(home, origin))
     constants = _constants(interfaces)
+    # The first pass only records the names that the body needs.
     _body(interfaces, predicates, names, constants, layout)
     in_predicates = {name for predicate in predicates for name in (predicate.name, "error")}
     names.settle(_reserved(interfaces, constants) | in_predicates)
@@ -49,6 +50,7 @@ def package_text(target: str, exports: dict[str, list[str]], command: str, layou
         command: The command that regenerates the files.
         layout: The line length settings.
     """
+    # The imports are relative, so any name can stand for the package.
     here = Names(Place("here"))
     for module, classes in exports.items():
         for name in classes:

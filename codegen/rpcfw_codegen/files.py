@@ -16,6 +16,7 @@ from rpcfw_codegen.proto.lock_files import is_lock
 _MARK = re.compile(
     r'^(?:(?:// )?Made by `|  "x-generated-by": ")(rpcfw gen (\S+) -o [^`\n]+)(?:`\.|",)$', re.MULTILINE
 )
+"""Matches the line of a generated Python, .proto or JSON file that names its command. Group 2 is the source module."""
 _FROM_PROTO = "Made by `rpcfw gen --from-proto "
 _HEAD_CHARACTERS = 2_000
 
@@ -90,8 +91,9 @@ def _read(path: Path) -> str | None:
 
 
 def _check_ours(file: GeneratedFile, present: str) -> None:
+    """Raise CodegenError unless a file whose current text is `present` can safely be overwritten."""
     is_from_proto = all(_FROM_PROTO in text[:_HEAD_CHARACTERS] for text in (present, file.text))
-    # A lock was validated when it was read.
+    # A protobuf lock file does not name its source module, but reading its field numbers has already validated it.
     if not present.strip() or is_from_proto or is_lock(file.path.name):
         return
     target = _target_in(present)

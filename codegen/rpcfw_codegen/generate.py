@@ -71,7 +71,8 @@ def generate(
     layout = SourceLayout(width)
     with importing_from(read.root), stub_imports(package):
         sources = _sources(read, package)
-        stems, predicates = _stems(read.module, list(sources)), predicates_of(sources)
+        stems = _stems(read.module, list(sources))
+        predicates = predicates_of(sources)
         files = [
             GeneratedFile(
                 output / f"{stems[module]}.py",
@@ -103,10 +104,13 @@ def generate_openapi(
         InterfaceError: If an interface or a route is invalid.
     """
     directory = Path.cwd().resolve()
-    output, read = directory / output, source_module(target, directory)
+    output = directory / output
+    read = source_module(target, directory)
     command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang openapi"
     with importing_from(read.root):
-        document = describe(*(each.spec.interface for found in _sources(read, "").values() for each in found))
+        document = describe(
+            *(each.spec.interface for found in _sources(read, leave_out="").values() for each in found)
+        )
     text = json.dumps({"x-generated-by": command, **document}, indent=2, ensure_ascii=False)
     return [GeneratedFile(output / "openapi.json", f"{text}\n", command)]
 
@@ -126,10 +130,11 @@ def generate_proto(target: str, output: Path) -> list[GeneratedFile]:
     from rpcfw_codegen.proto.export import proto_files
 
     directory = Path.cwd().resolve()
-    output, read = directory / output, source_module(target, directory)
+    output = directory / output
+    read = source_module(target, directory)
     command = f"{_command(read, output, _project_of(output) or read.root, DEFAULT_WIDTH)} --lang proto"
     with importing_from(read.root):
-        services = [each.spec for found in _sources(read, "").values() for each in found]
+        services = [each.spec for found in _sources(read, leave_out="").values() for each in found]
         texts = proto_files(services, output, command)
     return [GeneratedFile(path, text, command) for path, text in texts.items()]
 
@@ -160,9 +165,8 @@ def generate_from_proto(
     packages = sorted({output / parent / "__init__.py" for path in texts for parent in path.parents})
     files = [GeneratedFile(output / path, text, command) for path, text in texts.items()]
     package_doc = '"""Modules generated from .proto files."""\n'
-    return files + [
-        GeneratedFile(path, package_doc, command) for path in packages if not path.exists()
-    ], warnings
+    files += [GeneratedFile(path, package_doc, command) for path in packages if not path.exists()]
+    return files, warnings
 
 
 def _sources(target: SourceModule, leave_out: str) -> dict[str, list[Interface]]:

@@ -28,15 +28,12 @@ def origin_of(thing: Any, homes: Homes) -> Origin:
         thing: The object to import. The result is verified to resolve to it.
         homes: Modules to search if the object is not found under its own name.
     """
-    module, name = (
-        getattr(thing, "__module__", ""),
-        getattr(thing, "__qualname__", getattr(thing, "__name__", "")),
-    )
+    module = getattr(thing, "__module__", "")
+    name = getattr(thing, "__qualname__", getattr(thing, "__name__", ""))
     candidates = [module]
-    if (
-        any(part.startswith("_") for part in module.split("."))
-        and module.split(".")[0] != homes[0].split(".")[0]
-    ):
+    is_private = any(part.startswith("_") for part in module.split("."))
+    if is_private and module.split(".")[0] != homes[0].split(".")[0]:
+        # Prefer the public path of another package's class: `pathlib` for `pathlib._local`, or `io` for `_io`.
         parents = module.split(".")[:-1]
         candidates = [".".join(parents[: count + 1]) for count in range(len(parents))] + candidates
         if not parents:

@@ -73,10 +73,13 @@ def text_width(text: str) -> int:
     """Return the display width of text. Wide characters take two columns and combining characters take none."""
     if text.isascii():
         return len(text)
-    return sum(
-        2 if unicodedata.east_asian_width(character) in "WF" else 0 if unicodedata.combining(character) else 1
-        for character in text
-    )
+    return sum(map(_character_width, text))
+
+
+def _character_width(character: str) -> int:
+    if unicodedata.east_asian_width(character) in ("W", "F"):  # wide or full-width
+        return 2
+    return 0 if unicodedata.combining(character) else 1
 
 
 def flat(node: Node) -> str:
@@ -167,5 +170,5 @@ class SourceLayout:
         if text_width(f"{margin}) -> {flat(result)}{after}") > self.width:
             fits_alone = indent + INDENT + text_width(flat(result)) <= self.width
             if isinstance(result, Either) or (isinstance(result, str) and fits_alone):
-                result = call("", [result])
+                result = call("", [result])  # puts the type in parentheses
         return [f"{margin}{opening}(", *body, *self.lines(result, indent, ") -> ", after)]

@@ -1,6 +1,6 @@
 """Compares the error codes, access rules and transaction steps of methods between two versions.
 
-As in oasdiff, a change is breaking if it certainly affects an existing caller, and a warning if that depends on facts
+A change is breaking if it certainly affects an existing caller, and a warning if that depends on facts
 that the schemas do not record.
 """
 
@@ -20,9 +20,9 @@ def method_changes(old: Schema, new: Schema) -> Iterator[Change]:
     before, after = (each["methods"] for each in comparable(old, new))
     for name in (each for each in before if each in after):
         path = f"{old['service']}.{name}"
-        if _has_references(after[name], new["definitions"]) > _has_references(
-            before[name], old["definitions"]
-        ):
+        has_references = _has_references(after[name], new["definitions"])
+        had_references = _has_references(before[name], old["definitions"])
+        if has_references and not had_references:
             text = "HTTP and gRPC cannot call a method with references; add a new method if they use this one"
             yield Change(path, "reference added", False, f"{path}: {text}", warning=True)
         for compare in (_defaults, _errors, _access, _step):
@@ -31,6 +31,7 @@ def method_changes(old: Schema, new: Schema) -> Iterator[Change]:
 
 
 def _defaults(old: Schema, new: Schema) -> Iterator[tuple[str, Level, str]]:
+    """Report the parameters that have lost the default in their FastAPI marker, such as ``Query(default=1)``."""
     was, now = ({each["name"] for each in method["parameters"] if each["required"]} for method in (old, new))
     for name, marker in old.get("fastapi", {}).items():
         is_required = new.get("fastapi", {}).get(name, {}).get("required", True)
@@ -63,6 +64,7 @@ def _errors(old: Schema, new: Schema) -> Iterator[tuple[str, Level, str]]:
         if name not in after and added:
             text = f"if {added[0]['name']} replaces {name}, old callers no longer recognize the error; keep the name"
             yield "error renamed", "warning", text
+    # The version that does not declare an error sends it as a base class, if it declares one.
     for name in sorted(before.keys() ^ after.keys()):
         if bases := [
             each for each in (before | after)[name].get("bases", ()) if each in before and each in after
@@ -93,6 +95,7 @@ def _admits(rules: list[Schema], others: list[Schema]) -> bool:
     is_public, is_other_public = ({rule["is_public"] for rule in each} == {True} for each in (rules, others))
     if is_public or is_other_public:
         return is_public
+    # A rule requires any one of its roles, so it is implied by another rule that lists a subset of them.
     needed, held = ([{*rule["roles"]} for rule in each if rule["roles"]] for each in (rules, others))
     return all(any(some <= roles for some in held) for roles in needed)
 

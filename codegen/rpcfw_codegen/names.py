@@ -68,24 +68,25 @@ class Names:
     def __init__(self, place: Place, is_known: Callable[[Origin], bool] = lambda _: False) -> None:
         self._is_known = is_known
         self._place = place
-        self._called: dict[Origin, str] = {}
+        self._local_names: dict[Origin, str] = {}  # the name of each import in the generated module
         self._settled = False
 
     def refer(self, module: str, name: str = "") -> str:
         """Record that an object must be imported, and return the name to use for it in generated code."""
         first, dot, rest = name.partition(".")
-        if module == "builtins" and self._settled and Origin(module, first) not in self._called:
-            return f"{self._called[Origin('builtins', '')]}.{name}"
+        # `settle` has removed the built-ins that a generated name hides. They are written as in `builtins.list`.
+        if module == "builtins" and self._settled and Origin(module, first) not in self._local_names:
+            return f"{self._local_names[Origin('builtins', '')]}.{name}"
         origin = Origin(module, first)
         if not self._settled:
-            self._called.setdefault(origin, first or module)
-        return f"{self._called[origin]}{dot}{rest}"
+            self._local_names.setdefault(origin, first or module)
+        return f"{self._local_names[origin]}{dot}{rest}"
 
     def settle(self, reserved: Iterable[str]) -> None:
         """Assign a unique name to each recorded import, avoiding the names in `reserved`."""
         taken = set(reserved)
-        wanted = sorted(self._called, key=self._precedence)
-        self._called = {}
+        wanted = sorted(self._local_names, key=self._precedence)
+        self._local_names = {}
         shadowed = [origin for origin in wanted if origin.module == "builtins" and origin.name in taken]
         if shadowed:
             wanted = [Origin("builtins", ""), *(origin for origin in wanted if origin not in shadowed)]
@@ -94,19 +95,23 @@ class Names:
             while name in taken:
                 name = _alias(origin) if name == (origin.name or origin.module) else f"{name}_"
             taken.add(name)
-            self._called[origin] = name
+            self._local_names[origin] = name
         self._settled = True
 
     def _precedence(self, origin: Origin) -> tuple[int, Origin]:
+        """Return a sort key. If two imports have the same name, the first one keeps it."""
         if not origin.name:
             return 0, origin
-        return 1 if origin.module == "builtins" else 2 if self._is_known(origin) else 3, origin
+        if origin.module == "builtins":
+            return 1, origin
+        return (2 if self._is_known(origin) else 3), origin
 
     def imports(self, layout: SourceLayout) -> list[str]:
         """Return the lines of the import block, without the ``__future__`` import."""
+        # The statements of each isort section, each as a sort key and its lines.
         sections: dict[int, list[tuple[tuple[object, ...], list[str]]]] = {}
         members: dict[str, list[str]] = {}
-        for (module, name), called in self._called.items():
+        for (module, name), called in self._local_names.items():
             if not name:
                 statement = f"import {module}" + (f" as {called}" if called != module else "")
                 section = sections.setdefault(self._place.section(module), [])
@@ -137,6 +142,7 @@ class Names:
         if len(lines[0]) > layout.width and not alias:
             items = Bracket("", "(", tuple(names), ")", comma_if_single=True, is_literal=True)
             lines = layout.lines(items, before=statement)
+        # `from` imports follow plain ones, whose keys start with 0. Those with more leading dots come first.
         order = (1, len(bare) - len(spelled), _natural(bare), bare, _member_order(names[0]))
         sections.setdefault(self._place.section(spelled), []).append((order, lines))
 
@@ -154,7 +160,13 @@ def _alias(origin: Origin) -> str:
 
 
 def _member_order(name: str) -> tuple[int, tuple[tuple[int, int, str], ...], str]:
-    kind = 0 if len(name) > 1 and name.isupper() else 1 if name[:1].isupper() else 2
+    """Return a sort key that puts constants first, then classes, and then other names."""
+    if len(name) > 1 and name.isupper():
+        kind = 0
+    elif name[:1].isupper():
+        kind = 1
+    else:
+        kind = 2
     return kind, _natural(name), name
 
 
@@ -162,6 +174,7 @@ def _natural(name: str) -> tuple[tuple[int, int, str], ...]:
     """Return a case-insensitive sort key that puts ``b2`` before ``b10``."""
     parts: list[tuple[int, int, str]] = []
     digits = ""
+    # The extra character ends a trailing number, and is removed below.
     for character in f"{name.lower()}\0":
         if character.isdigit():
             digits += character

@@ -1,4 +1,8 @@
-"""Compares the REST routes of two versions. The services of a server share its paths, so all of them are considered."""
+"""Compares the REST routes of two versions. The services of a server share its paths, so all of them are considered.
+
+A route's "sources" map each parameter to the part of the request that holds it. They are phrases such as "the whole
+body" or "path parameter 1", which also appear in messages. `was` is an old route, and `now` is a new one.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from rpcfw._core.interface.versions.drift import Level
 from rpcfw_codegen.methods import method_changes
 
 _Found = Iterator[tuple[str, Level, str]]
+"""The kind, severity and description of each change."""
 _ANY: Final = "{}"
 """Stands for an arbitrary segment in an example of a path."""
 
@@ -21,13 +26,25 @@ class _Route(NamedTuple):
     owner: str
     """The service and the method, joined by a dot."""
     shape: str
-    """The verb and the path, without the names of its parameters."""
+    """The verb and the path, without the names of its parameters. ``{}`` is one segment, and ``{*}`` is several."""
     service: Schema
     method: Schema
     entry: Schema
+    """The route's own schema, from the method's "routes"."""
 
     def __str__(self) -> str:
         return f"{self.entry['verb']} {self.entry['path']}"
+
+    @property
+    def sources(self) -> Mapping[str, str]:
+        """The part of the request that holds each parameter."""
+        sources: Mapping[str, str] = self.entry["sources"]
+        return sources
+
+    @property
+    def types(self) -> dict[str, Schema]:
+        """The type of each of the method's parameters."""
+        return {each["name"]: each["type"] for each in self.method["parameters"]}
 
     def covers(self, other: _Route) -> bool:
         """Return whether this route matches every request that another route matches."""
@@ -36,12 +53,9 @@ class _Route(NamedTuple):
 
 def route_changes(name: str, before: Mapping[str, Schema], after: Mapping[str, Schema]) -> Iterator[Change]:
     """Yield the changes to the routes of one service, given all schemas of both versions by name."""
-    pairs = [comparable(before[each], after[each]) for each in before if each in after]
-    pairs = [pair for pair in pairs if all(each.get("full_contract") for each in pair)]
-    old = _routes([was for was, _ in pairs])
-    new = _routes([*(now for _, now in pairs), *(after[each] for each in after if each not in before)])
-    known = {route[:2] for route in old}
-    added = [route for route in new if route[:2] not in known]
+    old, new = _comparable_routes(before, after)
+    known = {(route.owner, route.shape) for route in old}
+    added = [route for route in new if (route.owner, route.shape) not in known]
     for was in (each for each in old if each.service["service"] == name):
         kept = [each for each in new if each.owner == was.owner]
         for kind, level, text in (*_successor(was, [*kept, *added]), *_shadows(was, added)):
@@ -49,6 +63,16 @@ def route_changes(name: str, before: Mapping[str, Schema], after: Mapping[str, S
     for now in added:
         if now.service["service"] == name and now.method["name"] in before.get(name, {}).get("methods", ()):
             yield Change(now.owner, "route added", False, f"{now.owner}: the route {now} was added")
+
+
+def _comparable_routes(
+    before: Mapping[str, Schema], after: Mapping[str, Schema]
+) -> tuple[list[_Route], list[_Route]]:
+    """Return the old and the new routes of the services whose versions both record them, and of added services."""
+    pairs = [comparable(before[each], after[each]) for each in before if each in after]
+    pairs = [pair for pair in pairs if all(each.get("full_contract") for each in pair)]
+    added = [after[each] for each in after if each not in before]
+    return _routes([was for was, _ in pairs]), _routes([now for _, now in pairs] + added)
 
 
 def _routes(services: list[Schema]) -> list[_Route]:
@@ -90,19 +114,26 @@ def _successor(was: _Route, candidates: list[_Route]) -> _Found:
             else "; check that it does the same"
         )
         yield "route moved", "breaking" if problems else "warning", f"{was} now calls {now.owner}{advice}"
-    before, after = ({each["name"] for each in route.method["parameters"]} for route in (was, now))
-    had, has = (" ".join(route.entry["sources"].values()) for route in (was, now))
-    whole = [
-        each["type"]
-        for each in was.method["parameters"]
-        if was.entry["sources"].get(each["name"]) == "the whole body"
-    ]
+    yield from _request_changes(was, now)
+
+
+def _rejects_old_body(was: _Route, now: _Route) -> bool:
+    """Return whether a route no longer reads a body, and cannot simply ignore the one that old callers send."""
+    had, has = (" ".join(route.sources.values()) for route in (was, now))
+    whole = [declared for name, declared in was.types.items() if was.sources.get(name) == "the whole body"]
     is_object = all(
         one["kind"] in ("ref", "map", "null") for each in whole for one in each.get("members", [each])
     )
-    if "body" in had and "body" not in has and ("query" in has or not is_object) and before - after:
+    is_ignored = is_object and "query" not in has
+    return "body" in had and "body" not in has and not is_ignored
+
+
+def _request_changes(was: _Route, now: _Route) -> _Found:
+    """Compare where two routes read their parameters, and in which format."""
+    removed = was.types.keys() - now.types.keys()
+    if _rejects_old_body(was, now) and removed:
         yield "body removed", "breaking", f"{was} now rejects requests with a body; keep the parameter"
-    for name, source in was.entry["sources"].items():
+    for name, source in was.sources.items():
         if (_query_format(was, name), _query_format(now, name)) == ("text", "json"):
             yield (
                 "query format changed",
@@ -110,26 +141,30 @@ def _successor(was: _Route, candidates: list[_Route]) -> _Found:
                 f"{was} now expects JSON in {name!r}; add a new parameter",
             )
         # The removal of a parameter, or of a request message's field, is reported with the wire format.
-        is_removed = name in before - after or source == "the query string"
-        if (place := now.entry["sources"].get(name, source if is_removed else "elsewhere")) != source:
+        is_removed = name in removed or source == "the query string"
+        place = now.sources.get(name, source if is_removed else "elsewhere")
+        if place != source:
             text = f"{was} read {name!r} from {source}, and now from {place}"
             yield "parameter moved", "breaking", f"{text}; restore its location, or use a new route"
 
 
 def _query_format(route: _Route, name: str) -> str:
     """Return "text" or "json" for a query parameter, or an empty string for a number or any other parameter."""
-    declared = next((each["type"] for each in route.method["parameters"] if each["name"] == name), None)
-    if declared is None or not route.entry["sources"].get(name, "").startswith("the query string"):
+    declared = route.types.get(name)
+    if declared is None or not route.sources.get(name, "").startswith("the query string"):
         return ""
     kinds = [each["kind"] for each in declared.get("members", [declared]) if each["kind"] != "null"]
     if {*kinds} & {"array", "set", "tuple"}:
+        # A plain list or set, or a collection with a FastAPI marker, is sent by repeating the parameter.
         return "text" if kinds in (["array"], ["set"]) or name in route.method.get("fastapi", ()) else "json"
-    return "json" if {*kinds} & {"ref", "map"} else "" if {*kinds} <= {"int", "float"} else "text"
+    if {*kinds} & {"ref", "map"}:
+        return "json"
+    return "" if {*kinds} <= {"int", "float"} else "text"
 
 
 def _as_seen_over_http(route: _Route) -> _Route:
     """Return a route as the only method of an unnamed service, without the names that callers do not send."""
-    sources = route.entry["sources"]
+    sources = route.sources
     names = {
         name: each
         for name, each in sources.items()
@@ -146,10 +181,11 @@ def _as_seen_over_http(route: _Route) -> _Route:
 
 def _shadows(was: _Route, added: list[_Route]) -> _Found:
     """Report the new routes of other methods that take some of the valid requests of a route."""
-    types = {was.entry["sources"].get(each["name"]): each["type"] for each in was.method["parameters"]}
+    types = {was.sources.get(each["name"]): each["type"] for each in was.method["parameters"]}
     for now in added:
         if now.owner == was.owner or precedence(now.shape) >= precedence(was.shape):
             continue
+        # Build a path that may match both routes, by taking each literal segment from the route that has one.
         ours, theirs = (each.shape.replace("{*}", _ANY).split("/") for each in (was, now))
         shared = [a if b == _ANY else b for a, b in zip(ours, theirs, strict=False)]
         example = "/".join([*shared, *max(ours, theirs, key=len)[len(shared) :]])
@@ -158,9 +194,9 @@ def _shadows(was: _Route, added: list[_Route]) -> _Found:
             _may_accept(types.get(f"path parameter {n}", {}), text)
             for n, text in enumerate(found.groups(), 1)
         ):
-            is_certain = now.service["service"] == was.service["service"] and not "".join(
-                found.groups()
-            ).strip("{}/")
+            # The conflict is certain if the routes belong to one service, and any parameter values cause it.
+            takes_any_value = not "".join(found.groups()).strip("{}/")
+            is_certain = now.service["service"] == was.service["service"] and takes_any_value
             text = f"{now} of {now.owner} now takes some requests for {was}; use another path if callers send them"
             yield "route shadowed", "breaking" if is_certain else "warning", text
 

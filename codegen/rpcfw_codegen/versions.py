@@ -51,7 +51,9 @@ class Finding:
     @property
     def level(self) -> str:
         """The severity: "BREAKING", "warning" or "safe"."""
-        return "BREAKING" if self.breaking else "warning" if self.warning else "safe"
+        if self.breaking:
+            return "BREAKING"
+        return "warning" if self.warning else "safe"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -161,9 +163,11 @@ def check(old: str, new: str, *, directory: Path | None = None) -> Compatibility
 
 def _gaps(side: str, schema: Schema, other: Schema) -> Iterator[str]:
     """Describe the parts of a service's contract that one side does not record."""
-    name, classes = schema["service"], schema.get("implementations")
+    name = schema["service"]
+    classes = schema.get("implementations")  # only present if none was found, or several that disagree
     if not schema.get("full_contract"):
         yield f"{side} lacks routes, JSON names, error codes, roles and steps; regenerate it to compare them"
+    # A missing implementation only matters if that of the other side adds declarations to the interface.
     if classes or (classes is not None and other.get("declared")):
         found = f"several implementations ({', '.join(classes)})" if classes else "no implementation"
         yield f"{side} has {found} of {name}, so only the interface is compared; specify the served class's module"
@@ -210,6 +214,7 @@ def schema_document(side: str, directory: Path | None = None) -> str:
 
 def _import_path() -> list[str]:
     """Return the subprocess's import path: the locations of rpcfw and this package, followed by PYTHONPATH."""
+    # `depth` is the number of package folders between a module's file and its import root.
     own = [
         str(Path(str(module.__file__)).parents[depth])
         for module, depth in ((rpcfw._core.interface, 3), (sys.modules[__name__], 1))

@@ -56,4 +56,5 @@ def __dir__() -> list[str]:
     return [*{*globals(), *__all__}]
 
 
+# If `sys.modules` is reset later, reuse these modules. Importing them again would duplicate their classes.
 _keeper.keep(__name__)

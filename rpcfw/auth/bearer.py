@@ -77,12 +77,12 @@ class BearerToken:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, token: TokenSource, *, margin_s: float = 60.0) -> None:
         check_number(margin_s, "margin_s")
         self._margin_s = margin_s
-        self._sent = b""
+        self._sent = b""  # the token as encoded metadata
         self._value = ""
         self._renew_at = self._ends_at = -math.inf
         self._replaced_at = -math.inf
@@ -91,7 +91,7 @@ class BearerToken:
         if isinstance(token, Path):
             self._file = FollowedFile(token, _parse_token_file)
         elif isinstance(token, str):
-            self._use(token, math.inf, 0.0)
+            self._use(token)
         elif callable(token):
             self._source = Refreshed(token, self._take, "the bearer token")
         else:
@@ -109,10 +109,12 @@ class BearerToken:
             def send(call: Call) -> Awaitable[Any]:
                 return handler(self._with_token(call))
 
+            # `calls` is the C extension, if it is available. It can add a fixed token itself, without calling `send`.
             fixed: Handler = send if calls is None else calls.bypassable(send, handler, metadata=self._sent)
             return fixed
 
         async def send_current(call: Call) -> Any:
+            # The token function may use this client too, and its calls must not wait for the token.
             if (self._source is not None and self._source.is_fetching_here) or _has_authorization(call):
                 return await handler(call)
             await self._ensure_token(call)
@@ -184,15 +186,16 @@ class BearerToken:
     def _read(self, file: FollowedFile[str]) -> None:
         if self._value:
             if (changed := file.changed()) is not None:
-                self._use(changed, math.inf, 0.0)
+                self._use(changed)
             return
         try:
-            self._use(file.read(), math.inf, 0.0)
+            self._use(file.read())
         except ValueError as error:
             message = f"no bearer token is available: {error}"
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False) from None
 
     def _take(self, given: Any) -> None:
+        """Validate and use a result of the token function."""
         token = given if isinstance(given, Token) else Token(given)
         if not isinstance(token.value, str):
             kind = type(token.value).__name__
@@ -200,7 +203,8 @@ class BearerToken:
         now = wall_clock()
         self._use(token.value, now + _lifetime_s(token, now), now)
 
-    def _use(self, value: str, ends_at: float, now: float) -> None:
+    def _use(self, value: str, ends_at: float = math.inf, now: float = 0.0) -> None:
+        """Send this token from now on. If it expires, pass the wall-clock time of its expiry and the current one."""
         value = value.removeprefix("\N{BYTE ORDER MARK}").strip()
         if not value or not value.isprintable():
             raise ValueError("the token must be a single, non-empty line of text")
@@ -213,6 +217,7 @@ class BearerToken:
 
 
 def _has_authorization(call: Call) -> bool:
+    # Searching the bytes first avoids decoding the metadata of most calls.
     return call.metadata_bytes.find(b"authorization") >= 0 and "authorization" in call.metadata
 
 

@@ -75,6 +75,7 @@ def unverified_claims(token: str) -> Mapping[str, Any]:
 
 def is_date(value: Any) -> TypeGuard[float]:
     """Return whether a claim is a valid JSON Web Token timestamp, meaning a finite number."""
+    # Unlike `math.isfinite`, the comparison cannot raise OverflowError for a huge integer.
     return type(value) in (int, float) and abs(value) < 1e300
 
 

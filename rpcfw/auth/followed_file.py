@@ -24,7 +24,9 @@ class FollowedText:
 
     def __init__(self, path: Path, parse: Callable[[bytes], str]) -> None:
         self._file = FollowedFile(path, parse)
-        folder = os.environ.get("RPCFW_WORKER_COPIES")  # a private folder that the workers share
+        # The worker processes of `rpcfw run` keep the last valid content in a private folder. A worker that replaces a
+        # crashed one can then start even if the file is invalid at that moment.
+        folder = os.environ.get("RPCFW_WORKER_COPIES")
         self._copy = Path(folder, hashlib.sha256(bytes(path)).hexdigest()) if folder else None
         try:
             self._keep(self._file.read())
@@ -46,7 +48,8 @@ class FollowedText:
         self._text = text
         if self._copy:
             with contextlib.suppress(OSError):
-                (draft := self._copy.with_suffix(f".{os.getpid()}")).write_text(text, "utf-8")
+                draft = self._copy.with_suffix(f".{os.getpid()}")
+                draft.write_text(text, "utf-8")
                 draft.replace(self._copy)
 
 

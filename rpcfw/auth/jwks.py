@@ -100,7 +100,9 @@ class KeyDownload:
     async def _get(self, url: URL) -> tuple[URL, dict[str, Any]]:
         """Return the URL after redirects, and the JSON object there."""
         for _ in range(_MAX_REDIRECTS + 1):
-            async with (  # a proxy could change an unencrypted response
+            # Only use the environment's proxy (`trust_env`) with HTTPS, because it could change an unencrypted
+            # response.
+            async with (
                 aiohttp.ClientSession(trust_env=url.scheme == "https", auto_decompress=False) as session,
                 session.get(url, headers=_HEADERS, ssl=self._tls, allow_redirects=False) as response,
             ):

@@ -33,9 +33,10 @@ KeySource = Key | Path | Callable[[], Key | Awaitable[Key]]
 _MAX_KNOWN: Final = 4096
 """Maximum number of verified tokens to cache."""
 _RECOVERY_S: Final = 0.5
-_OLD_S: Final = 300.0
+"""How long a call waits for a download of the keys if the identity provider may be unavailable."""
+_REFRESH_INTERVAL_S: Final = 300.0
 """The number of seconds after which verification keys are fetched again from the key function."""
-_UNKNOWN_S: Final = 10.0
+_MIN_FETCH_INTERVAL_S: Final = 10.0
 """Minimum interval between key fetches triggered by tokens with an unknown signing key."""
 _SCOPES: Final = ("scope", "scp")
 """The claims whose value is a space-separated list (RFC 8693, section 4.2)."""
@@ -92,7 +93,9 @@ class JwtTokens(TokenVerifier):
         if not isinstance(scheme, str) or not re.fullmatch(r"[A-Za-z0-9._-]+", scheme):
             raise ValueError(f"scheme must be a single word, such as 'Token', got {scheme!r}")
         self.scheme = scheme
-        self._keep_s: float | None = None  # only downloaded keys expire
+        # How long keys stay valid without a refresh. Only `of_jwks` and `of_issuer` set this, so it also shows whether
+        # the keys are downloaded.
+        self._keep_s: float | None = None
         self._algorithms = check_algorithms(algorithms)
         self._issuers = [issuer] if isinstance(issuer, str) else issuer
         self._audience = audience
@@ -101,7 +104,7 @@ class JwtTokens(TokenVerifier):
         self._roles = roles
         self._required = {} if claims is None else _accepted_values(claims)
         self._keys: Sequence[VerifyingKey] = ()
-        self._known: dict[bytes, Principal] = {}
+        self._known: dict[bytes, Principal] = {}  # the callers of verified tokens, by `token_hash`
         self._file: FollowedFile[Sequence[VerifyingKey]] | None = None
         self._source: Refreshed[Key] | None = None
         self._fetched_at = self._requested_at = -math.inf
@@ -167,8 +170,10 @@ class JwtTokens(TokenVerifier):
     @classmethod
     def _downloading(cls, fetch: KeySource, keep_s: float, **options: Any) -> Self:
         check_number(keep_s, "keep_s")
-        if not keep_s >= _OLD_S:
-            raise ValueError(f"keep_s must be at least the refresh interval of {_OLD_S:g} s, got {keep_s!r}")
+        if not keep_s >= _REFRESH_INTERVAL_S:
+            raise ValueError(
+                f"keep_s must be at least the refresh interval of {_REFRESH_INTERVAL_S:g} s, got {keep_s!r}"
+            )
         if not ASYMMETRIC.issuperset(check_algorithms(options.setdefault("algorithms", sorted(ASYMMETRIC)))):
             raise ValueError(
                 f"keys from a URL are public, so use algorithms such as RS256, not {options['algorithms']}"
@@ -185,37 +190,46 @@ class JwtTokens(TokenVerifier):
         Raises:
             RpcError: If the token is invalid or no keys are available.
         """
+        # This can run for every call, so the steps for a cached token stay in one function.
         credentials = credentials_in(call.metadata_bytes, self.scheme)
         token, digest = credentials.token, credentials.digest
+        # A JSON Web Token has three parts. Any other token is left to the other authenticators.
         if token is None or (digest not in self._known and token.count(".") != 2):
             return None
         if self._file is not None and (changed := self._file.changed()) is not None:
             self._use(changed)
         if self._keep_s and asyncio.get_running_loop().time() - self._fetched_at > self._keep_s:
-            self._use(())
+            self._use(())  # the downloaded keys have expired
         known = self._known.get(digest)
         if known is None:
             self._check_issuer(token)
         if self._source is not None and not self._keys:
-            if self._keep_s and not self._should_fetch(0) and self._source.has_failed:
+            # After a failed download, calls fail at once until the next attempt is due.
+            if self._keep_s and not self._should_fetch(age_s=0) and self._source.has_failed:
                 raise self._unknown_key(token)
             return self._check_with_new_keys(call, token)
-        if self._source is not None and self._should_fetch(_OLD_S):
+        if self._source is not None and self._should_fetch(_REFRESH_INTERVAL_S):
             self._source.begin()
         if self._is_stale and known is None:
             return self._check_with_new_keys(call, token)
-        if known is not None:
-            if wall_clock() >= known.expires_at:
-                raise _expired()
-            return known
+        if known is None:
+            return self._check_new_token(call, token)
+        if wall_clock() >= known.expires_at:
+            raise _expired()
+        return known
+
+    def _check_new_token(self, call: Call, token: str) -> Principal | Awaitable[Principal]:
+        """Verify a token that is not cached. If no key matches, fetch the keys, which the issuer may have rotated."""
         if (principal := self._verify(token)) is not None:
             return principal
-        if self._source is not None and (self._source.is_fetching or self._should_fetch(_UNKNOWN_S)):
+        if self._source is not None and (
+            self._source.is_fetching or self._should_fetch(_MIN_FETCH_INTERVAL_S)
+        ):
             return self._check_with_new_keys(call, token)
         raise self._unknown_key(token)
 
     def _recall(self, call: Call) -> Principal | None:
-        """Return the caller if a cached token is all that identifies it. None means that the full check must run."""
+        """Return the caller of a cached token, as a shortcut for `Login`. None means that the full check must run."""
         try:
             credentials = credentials_in(call.metadata_bytes, self.scheme)
         except RpcError:  # a public method accepts invalid metadata
@@ -226,7 +240,10 @@ class JwtTokens(TokenVerifier):
         if self._file is not None and (changed := self._file.changed()) is not None:
             self._use(changed)
             return None
-        if self._source is not None and asyncio.get_running_loop().time() - self._fetched_at >= _OLD_S:
+        if (
+            self._source is not None
+            and asyncio.get_running_loop().time() - self._fetched_at >= _REFRESH_INTERVAL_S
+        ):
             return None
         return known
 
@@ -241,11 +258,14 @@ class JwtTokens(TokenVerifier):
         source = self._source
         if not (self._keep_s and self._keys and source and source.is_fetching) or source.has_failed:
             return False
-        return asyncio.get_running_loop().time() - self._fetched_at > 2 * _OLD_S
+        return asyncio.get_running_loop().time() - self._fetched_at > 2 * _REFRESH_INTERVAL_S
 
     @property
     def _accepted_issuers(self) -> Sequence[str]:
-        """The issuers, with two placeholders if a downloaded key set serves any issuer."""
+        """The issuers, which a server counts to find out whether two users can have the same name.
+
+        A downloaded key set that accepts any issuer may serve several, so it is represented by two placeholders.
+        """
         return self._issuers or (("*", "**") if self._keep_s else ())
 
     def _unknown_key(self, token: str) -> RpcError:
@@ -269,7 +289,8 @@ class JwtTokens(TokenVerifier):
         if self._issuers is not None:
             issuer = unverified_claims(token).get("iss")
             if isinstance(issuer, str) and issuer not in self._issuers:
-                # If only a trailing slash differs, discovery logs the correct spelling.
+                # If only a trailing slash differs, the configured issuer is probably misspelled. Let the download run,
+                # because its warning shows the correct spelling. `_verify` still rejects the token.
                 if self._keep_s and issuer.rstrip("/") in (each.rstrip("/") for each in self._issuers):
                     return
                 raise refused(UNKNOWN_ISSUER)
@@ -309,7 +330,7 @@ class JwtTokens(TokenVerifier):
         returns True, the caller must start the fetch.
         """
         now = asyncio.get_running_loop().time()
-        may = now - self._fetched_at >= age_s and now - self._requested_at >= _UNKNOWN_S
+        may = now - self._fetched_at >= age_s and now - self._requested_at >= _MIN_FETCH_INTERVAL_S
         if may:
             self._requested_at = now
         return may
@@ -353,7 +374,9 @@ class JwtTokens(TokenVerifier):
         return None
 
     def _remember(self, token: str, claims: Mapping[str, Any]) -> Principal:
-        now, begins, ends = wall_clock(), claims.get("nbf", 0), claims["exp"]
+        """Check the claims of a token whose signature is valid, then cache and return its caller."""
+        now = wall_clock()
+        begins, ends = claims.get("nbf", 0), claims["exp"]
         if not (is_date(begins) and is_date(ends)):
             raise refused("the token's 'exp' and 'nbf' claims must be numbers")
         if now >= ends + self._leeway_s:

@@ -76,9 +76,11 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
     found: list[VerifyingKey] = []
     problems: list[str] = []
     for name, entry in entries:
-        key, problem = _bound(name if isinstance(name, str) else None, entry, algorithms)
-        found += [key] if key else []
-        problems += [problem if name is None else f"key {name!r}: {problem}"] if problem else []
+        key, problem = _load_key(name if isinstance(name, str) else None, entry, algorithms)
+        if key:
+            found.append(key)
+        if problem:
+            problems.append(problem if name is None else f"key {name!r}: {problem}")
     if problems and (not found or len(entries) == 1):
         raise ValueError(problems[0])
     if not found and any(isinstance(entry, Mapping) for _, entry in entries):
@@ -119,6 +121,7 @@ def _entries(given: Any) -> list[tuple[Any, Any]]:
         text = _text(given)
         if blocks := [match.group() for match in _PEM.finditer(text)]:
             return [(None, block) for block in _without_issuers(blocks)]
+        # Text that does not look like a JSON Web Key, which always has a key type ("kty"), is used as it is.
         if not text.lstrip().startswith("{") and '"kty"' not in text:
             return [(None, given)]
         try:
@@ -165,6 +168,7 @@ def _certified_key(given: Any) -> Any:
     """
     try:
         if isinstance(given, Mapping):
+            # A JSON Web Key with an RSA modulus ("n") or a curve point ("x") does not need its certificates ("x5c").
             if "n" in given or "x" in given:
                 return given
             certificate = x509.load_der_x509_certificate(base64.b64decode(given["x5c"][0]))
@@ -177,14 +181,15 @@ def _certified_key(given: Any) -> Any:
         return given
 
 
-def _bound(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[VerifyingKey | None, str]:
+def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[VerifyingKey | None, str]:
     """Load a JWT verification key and determine which of the allowed algorithms it supports.
 
     Returns a tuple `(key, error)`. `key` is None if the key is unusable. `error` is PyJWT's error message if the key is
     too short, and an empty string otherwise.
     """
     loaded: Any = None
-    fitting, problem = [], ""
+    fitting: list[str] = []
+    problem = ""
     material = _certified_key(given)
     for algorithm in algorithms:
         if isinstance(given, Mapping) and given.get("alg", algorithm) != algorithm:
@@ -201,4 +206,5 @@ def _bound(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[Ver
             continue
         loaded = key.public_key() if hasattr(key, "public_key") else key
         fitting.append(algorithm)
-    return VerifyingKey(name, loaded, tuple(fitting)) if fitting else None, problem
+    usable = VerifyingKey(name, loaded, tuple(fitting)) if fitting else None
+    return usable, problem

@@ -24,7 +24,7 @@ class OnBehalf:
         ```
     """
 
-    _is_built_in = True
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __call__(self, handler: Handler) -> Handler:
         """Return a handler that adds the current user to each call and passes it to `handler`."""

@@ -36,13 +36,17 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
         """Raise RpcError unless the current callers satisfy this rule, or `Login` is responsible for the function."""
         if self.is_public or ((call := serving()) is not None and self in call.method.markers):
             return
+        # There can be several callers, because a batch runs for all callers of its items.
         principals = current_principals()
+        # While a Raft member applies a command, the caller comes from the log entry instead of from a call.
         if (machine := replicating.get(None)) is not None and not is_remote(type(instance), function):
             principals = machine.callers(function.__qualname__)
         for principal in principals:
             is_allowed = principal and not (self.roles and principal.roles.isdisjoint(self.roles))
             if is_allowed:
                 continue
+            # The rule of a remote method does not apply when other code calls the method directly. Warn if the served
+            # object only delegates to this one, because the rule is then never enforced.
             if is_remote(type(instance), function):
                 if call and call.method.attribute == function.__name__ and not is_served(type(instance)):
                     warn_once(

@@ -18,6 +18,7 @@ UNKNOWN_ISSUER: Final = "the token comes from an issuer that this server does no
 UNKNOWN_KEY: Final = "the token is not signed with a key and algorithm that this server accepts"
 _RELEVANCE: Final = {UNKNOWN_ISSUER: 0, UNKNOWN_KEY: 1}
 """The priority of token errors. If all verifiers reject a token, the most specific error is sent to the caller."""
+_MOST_RELEVANT: Final = 2
 
 _Authenticator = Callable[[Call], Principal | Awaitable[Principal | None] | None]
 
@@ -57,6 +58,7 @@ def combine_verifiers(authenticators: Sequence[_Authenticator]) -> Sequence[_Aut
         else:
             return None
         errors: list[RpcError] = []
+        # Start with the verifier that has the token in its cache.
         for verifier in sorted(verifiers, key=lambda each: not each.has_verified(token)):
             try:
                 found = verifier(call)
@@ -70,7 +72,7 @@ def combine_verifiers(authenticators: Sequence[_Authenticator]) -> Sequence[_Aut
             if found is not None:
                 return found
         if errors:
-            raise max(errors, key=lambda error: _RELEVANCE.get(error.message, 2))
+            raise max(errors, key=lambda error: _RELEVANCE.get(error.message, _MOST_RELEVANT))
         return None
 
     first = authenticators.index(verifiers[0])

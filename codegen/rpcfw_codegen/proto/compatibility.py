@@ -59,7 +59,7 @@ def _define(types: dict[str, Any], descriptor: Any) -> str:
             kind = FieldDescriptorProto.Type.Name(field.type).removeprefix("TYPE_").lower()
             entries[field.name] = {
                 "number": field.number,
-                "kind": "repeated " * field.is_repeated + kind,
+                "kind": f"repeated {kind}" if field.is_repeated else kind,
                 "optional": field.has_presence,
                 **({"type": _define(types, inner)} if inner else {}),
             }
@@ -78,15 +78,11 @@ def _message_changes(old: Schema, new: Schema) -> Iterator[Change]:
         require_protobuf()
         from rpcfw._protocols.protobuf.descriptors import messages_in_schema
 
-        was, now, before, after = (
-            messages_in_schema(old),
-            messages_in_schema(new),
-            dict[str, Any](),
-            dict[str, Any](),
-        )
-        yield from _compared(
-            before, after, [(_define(before, was[n]), _define(after, now[n])) for n in names]
-        )
+        was, now = messages_in_schema(old), messages_in_schema(new)
+        before: dict[str, Any] = {}
+        after: dict[str, Any] = {}
+        pairs = [(_define(before, was[name]), _define(after, now[name])) for name in names]
+        yield from _compared(before, after, pairs)
 
 
 def _service_changes(old: Schema, new: Schema) -> Iterator[Change]:
@@ -111,6 +107,7 @@ def _service_changes(old: Schema, new: Schema) -> Iterator[Change]:
 
 
 def _compared(before: Schema, after: Schema, pairs: list[tuple[str, str]]) -> Iterator[Change]:
+    """Yield the changes between pairs of an old and a new type. Fields are matched by name, or else by number."""
     for old_type, new_type in pairs:  # nested types are appended
         entries = after[new_type]
         by_number = {entry["number"]: name for name, entry in entries.items()}

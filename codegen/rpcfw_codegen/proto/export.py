@@ -27,6 +27,8 @@ def proto_files(services: Sequence[ServiceSpec], output: Path, command: str) -> 
     paths = {lock_path(service.interface) for members in packages.values() for service in members}
     stored = {path: Lock(path, update=True) for path in paths}
     places = {path: list(lock.uses) for path, lock in stored.items()}
+    # Number the interfaces with copies of the locks. If that reveals a renamed class or method, move its numbers to the
+    # new name and start again.
     while True:
         locks = copy.deepcopy(stored)
         texts = _texts(packages, locks, output, command)
@@ -84,8 +86,12 @@ class _FileWriter:
 
     def _methods(self, service: Any) -> Iterator[str]:
         for method in service.method:
-            request = "stream " * method.client_streaming + self._name(method.input_type, service.method)
-            response = "stream " * method.server_streaming + self._name(method.output_type, service.method)
+            request = self._name(method.input_type, service.method)
+            response = self._name(method.output_type, service.method)
+            if method.client_streaming:
+                request = f"stream {request}"
+            if method.server_streaming:
+                response = f"stream {response}"
             yield from self._comment(f"{service.name}.{method.name}")
             yield f"rpc {method.name}({request}) returns ({response});"
 
@@ -93,13 +99,16 @@ class _FileWriter:
         entries = {f"{message.name}.{entry.name}": entry for entry in message.nested_type}
         lines = []
         for field in message.field:
-            label = (
-                "repeated " if field.label == field.LABEL_REPEATED else "optional " * field.proto3_optional
-            )
-            declared = label + self._type(field, message)
+            declared = self._type(field, message)
+            if field.label == field.LABEL_REPEATED:
+                declared = f"repeated {declared}"
+            elif field.proto3_optional:
+                declared = f"optional {declared}"
+            # A descriptor represents a map as a repeated field of a nested entry type.
             if entry := entries.get(self._name(field.type_name, ())):
                 declared = f"map<{', '.join(self._type(part, message) for part in entry.field)}>"
             lines.append(f"{declared} {field.name} = {field.number};")
+        # A generated message with a real oneof represents a union, so all of its fields belong to that oneof.
         if any(field.HasField("oneof_index") and not field.proto3_optional for field in message.field):
             lines = [f"oneof {message.oneof_decl[0].name} {{", *(f"  {line}" for line in lines), "}"]
         yield from (*lines, *_reserved(message))

@@ -65,11 +65,15 @@ class _Module:
         self.path = names.module_path(file.name, protos)
         self.used: dict[str, str] = {}
         """The alias of each imported file's module."""
-        self._file, self._protos, self._routes = file, protos, Routes(warnings)
+        self._file = file
+        self._protos = protos
+        self._routes = Routes(warnings)
         self._comments = _comments(protos[file.name])
         self._imports: set[str] = set()
-        self._hidden: dict[str, str] = {}
-        self._bound: list[str] = []
+        self._hidden: dict[
+            str, str
+        ] = {}  # the aliases of the module-level names that a class attribute hides
+        self._bound: list[str] = []  # the source lines that map the name of each message to its class
 
     def text(self) -> str:
         file = self._file
@@ -79,7 +83,7 @@ class _Module:
         blocks.append([f"{alias} = {name}" for name, alias in sorted(self._hidden.items())])
         if services or self._bound:
             self._imports.add("rpcfw.grpc")
-            lines = textwrap.wrap(self._descriptors(), _WIDTH - 6)
+            lines = textwrap.wrap(self._descriptors(), _WIDTH - len('    ""'))
             marker = [
                 "_DESCRIPTORS = rpcfw.grpc.ProtoDescriptors(",
                 *(f'    "{line}"' for line in lines),
@@ -165,7 +169,8 @@ class _Module:
             enum.containing_type is None and declared not in self._hidden.values()
         ):
             return f"{declared} = {declared}.{zero}"
-        return f"{declared} = dataclasses.field(default_factory=lambda: {declared}.{zero})"  # not yet defined
+        # The enum's outer class or alias may not be defined yet when this class body runs, so look it up later.
+        return f"{declared} = dataclasses.field(default_factory=lambda: {declared}.{zero})"
 
     def _type(self, field: Any, scope: Collection[str]) -> str:
         if descriptor := field.message_type or field.enum_type:
@@ -225,11 +230,13 @@ class _Module:
 
     def _method(self, method: Any, name: str, scope: Collection[str]) -> list[str]:
         request, result = self._class(method.input_type, scope), self._class(method.output_type, scope)
-        parameter, keyword = f"request: {request}", "async def"
+        parameter = f"request: {request}"
+        keyword = "async def"
         if method.client_streaming:
             parameter = f"requests: {self._global('collections.abc.AsyncIterator')}[{request}]"
         if method.server_streaming:
-            result, keyword = f"{self._global('collections.abc.AsyncIterator')}[{result}]", "def"
+            result = f"{self._global('collections.abc.AsyncIterator')}[{result}]"
+            keyword = "def"
         head = [f"    {keyword} {name}(self, {parameter}) -> {result}:"]
         if len(head[0]) > _WIDTH:
             head = [f"    {keyword} {name}(", f"        self, {parameter}", f"    ) -> {result}:"]
@@ -260,6 +267,7 @@ def _note(field: Any) -> str:
 
 def _comments(file: FileDescriptorProto) -> dict[str, str]:
     """Return the comments of a file's definitions by full name."""
+    # protoc locates a definition by the field numbers and indexes that lead to it in the file's descriptor.
     by_path = {
         tuple(place.path): "\n".join(filter(None, (place.leading_comments, place.trailing_comments)))
         for place in file.source_code_info.location

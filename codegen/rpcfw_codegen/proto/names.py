@@ -21,8 +21,11 @@ def identifiers(names: Iterable[str], reserved: Collection[str] = ()) -> dict[st
     names = list(names)
     chosen: dict[str, str] = {}
     taken = {*reserved, *keyword.kwlist}
+    # Names that are already valid go first, so that they stay unchanged.
     for name in sorted(names, key=lambda name: not name.isidentifier() or name[0] == "_" or name in taken):
-        text = re.sub(r"\W", "_", name).lstrip("_") + "_" * name.startswith("_")
+        text = re.sub(r"\W", "_", name).lstrip("_")
+        if name.startswith("_"):
+            text += "_"
         text = text if text[0].isalpha() else f"x{text}"
         while text in taken:
             text += "_"
@@ -36,7 +39,7 @@ def module_path(file: str, files: Iterable[str]) -> tuple[str, ...]:
     stem = file.removesuffix(".proto")
     *folders, last = (identifiers([part])[part] for part in PurePosixPath(stem).parts)
     is_also_folder = any(other.startswith(f"{stem}/") for other in files)
-    return (*folders, last + "_" * is_also_folder)
+    return (*folders, f"{last}_" if is_also_folder else last)
 
 
 def top_level_names(file: Any) -> dict[str, str]:

@@ -23,6 +23,7 @@ _COMMENT_OR_IMPORT = re.compile(
     r"""//[^\n]*|/\*.*?\*/|\bimport\s*(?:public|weak|option)?\s*["']([^"'\n]+)["']|"(?:\\.|[^"\\\n])*\"""",
     re.DOTALL,
 )
+"""Captures the path of an import. It also matches comments and strings, in order to skip imports inside them."""
 _RENAMED = {"google/longrunning/operations.proto": "google/longrunning/operations_proto.proto"}
 """Files that googleapis-common-protos installs under another name."""
 
@@ -64,7 +65,7 @@ def compile_files(
         done = subprocess.run(command, cwd=temporary, capture_output=True, check=False)
         if done.returncode != 0:
             problems = done.stderr.decode(errors="replace").strip()
-            hint = "\npass the folders that contain imported files with -I" * ("not found" in problems)
+            hint = "\npass the folders that contain imported files with -I" if "not found" in problems else ""
             raise CodegenError(f"protoc failed:\n{problems}{hint}")
         return list(FileDescriptorSet.FromString(Path(temporary, "descriptors").read_bytes()).file), names
 

@@ -1,6 +1,10 @@
 """Carries the numbers in a lock file over to classes and methods that were renamed.
 
-A rename is recognized by its place: a field, response or union that used one name now uses a name that is new.
+A lock file stores protobuf field numbers by class name, so a renamed class would be numbered anew and break its
+callers. The file therefore also lists, under "uses", the names at each "place": a field, a response, a union, or the
+list of methods. A rename shows as a place that has lost one name and gained an unknown one.
+
+An "entry" is a field's type and name, separated by a space, or the name of an enum value.
 """
 
 from __future__ import annotations
@@ -49,6 +53,7 @@ def check_responses(stored: Lock, trial: Lock, places: Iterable[str]) -> None:
         for old in stored.uses.get(place, ()):
             for new in trial.current_uses.get(place, set()) - {old}:
                 before, after = _numbers(stored, old).items(), _numbers(trial, new).items()
+                # The classes conflict if one field has two numbers, or if one number belongs to two fields.
                 if any((was == now) != (number == other) for was, number in before for now, other in after):
                     raise CodegenError(
                         f"the {place} changed from {old} to {new}, which has different field numbers; add a new "
@@ -72,8 +77,11 @@ def _similarity(stored: Lock, trial: Lock, place: str, old: str, new: str) -> fl
     )
     shared = len(before & after) / len(before | after) if before or after else 1
     if place == "methods":
-        return shared + 2 * (pascal_case(old.rpartition("/")[2]) == pascal_case(new.rpartition("/")[2]))
-    return shared + place.endswith(" response")  # a response has no field number that could change instead
+        # A method that keeps its gRPC name outranks any match by fields, which scores at most 1.
+        is_same_name = pascal_case(old.rpartition("/")[2]) == pascal_case(new.rpartition("/")[2])
+        return shared + 2 if is_same_name else shared
+    # A field with an unrelated class gets a new number. A response has no number, so its new class always counts.
+    return shared + 1 if place.endswith(" response") else shared
 
 
 def _rename(lock: Lock, old: str, new: str, *, keep: bool) -> None:
@@ -83,6 +91,7 @@ def _rename(lock: Lock, old: str, new: str, *, keep: bool) -> None:
         return new + key[len(old) :] if key == old or key.startswith((f"{old}.", f"{old} ")) else key
 
     def retyped(entry: str, owner: str) -> str:
+        """Return an entry of the message `owner`, with `new` as its type if that was `old`."""
         label, _, field = entry.rpartition(" ")
         if not field.isidentifier() or not f" {label}".endswith(f" {old}"):
             return entry

@@ -28,7 +28,9 @@ class Routes:
                 self._warnings.append(f"{method.full_name}: a google.api.http route was skipped: {error}")
 
     def _decorator(self, method: Any, binding: Any) -> str:
-        rule, request = rule_of(method, binding), method.input_type
+        rule = rule_of(method, binding)
+        request = method.input_type
+        # Routes conflict if only their variable names differ. Reduce ``{id}`` to ``*``, and ``{name=a/*}`` to ``a/*``.
         shape = VARIABLE.sub(lambda found: (found[2] or "*") if found[1] else found[0], rule.path)
         if (owner := self._owners.setdefault((rule.verb, shape), method.full_name)) != method.full_name:
             raise InterfaceError(f"{owner} also has the route {rule.verb} {shape}")
