@@ -68,16 +68,23 @@ def _interface(service: Any, module: str) -> Any:
 
 
 def _declaration(method: Any) -> Callable[..., Any]:
+    """Return the function that declares a `MethodDescriptor` in an interface, with its types and REST routes."""
+
     async def unary(self: Any, request: Any) -> Any: ...
     async def upload(self: Any, requests: Any) -> Any: ...
     def download(self: Any, request: Any) -> Any: ...
     def exchange(self: Any, requests: Any) -> Any: ...
 
     stream: Any = AsyncIterator
-    function: Any = ((unary, upload), (download, exchange))[method.server_streaming][method.client_streaming]
+    function: Any
+    if method.server_streaming:
+        function = exchange if method.client_streaming else download
+    else:
+        function = upload if method.client_streaming else unary
     request = GetMessageClass(method.input_type)
     result = GetMessageClass(method.output_type)
     name = method.name
+    # A name that is reserved or private in Python gets a trailing underscore. The name on the wire is unchanged.
     function.__name__ = f"{name.lstrip('_')}_" if name in declare.RESERVED or name[0] == "_" else name
     function.__qualname__ = f"{method.containing_service.name}.{function.__name__}"
     function.__annotations__ = {

@@ -1,4 +1,8 @@
-"""Reads and writes gRPC's length-prefixed messages, with their compression."""
+"""Reads and writes gRPC's length-prefixed messages, with their compression.
+
+Each message has a prefix of five bytes: one for flags, where 1 means compressed, and four for its length. The
+transport may split the data anywhere, even inside a prefix.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ _PREFIX: Final = struct.Struct(">BI")
 pack_prefix = _PREFIX.pack
 """Encodes the flags and the length of a message."""
 _GZIP_OR_ZLIB: Final = 32 + zlib.MAX_WBITS
+"""The `wbits` value with which zlib detects either format from its header."""
 _BATCH_BYTES: Final = 16 * 1024
 _SMALL_PART_BYTES: Final = 4096
 _BATCH_S: Final = 0.005
@@ -79,12 +84,15 @@ class MessageReader:
     """
 
     pending = 0
-    _prefix = b""
-    _flags = _missing = 0
+    _prefix = b""  # the start of a prefix that is not complete yet
+    # The flags of the incomplete message, the number of bytes that it lacks, and the parts that have arrived.
+    _flags = 0
+    _missing = 0
     _parts: list[Any]
 
     def __init__(self, limit: int, encoding: str) -> None:
-        self._limit, self._encoding = limit, encoding
+        self._limit = limit
+        self._encoding = encoding
 
     def feed(self, data: bytes | memoryview) -> Iterator[bytes]:
         """Yield the messages that `data` completes. Raises RpcError if a message is too large or is invalid."""
@@ -108,13 +116,16 @@ class MessageReader:
             if end > size:
                 if length >= LARGE_BYTES:
                     keep_freed_memory()
-                self._flags, self._missing, self.pending = flags, end - size, size - start
+                self._flags = flags
+                self._missing = end - size
+                self.pending = size - start
                 self._parts = [memoryview(data)[start + 5 :]]
                 return
             message, start = bytes(data[start + 5 : end]), end
             yield self._decompress(message, flags) if flags else message
         if start < size:
-            self._prefix, self.pending = bytes(data[start:]), size - start
+            self._prefix = bytes(data[start:])
+            self.pending = size - start
 
     def finish(self) -> None:
         """Raise RpcError if the body ended in the middle of a message."""
@@ -122,7 +133,7 @@ class MessageReader:
             raise RpcError(Code.INTERNAL, "the stream ended in the middle of a message")
 
     def _decompress(self, message: bytes, flags: int) -> bytes:
-        if flags != 1 or self._encoding not in ENCODINGS[1:]:
+        if flags != 1 or self._encoding not in ("gzip", "deflate"):
             raise RpcError(
                 Code.INTERNAL, f"invalid message flags {flags} for the encoding {self._encoding!r:.40}"
             )
@@ -148,7 +159,10 @@ async def send_items(
         sender: Its attribute `use_gzip` says whether to compress the next message if it is large.
     """
     loop = asyncio.get_running_loop()
-    clock, batch, size, due_at = clock_of(loop), list[bytes](), 0, 0.0
+    clock = clock_of(loop)
+    batch: list[bytes] = []  # two entries for each item: its prefix and its message
+    size = 0
+    due_at = 0.0
     scheduled: asyncio.Handle | None = None
 
     def flush() -> None:
@@ -157,16 +171,18 @@ async def send_items(
             scheduled.cancel()
             scheduled = None
         if batch:
-            data, count = b"".join(batch), len(batch) // 2
+            data = b"".join(batch)
+            count = len(batch) // 2
             batch.clear()
             write(data, count)
 
     try:
         async for item in items:
             message = encode(item)
-            batch += (
-                (b"", frame(message, True)) if sender.use_gzip else (pack_prefix(0, len(message)), message)
-            )
+            if sender.use_gzip:
+                batch += b"", frame(message, True)  # `frame` includes the prefix
+            else:
+                batch += pack_prefix(0, len(message)), message
             size += len(message) + 5
             if size >= _BATCH_BYTES or clock() >= due_at:
                 flush()

@@ -36,7 +36,7 @@ _MAX_DETAILS_BYTES: Final = 40_000
 """Clients that use libnghttp2 close the whole connection if one header exceeds 64 KiB."""
 
 
-class Status(NamedTuple):
+class GrpcStatus(NamedTuple):
     """The outcome of a failed call.
 
     Attributes:
@@ -53,11 +53,13 @@ class Status(NamedTuple):
         """Return the gRPC trailers for this status."""
         if sum(len(TYPE_PREFIX + name) + len(data) for name, data in self.details) > _MAX_DETAILS_BYTES:
             note = f"the error details are too large for gRPC, which allows {_MAX_DETAILS_BYTES:,} bytes"
-            return Status(self.code, f"{self.message[:200]} ({note})").trailers()
+            return GrpcStatus(self.code, f"{self.message[:200]} ({note})").trailers()
         message = self.message.encode(errors="backslashreplace")[:_MAX_MESSAGE_BYTES].decode(errors="ignore")
         if len(quoted := quote(message, _UNESCAPED)) > _MAX_MESSAGE_BYTES:
-            whole = re.sub("%.?$", "", quoted[: _MAX_MESSAGE_BYTES - 3])
-            quoted = quote(message := unquote(whole, errors="ignore") + "...", _UNESCAPED)
+            # Percent-encoding has made the text too long. Cut it without splitting an escape or a UTF-8 character.
+            shortened = re.sub("%.?$", "", quoted[: _MAX_MESSAGE_BYTES - len("...")])
+            message = unquote(shortened, errors="ignore") + "..."
+            quoted = quote(message, _UNESCAPED)
         if quoted[:1] == " " or quoted[-1:] == " ":  # not allowed at the ends of a header
             quoted = quoted.replace(" ", "%20")
         trailers = [("grpc-status", str(self.code.value)), ("grpc-message", quoted)]
@@ -74,7 +76,7 @@ def encode_base64(data: bytes) -> str:
 
 def status_of(
     error: Exception, method: ServedMethod | None, codec: ProtoMethod | None, *, is_public: bool = True
-) -> Status:
+) -> GrpcStatus:
     """Return the status for an `RpcError`, or for an error that the method declares.
 
     Unless `is_public` is false, the message is the one for callers other than rpcfw's own clients.
@@ -82,10 +84,11 @@ def status_of(
     if not isinstance(error, RpcError):
         assert method is not None
         assert codec is not None
-        info, name = error_info(type(error)), type(error).__name__
+        info = error_info(type(error))
+        name = type(error).__name__
         try:
             reason = error_details_pb2.ErrorInfo(reason=info.reason, domain=method.spec.service)
-            return Status(
+            return GrpcStatus(
                 info.code,
                 f"{name}: {method.codec.errors[name].text(error)}",
                 [codec.encode_error(error), _packed(reason)],
@@ -94,6 +97,7 @@ def status_of(
             error = unsendable(method.codec, error, problem)
         except Exception as problem:
             error = unreadable_exception(method.codec, error, problem)
+    # Clients and proxies do not retry UNKNOWN. The real code is sent in the ErrorInfo below.
     code = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else error.code
     message = public_message(error) if is_public else error.message
     plain = {name: value for name, value in error.details.items() if name not in (DETAILS, REDIRECT_TO)}
@@ -111,8 +115,8 @@ def status_of(
                 _packed(error_details_pb2.ErrorInfo(reason=error.code.name, domain=_DOMAIN, metadata=values))
             )
     except (TypeError, ValueError, OverflowError, RecursionError):
-        return Status(code, f"{message} (the details cannot be serialized)")
-    return Status(code, str(message), details, DETAILS in error.details)
+        return GrpcStatus(code, f"{message} (the details cannot be serialized)")
+    return GrpcStatus(code, str(message), details, DETAILS in error.details)
 
 
 def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:
@@ -121,7 +125,11 @@ def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:
         code = Code(int(trailers["grpc-status"]))
     except ValueError:
         code = Code.UNKNOWN
-    executed = False if trailers.get(EXECUTED) == "false" else None if code is Code.UNAVAILABLE else True
+    executed: bool | None = True
+    if trailers.get(EXECUTED) == "false":
+        executed = False
+    elif code is Code.UNAVAILABLE:
+        executed = None  # the handler may or may not have run
     error = RpcError(code, unquote(trailers.get("grpc-message", "")), origin=Origin.REMOTE, executed=executed)
     # Invalid details must not hide the status.
     with contextlib.suppress(ValueError, DecodeError, RecursionError):
@@ -139,13 +147,15 @@ def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:
 
 
 def _add_detail(error: RpcError, name: str, data: bytes) -> None:
+    """Add a status detail to an error. An ErrorInfo from an rpcfw server holds `RpcError.details` as JSON."""
     details = error.details
     if (
         name == "google.rpc.ErrorInfo"
         and (info := error_details_pb2.ErrorInfo.FromString(data)).domain == _DOMAIN
     ):
         details.update({key: json.loads(value) for key, value in info.metadata.items() if key != DETAILS})
-        if error.code is Code.UNKNOWN and details.get("outcome") == "unknown":  # see `UnsafeToRetry`
+        # Restore the code that the server has replaced with UNKNOWN to prevent retries.
+        if error.code is Code.UNKNOWN and details.get("outcome") == "unknown":
             error.code, error.executed = Code.__members__.get(info.reason, error.code), None
         return
     if name == "google.rpc.RetryInfo":

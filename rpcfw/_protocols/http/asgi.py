@@ -1,4 +1,9 @@
-"""Adapts an ASGI request to an `Exchange`."""
+"""Adapts an ASGI request to an `Exchange`.
+
+rpcfw can be mounted inside a *parent* application, such as FastAPI or Litestar. ASGI passes a decoded path, in which
+``%2F`` can no longer be told from a slash, and each framework reports the mount point differently. So the path for
+routing is rebuilt from the decoded path and the raw one.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +28,7 @@ Send = Callable[[Message], Awaitable[None]]
 
 _SLASH: Final = re.compile("/|%2[Ff]")
 _ENCODED_SEGMENTS: Final = re.compile("/[^/]*%2F(.*%2F)?[^/]*", re.IGNORECASE)
+"""Matches the segments of a path from the first to the last one that has an encoded slash."""
 _UPGRADE_ADVICE: Final = (
     "uvicorn drops the body of a request with an Upgrade header, "
     "so use HTTP/1.1 in the client or start the server with `uvicorn --http h11`"
@@ -40,19 +46,28 @@ def running_uvicorn() -> Any:
 
 def _route_path(scope: Message, sent: str, root: str) -> str:
     """Return the part of the scope's `path` below the mount point. The raw path `sent` only supplies its encoding."""
-    seen, original = scope["path"], unquote(sent)
+    decoded = scope["path"]
+    original = unquote(sent)
     if "route_handler" in scope:  # Litestar removes the mount point, and ignores the outer slashes
-        seen, root = f"/{seen.strip('/')}".rstrip("/") + "/" * sent.endswith("/"), ""
+        decoded = f"/{decoded.strip('/')}".rstrip("/")
+        if sent.endswith("/"):
+            decoded += "/"
+        root = ""
     # With FastAPI(root_path=...), the path contains the mount point but not the proxy's prefix.
     for prefix in (root, root.removeprefix(scope.get("app_root_path", "").rstrip("/"))):
-        if prefix and f"{seen}/".startswith(f"{prefix}/") and not original.endswith(prefix + seen):
-            seen = seen[len(prefix) :]
+        # If the client sent the prefix before this path, the parent has already removed it.
+        if prefix and f"{decoded}/".startswith(f"{prefix}/") and not original.endswith(prefix + decoded):
+            decoded = decoded[len(prefix) :]
             break
-    if "%" not in sent and "%" not in seen:
-        return seen or "/"
-    if seen[:1] == "/" and original.endswith(seen):
-        return "/" + _SLASH.split(sent, original.count("/") - seen[1:].count("/"))[-1]
-    found, path = _ENCODED_SEGMENTS.search(sent), quote(seen or "/")  # the parent has rewritten the path
+    if "%" not in sent and "%" not in decoded:
+        return decoded or "/"
+    if decoded[:1] == "/" and original.endswith(decoded):
+        # The path is the end of the one that the client sent, so take that end with its original encoding.
+        skipped_slashes = original.count("/") - decoded[1:].count("/")
+        return "/" + _SLASH.split(sent, skipped_slashes)[-1]
+    # The parent has rewritten the path. Encode it again, and restore the segments that had encoded slashes.
+    found = _ENCODED_SEGMENTS.search(sent)
+    path = quote(decoded or "/")
     return path.replace(quote(unquote(found[0])), found[0], 1) if found else path
 
 
@@ -66,7 +81,9 @@ class AsgiExchange(Exchange):
         path = _route_path(scope, sent, self.root_path)
         if "%2F" in path or "%2f" in path:
             own_root = getattr(getattr(running_uvicorn(), "config", None), "root_path", "").rstrip("/")
-            if "app" in scope or sent not in (path, own_root + path):  # there is a parent
+            has_parent = "app" in scope or sent not in (path, own_root + path)
+            if has_parent:
+                # The parent has read %2F as a separator. The gateway compares both readings of the path.
                 self.raw_path, path = path, _SLASH.sub("/", path)
         super().__init__(
             scope["method"], path, scope.get("query_string", b"").decode(errors="replace"), headers
@@ -89,7 +106,8 @@ class AsgiExchange(Exchange):
                     self._changed.notify()
                 else:
                     await self._changed.next_change()
-            # Starlette's middleware raises if an application returns without a response.
+            # Starlette's middleware raises if an application returns without a response, even if the client has
+            # disconnected. 499 is nginx's status for that case.
             if self._is_abandoned:
                 await send({"type": "http.response.start", "status": 499, "headers": []})
                 await send({"type": "http.response.body", "body": b""})
@@ -104,6 +122,7 @@ class AsgiExchange(Exchange):
 
     async def _read(self, receive: Receive, stall_s: float) -> None:
         loop = asyncio.get_running_loop()
+        # The deadline for the next part of the body, or None once the body is complete.
         read_by: float | None = loop.time() + stall_s
         received = 0
         try:
@@ -162,6 +181,7 @@ class AsgiExchange(Exchange):
     def parent_allows(self, origin: str, has_credentials: bool) -> bool:
         for each in getattr(self._scope.get("app"), "user_middleware", ()):
             if hasattr(each.cls, "is_allowed_origin"):  # Starlette's CORSMiddleware
+                # Create a copy without an application, only to query its settings.
                 cors = each.cls(None, *each.args, **each.kwargs)
                 return bool(cors.is_allowed_origin(origin)) and not (
                     cors.allow_all_origins and has_credentials

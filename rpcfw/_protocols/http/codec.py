@@ -1,4 +1,8 @@
-"""Decodes the arguments of an operation from the parts of a request, and encodes its results."""
+"""Decodes the arguments of an operation from the parts of a request, and encodes its results.
+
+An argument can be in the path, the query string, the body or a form. Each part has its own reader, and
+`OperationCodec` joins their values in the order of the method's signature.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from rpcfw._protocols.http.encodings import JSON, MSGPACK, Encoding
 from rpcfw._protocols.http.errors import InvalidRequest
 from rpcfw._protocols.http.json_types import accepts_array, members_of
 from rpcfw._protocols.http.misplaced import MisplacedKeys, MisplacedNames, moved_to_query
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.body import BodyReader, check_aliases, object_members
 from rpcfw._protocols.http.parts.form import FormParts, FormReader
 from rpcfw._protocols.http.parts.query import ModelReader, parse_query
@@ -33,16 +37,18 @@ from rpcfw._protocols.http.parts.values import Texts, arguments_plan, identifier
 from rpcfw.errors import Code, RpcError
 
 _PLAIN_JSON: Final = (JSON, "")
+"""The media type and charset of a JSON body that needs no conversion."""
 _EMPTY_BODIES: Final = (b"", b"{}")
 _FIELD: Final = re.compile(
     r"(?:the value|(?P<path>[^\s:\[]+(?:\[[^\]]*\][^\s:\[]*)*)): (?:object missing required field `(?P<missing>.*)`)?"
 )
+"""Finds the field in a decoder's message, such as ``order.items[0]: expected int``, and the name of a missing one."""
 
 
 class UrlReader:
     """Converts the path and the query string to arguments. One decoder validates both, which is faster than two."""
 
-    def __init__(self, operation: Operation) -> None:
+    def __init__(self, operation: HttpOperation) -> None:
         query = operation.query
         self._path = operation.path
         self._is_plain = operation.path.is_plain and not query.parameters
@@ -75,7 +81,9 @@ class OperationCodec:
         TypeError: A parameter or the result cannot be represented in JSON.
     """
 
-    def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
+    def __init__(
+        self, operation: HttpOperation, method: ServedMethod, encodings: Mapping[str, Encoding]
+    ) -> None:
         if method.codec.has_references:
             raise TypeError("it passes objects by reference, which requires the native protocol")
         self.operation = operation
@@ -100,7 +108,8 @@ class OperationCodec:
         if operation.form is not None:
             checked = {*operation.query.types, *self._names.not_in_query, *self._names.renamed}
             self._form = FormReader(operation.form, checked)
-        # For callers of 0.3.0, which ignored the markers, `{}` means that there are no arguments.
+        # Version 0.3.0 ignored `Query` markers, so this body was an object with a key for each parameter. Callers
+        # that were written for it send `{}` to omit all arguments, not to pass an empty value.
         whole = operation.body.whole
         self._empty_is_omitted = bool(whole and whole.default is not REQUIRED and moved_to_query(operation))
 
@@ -108,6 +117,7 @@ class OperationCodec:
         """Find out whether arguments must be reordered, and whether a single part holds all of them."""
         operation = self.operation
         decoded = [operation.aliases.get(each.name, each.name) for each in operation.parameters]
+        # The parameters of a google.api.http rule are the fields of one message, which `operation.bind` builds.
         signature = () if operation.rule else self.method.spec.parameters
         self._order = [decoded.index(each.name) for each in signature if not each.is_stream]
         self._is_in_order = self._order == sorted(self._order) and operation.bind is None
@@ -235,6 +245,7 @@ class OperationCodec:
         found = _FIELD.match(error.summary)
         field = ".".join(filter(None, found.groups())) if found else ""
         message = f"{self.method.path}: {where}{str(error).removeprefix('the value: ')}"
+        # The decoder knows a name such as "page-size" by a generated identifier, which callers must not see.
         for parameter in self.operation.parameters:
             message = message.replace(identifier(parameter), parameter.name)
             field = field.replace(identifier(parameter), parameter.name)
@@ -250,6 +261,7 @@ class OperationCodec:
             return invalid
 
         def fields() -> list[Any]:
+            # Imported on demand, because it imports pydantic.
             from rpcfw._protocols.http.failures.invalid_fields import invalid_fields
 
             return invalid_fields(invalid, self.operation, path_values, query, body)

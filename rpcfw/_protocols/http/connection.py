@@ -112,6 +112,8 @@ class Http1Exchange(Exchange):
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
         if self.finished:
             return
+        # To reuse the connection, the rest of the body must be read and discarded. Close it instead if that body is
+        # large, has an unknown size, or may never come because the client waits for 100 Continue.
         if not self.received:
             length = self.headers.get("content-length")
             if self.expects_continue or length is None or int(length) > _READ_AHEAD_BYTES:
@@ -175,13 +177,15 @@ class Http1Exchange(Exchange):
 
     def _head(self, status: int, headers: Headers, end: bytes) -> bytes:
         """Return the status line and the headers. `end` has the framing header, if any, and the empty line."""
-        self.started, connection = True, self._connection
+        self.started = True
+        connection = self._connection
         if not self.keep_alive or connection.is_ending:
             self.keep_alive = False
             end = b"connection: close\r\n" + end
         elif not self.is_chunked:
             end = b"connection: keep-alive\r\n" + end
         every = self.with_extra(headers) if self.extra_headers else tuple(headers)
+        # The time is rounded to seconds, so that `response_start` can cache its result.
         return response_start(status, every, None if connection.is_simulated else time.time() // 1) + end
 
 
@@ -212,7 +216,8 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def __init__(self, settings: HttpSettings) -> None:
         self.settings = settings
-        self.peer, self.is_tls = "", False
+        self.peer = ""
+        self.is_tls = False
         self.certificate: Mapping[str, Any] = {}
         self.is_ending = not settings.keep_alive
         self._loop = asyncio.get_running_loop()
@@ -220,14 +225,18 @@ class Http1Connection(asyncio.BufferedProtocol):
         self._context = contextvars.copy_context()
         self._link: Link
         self._buffer = settings.connections.buffer
+        # None once the connection accepts no more input.
         self._reader: RequestReader[Http1Exchange] | None = RequestReader(self, settings.max_header_bytes)
         self._queue: deque[Http1Exchange] = deque()
         self._current: Http1Exchange | None = None
-        self._early_bytes = self._begun = 0
+        self._early_bytes = 0  # the total size of the bodies in `_queue`
+        self._begun = 0  # the number of requests that have been started
         self._opened_at = self._active_at = self._loop.time()
-        self._read_by = self._close_by = math.inf
+        self._read_by = math.inf  # the deadline for more data, while a request is incomplete
+        self._close_by = math.inf  # see `_close_after`
         self._first_request_by = self._opened_at + settings.limits.handshake_timeout_s
-        self._unsent = (0, 0.0)
+        self._unsent_bytes = 0  # the size of the write buffer at the last check
+        self._progressed_at = 0.0  # when the client was last seen to read from it
         self._writable = Notifier()
         self._write_paused = self._read_paused = self._lost = False
 
@@ -239,8 +248,10 @@ class Http1Connection(asyncio.BufferedProtocol):
         self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.certificate = transport.get_extra_info("peercert") or {}
         transport.set_write_buffer_limits(high=_WRITE_HIGH_BYTES)
-        settings, sock = self.settings, transport.get_extra_info("socket")
-        # Only the short connections of probes may use the last file descriptors.
+        settings = self.settings
+        sock = transport.get_extra_info("socket")
+        # The last file descriptors are reserved. Only listeners without keep-alive, which serve health probes and
+        # metrics, may use them.
         lacks_files = settings.keep_alive and sock is not None and is_among_last(sock.fileno())
         if (
             not settings.connections.add(self)
@@ -249,6 +260,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         ):
             self.abort()
         elif settings.free_connections() < 0:
+            # Up to `OVERFLOW_CONNECTIONS` above the limit, a client still gets a response.
             self._reject(HttpError(503, "the server has too many open connections; try again later"))
 
     def set_handshake_deadline(self, deadline: float) -> None:
@@ -273,7 +285,7 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def pause_writing(self) -> None:
         self._write_paused = True
-        self._unsent = (0, self._loop.time())
+        self._unsent_bytes = 0
 
     def resume_writing(self) -> None:
         self._write_paused = False
@@ -324,7 +336,8 @@ class Http1Connection(asyncio.BufferedProtocol):
             exchange.listener.on_body(data)
 
     def on_request_end(self, exchange: Http1Exchange) -> None:
-        exchange.received, exchange.expects_continue = True, False
+        exchange.received = True
+        exchange.expects_continue = False
         self._read_by = math.inf
         if self._read_paused:
             self.update_reading()
@@ -351,7 +364,9 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def finish(self, exchange: Http1Exchange) -> None:
         """Start the next request, or close the connection, after a response has ended."""
-        exchange.finished, exchange.listener, self._current = True, None, None
+        exchange.finished = True
+        exchange.listener = None
+        self._current = None
         self._active_at = self._loop.time()
         if not exchange.keep_alive:
             self._close_after(exchange)
@@ -376,29 +391,44 @@ class Http1Connection(asyncio.BufferedProtocol):
     # Methods for the connection set
 
     def check_timeouts(self, now: float) -> None:
-        limits, current = self.settings.limits, self._current
-        if limits.max_age_s is not None and now - self._opened_at >= limits.max_age_s:
+        """Enforce the connection's time limits. The server calls this periodically."""
+        max_age_s = self.settings.limits.max_age_s
+        if max_age_s is not None and now - self._opened_at >= max_age_s:
             self.is_ending = True
         if now >= self._close_by and not self._link.get_write_buffer_size():
             self.close()
         if unsent := self._link.get_write_buffer_size():
-            timeout_s = limits.idle_s if current is not None and current.is_streaming else limits.stall_s
-            before, since = self._unsent  # a buffer that grows, as with keepalive comments, is not progress
-            self._unsent = (unsent, since if 0 < before <= unsent else now)
-            if timeout_s is not None and now - self._unsent[1] >= timeout_s:
-                self.abort()
+            self._check_write_timeout(now, unsent)
             self._active_at = now
-            return
-        self._unsent = (0, now)
+        else:
+            self._unsent_bytes = 0
+            self._check_read_timeout(now)
+
+    def _check_write_timeout(self, now: float, unsent: int) -> None:
+        """Abort the connection if the client has stopped reading the response."""
+        # A buffer that grows, as with keepalive comments, is not progress.
+        is_stalled = 0 < self._unsent_bytes <= unsent
+        self._unsent_bytes = unsent
+        if not is_stalled:
+            self._progressed_at = now
+        limits = self.settings.limits
+        is_streaming = self._current is not None and self._current.is_streaming
+        timeout_s = limits.idle_s if is_streaming else limits.stall_s
+        if timeout_s is not None and now - self._progressed_at >= timeout_s:
+            self.abort()
+
+    def _check_read_timeout(self, now: float) -> None:
+        """Reject a request that arrives too slowly, or close the connection if it has been idle for too long."""
         if self._reader is None:
             return
+        current = self._current
         if self._read_paused or self._queue or (current is not None and current.expects_continue):
             self.extend_body_timeout()  # the client is waiting for the server
         elif now >= self._read_by:
             part = "headers" if self._reader.exchange is None else "body"
             self._reject(HttpError(408, f"timed out while waiting for the request {part}"))
         elif current is None and self._read_by == math.inf:
-            idle_s = _LAST_REQUEST_S if self.settings.connections.draining else limits.idle_s
+            idle_s = _LAST_REQUEST_S if self.settings.connections.draining else self.settings.limits.idle_s
             if now >= self._first_request_by or (idle_s is not None and now - self._active_at >= idle_s):
                 self.close()
                 if self._link.get_extra_info("ssl_object") is not None:
@@ -424,7 +454,9 @@ class Http1Connection(asyncio.BufferedProtocol):
         """Start or extend the timeout for an incomplete request, after `nbytes` bytes of it have arrived."""
         if self._reader is None:
             return
-        now, limits, exchange = self._loop.time(), self.settings.limits, self._reader.exchange
+        now = self._loop.time()
+        limits = self.settings.limits
+        exchange = self._reader.exchange
         if exchange is None:
             self._read_by = min(self._read_by, self._first_request_by, now + limits.handshake_timeout_s)
         else:
@@ -466,8 +498,10 @@ class Http1Connection(asyncio.BufferedProtocol):
         reader, self._reader = self._reader, None
         if reader is None:
             return
+        # If the headers were not complete, a placeholder request carries the error response.
         exchange = reader.exchange or Http1Exchange(self, "GET", "/", {})
-        exchange.keep_alive, exchange.error = False, error
+        exchange.keep_alive = False
+        exchange.error = error
         if exchange.finished:
             self._close_after(exchange)
         elif exchange is self._current:
@@ -484,7 +518,8 @@ class Http1Connection(asyncio.BufferedProtocol):
         data resets the connection, and the client might never see the response.
         """
         is_sending = not exchange.received or bool(self._queue) or self._reader is None
-        self._reader, self._early_bytes = None, 0
+        self._reader = None
+        self._early_bytes = 0
         self._queue.clear()
         if not is_sending or self._lost or self._link.is_closing():
             self.close()
@@ -495,7 +530,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         )
         self.update_reading()
         link: Any = self._link
-        # Optional in a custom transport.
+        # A custom transport may not support closing only the sending direction.
         with contextlib.suppress(OSError, AttributeError, NotImplementedError):
             if link.can_write_eof():
                 link.write_eof()

@@ -80,16 +80,18 @@ def current_request() -> Request | None:
     context = context_of(current_call())
     if not isinstance(exchange := getattr(context, "exchange", None), Exchange):
         return None
-    headers, scheme = exchange.headers, exchange.forwarded_scheme or exchange.scheme
+    headers = exchange.headers
+    scheme = exchange.forwarded_scheme or exchange.scheme
     root = f"{scheme}://{quote(headers.get('host', 'localhost'), ':[]')}{quote(exchange.root_path)}"
     url = root + (exchange.raw_path or exchange.path) + (exchange.query and f"?{exchange.query}")
     pairs = (each.partition("=") for each in headers.get("cookie", "").split(";") if "=" in each)
     unquote = http.cookies.SimpleCookie().value_decode
     cookies = {name.strip(): unquote(value.strip())[0] for name, _, value in pairs}
-    upload: tuple[str, int | None, str] = "", None, ""  # the body of a gRPC request is not the upload
-    if file := getattr(context, "file", None):
+    # The content type, length and filename of the upload. They stay empty for a gRPC call.
+    upload: tuple[str, int | None, str] = "", None, ""
+    if file := getattr(context, "file", None):  # a form with a streamed file
         upload = file.content_type, None, file.filename
-    elif hasattr(context, "is_gzip"):
+    elif hasattr(context, "is_gzip"):  # any other `HttpCall`
         parsed = email.message.Message()
         parsed["content-disposition"] = headers.get("content-disposition", "")
         length = (
@@ -135,5 +137,6 @@ def set_response(
             next(headers_of({name.lower(): ""}))  # checks the name on every protocol
         elif not re.fullmatch("[0-9]{1,19}", str(value)):
             raise ValueError(f"Content-Length must be a number of bytes, got {value!r}")
-    call, status = current_call(), status and int(status)
+    call = current_call()
+    status = None if status is None else int(status)  # it may be an `HTTPStatus`
     record_change(context_of(call) or call.server_context, (status, pairs))

@@ -106,7 +106,8 @@ class Docs:
             raise HttpError(
                 405, f"{exchange.method} is not allowed for this path; use GET", [("allow", "GET, HEAD")]
             )
-        if exchange.path == self._url:  # it reveals as much as reflection, so it needs the same access
+        # The document reveals as much as reflection, so it runs as a call of that service, with its access rules.
+        if exchange.path == self._url:
             call = _DocumentCall(exchange, self._host.dispatcher, metadata, document=self._document)
             self._host.dispatcher.dispatch(call, f"{REFLECTION}/list", lambda _: (), metadata=metadata)
         elif exchange.path == "/docs/":
@@ -138,6 +139,7 @@ class _DocumentCall(ExchangeContext, eq=False, kw_only=True):
         """Send the document."""
         body = await self.document()
         if root := self.exchange.root_path:
+            # Add a member before the closing brace, so that the cached document need not be encoded again.
             body = b'%b,"servers":%b}' % (body[:-1], encode_json([{"url": quote(root)}]))
         self._hold(len(body))
         self.sent(len(body))
@@ -156,9 +158,10 @@ async def _send_file(exchange: Exchange, file: _File, document_url: str) -> None
         data = data.replace(b"DOCUMENT_URL", html.escape(f".{document_url}").encode())
     headers = {"content-type": f"{file.media_type}; charset=utf-8", "content-security-policy": file.policy}
     exchange.start(200, [*headers.items(), ("cache-control", "max-age=600")])
-    for start in range(0, len(data) if exchange.method == "GET" else 0, LARGE_BYTES):
-        exchange.write(data[start : start + LARGE_BYTES])
-        await exchange.drain()
+    if exchange.method == "GET":
+        for start in range(0, len(data), LARGE_BYTES):
+            exchange.write(data[start : start + LARGE_BYTES])
+            await exchange.drain()
     exchange.end()
 
 

@@ -16,7 +16,9 @@ MSGPACK: Final = ("application/msgpack", "application/vnd.msgpack", "application
 NDJSON: Final = ("application/x-ndjson", "application/ndjson", "application/jsonl")
 EVENT_STREAM: Final = "text/event-stream"
 BINARY: Final = "application/octet-stream"
-FORMS: Final = ("application/x-www-form-urlencoded", "multipart/form-data")
+URLENCODED: Final = "application/x-www-form-urlencoded"
+MULTIPART: Final = "multipart/form-data"
+FORMS: Final = (URLENCODED, MULTIPART)
 
 _CHARSETS: Final = ("utf-16", "utf-16le", "utf-16be", "iso-8859-1", "latin1", "windows-1252")
 _UTF_16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
@@ -131,7 +133,9 @@ class GzipReader:
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yield the decompressed pieces of the next part of the stream. Raises HttpError if it is invalid."""
         for start in range(0, len(data), 4096):  # zlib copies its unconsumed input for each piece
-            rest, piece = data[start : start + 4096], b""
+            rest = data[start : start + 4096]
+            piece = b""
+            # After a full piece, zlib may have more output even though it has consumed all input.
             while rest or (len(piece) == _PIECE_BYTES and not self._inflater.eof):
                 if self._inflater.eof:  # a gzip stream can have several members
                     self._members_left -= 1

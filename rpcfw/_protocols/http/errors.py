@@ -1,4 +1,8 @@
-"""The status, headers and JSON body of an error response."""
+"""The status, headers and JSON body of an error response.
+
+An error can have a *public view*: a message, and sometimes a status and headers, to send in place of a message that
+is only meant for the server's developers.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ _CODE_OF: Final = {
     503: Code.UNAVAILABLE,
 }
 EXECUTED: Final = "rpcfw-executed"
+"""The response header that is ``false`` if the handler has not run, so that a retry is safe."""
 JSON_HEADERS: Final[Headers] = (("content-type", "application/json"),)
 
 
@@ -72,15 +77,18 @@ def error_response(
     if not isinstance(error, RpcError):
         assert codec is not None
         try:
+            # An instance can override the status of its class, as an aborted transaction does after an outage.
             status = getattr(error, "_rpcfw_http_status", None) or status_of_declared(type(error))
             return status, JSON_HEADERS, _declared_body(error, codec)
         except MessageError as problem:
             error = unsendable(codec, error, problem)
         except Exception as problem:
             error = unreadable_exception(codec, error, problem)
-    message, details = (error.message if dev else public_message(error)), error.details
+    message = error.message if dev else public_message(error)
+    details = error.details
     if error.code is Code.UNKNOWN and not dev:  # the message may name an exception of another server
-        message, details = INTERNAL_ERROR, {}
+        message = INTERNAL_ERROR
+        details = {}
     elif dev and error.remote_traceback:
         details = {**details, "traceback": error.remote_traceback}
     try:
@@ -144,7 +152,8 @@ def fail_request(exchange: Exchange, error: HttpError) -> None:
 
 
 def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
-    declared, info = codec.errors[type(error).__name__], error_info(type(error))
+    declared = codec.errors[type(error).__name__]
+    info = error_info(type(error))
     values = declared.values(error)
     if declared.plan is None:
         fields: Any = {"args": values}

@@ -14,9 +14,11 @@ from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import grouped
 from rpcfw.errors import RpcError
 
+# The number of headers, and the size of each, up to which `HeaderDecoder` caches them.
 _KEPT_HEADERS: Final = 32
 _KEPT_HEADER_BYTES: Final = 2048
 _NOT_IN_MEMO: Final = frozenset([":path", "content-length", "grpc-timeout"])
+"""The headers that can change without invalidating `Exchange.memo`."""
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
 _PRINTABLE: Final = string.punctuation + " "
 FRAMING: Final = frozenset(
@@ -133,6 +135,7 @@ class Exchange(abc.ABC):
 
     def with_extra(self, headers: Headers) -> tuple[tuple[str, str], ...]:
         """Return the headers of a response, followed by `extra_headers`."""
+        # A handler's own CORS headers take precedence over those of the policy.
         own = {name for name, _ in headers if name.startswith("access-control-allow")}
         every = (*headers, *(pair for pair in self.extra_headers if pair[0] not in own))
         if self.has_credentials:

@@ -16,7 +16,7 @@ from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.http.calls import HttpCall, body_too_large
 from rpcfw._protocols.http.codec import OperationCodec
 from rpcfw._protocols.http.context import File
-from rpcfw._protocols.http.encodings import FORMS
+from rpcfw._protocols.http.encodings import MULTIPART, URLENCODED
 from rpcfw._protocols.http.errors import HttpError, InvalidRequest, fail_request
 from rpcfw._protocols.http.exchange import header_text
 from rpcfw._protocols.http.parts.form import MAX_FORM_TEXT_BYTES, FormParts, form_text_too_large
@@ -57,10 +57,11 @@ class MultipartReader:
         self.file: File | None = None
         self.size = self._count = self._framing = 0
         self.is_complete = self._is_streaming = False
-        self._codec, self._module = codec, multipart_module()
+        self._codec = codec
+        self._module = multipart_module()
         self._headers: dict[bytes, bytes] = {}
         self._header = self._value = b""
-        self._part = "", "", ""
+        self._name = self._filename = self._content_type = ""  # of the part that is being read
         self._data = bytearray()
         self._streamed: list[bytes] = []
         if not (boundary := self._module.parse_options_header(content_type)[1].get(b"boundary")):
@@ -72,7 +73,8 @@ class MultipartReader:
     def feed(self, data: bytes) -> bytes:
         """Parse more of the body, and return its data for the streamed file. Raises ValueError or HttpError."""
         for start in range(0, len(data), LARGE_BYTES):
-            self._framing += len(piece := data[start : start + LARGE_BYTES])
+            piece = data[start : start + LARGE_BYTES]
+            self._framing += len(piece)  # `on_part_data` subtracts the bytes that turn out to be values
             self._parser.write(piece)
             if self._framing > _MAX_FRAMING_BYTES:
                 raise HttpError(
@@ -104,10 +106,13 @@ class MultipartReader:
             raise ValueError("a part has no Content-Disposition header with a name")
         if headers.get(b"content-transfer-encoding", b"").lower() not in (b"", b"binary", b"8bit", b"7bit"):
             raise ValueError("Content-Transfer-Encoding is not supported; send the raw bytes")
-        name, filename = header_text(options[b"name"]), header_text(options.get(b"filename", b""))
-        self._part = name, filename, headers.get(b"content-type", b"").decode()
+        name = header_text(options[b"name"])
+        filename = header_text(options.get(b"filename", b""))
+        self._content_type = headers.get(b"content-type", b"").decode()
+        self._name = name
+        self._filename = filename
         if self.file is None:
-            self.size += sum(map(len, self._part))
+            self.size += len(name) + len(filename) + len(self._content_type)
         elif self._codec.reads_field(name):
             raise _field_error(
                 name, "this field follows the streamed file; send one file, after the other fields"
@@ -115,7 +120,7 @@ class MultipartReader:
         stream = self._codec.stream
         self._is_streaming = bool(stream and name == stream.name and filename)
         if self._is_streaming:
-            self.file = File(*self._part[1:], b"")
+            self.file = File(self._filename, self._content_type, b"")
 
     def on_part_data(self, data: bytes, start: int, end: int) -> None:
         self._framing -= end - start
@@ -127,7 +132,9 @@ class MultipartReader:
 
     def on_part_end(self) -> None:
         if self.file is None:
-            self.parts.setdefault(self._part[0], []).append(File(*self._part[1:], bytes(self._data)))
+            self.parts.setdefault(self._name, []).append(
+                File(self._filename, self._content_type, bytes(self._data))
+            )
             self._data.clear()
 
     def on_end(self) -> None:
@@ -155,12 +162,12 @@ class FormCall(HttpCall, eq=False):
     def on_body(self, data: bytes) -> None:
         """Parse the next part of the form."""
         try:
-            if self.content_type[0] == FORMS[1] and self.is_buffered:
+            if self.content_type[0] == MULTIPART and self.is_buffered:
                 self._append(data)
-            elif self.content_type[0] == FORMS[1]:
+            elif self.content_type[0] == MULTIPART:
                 self._feed(data)
-            elif self.content_type[0] != FORMS[0]:
-                raise HttpError(415, f"this route reads a form; send it as {FORMS[1]}")
+            elif self.content_type[0] != URLENCODED:
+                raise HttpError(415, f"this route reads a form; send it as {MULTIPART}")
             elif len(self.body) + len(data) > MAX_FORM_TEXT_BYTES:
                 raise form_text_too_large()
             else:
@@ -174,14 +181,15 @@ class FormCall(HttpCall, eq=False):
         reader = self.reader = self.reader or MultipartReader(
             self.exchange.headers["content-type"], self.codec
         )
-        streamed, limit = reader.feed(data), self.dispatcher.settings.max_message_bytes
+        streamed = reader.feed(data)
+        limit = self.dispatcher.settings.max_message_bytes
         if self.file is None:
             if reader.size > limit:
                 raise body_too_large(limit)
             self._hold(reader.size)
             self.file, self.request_bytes = reader.file, reader.size
             if self.file is not None:
-                HttpCall.begin(self)
+                HttpCall.begin(self)  # the streamed file has begun, so start the handler
         if streamed and self.upload is not None:
             self.upload.feed(streamed)
 
@@ -201,9 +209,9 @@ class FormCall(HttpCall, eq=False):
     def _stop(self, error: Any) -> None:
         if self.file is None:
             self.reject(self.codec.method, error)
-        elif self.task is not False:  # otherwise the dispatcher is already rejecting the call
+        elif self.task is not False:  # the handler has started
             fail_request(self.exchange, error)
-        else:
+        else:  # the dispatcher is already rejecting the call
             self.exchange.listener = None
 
     def _take_multipart(self) -> FormParts:
@@ -233,7 +241,7 @@ class FormCall(HttpCall, eq=False):
         return parts
 
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
-        parts = self._take_multipart() if self.content_type[0] == FORMS[1] else self._take_urlencoded()
+        parts = self._take_multipart() if self.content_type[0] == MULTIPART else self._take_urlencoded()
         try:
             values = self.codec.arguments(
                 self.path_values, self.exchange.query, b"", self.content_type, parts
@@ -252,6 +260,7 @@ class FormCall(HttpCall, eq=False):
             await self.upload.aclose()
             await self.received.wait()
 
+    # A dependency's exit code, such as a database commit, also waits until the whole form is known to be valid.
     before_commit = _until_received
 
     def finish(self) -> None:

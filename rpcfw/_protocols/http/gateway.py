@@ -1,4 +1,8 @@
-"""The HTTP application that routes each request to an RPC method and selects its encodings."""
+"""The HTTP application that routes each request to an RPC method and selects its encodings.
+
+An *operation* is one verb and path of a method. Those with `is_proto` come from ``google.api.http`` annotations, and
+follow the conventions of grpc-gateway.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,9 @@ from rpcfw._protocols.http.encodings import (
     FORMS,
     JSON,
     MSGPACK,
+    MULTIPART,
     NDJSON,
+    URLENCODED,
     Encoding,
     negotiate,
     parse_content_type,
@@ -32,20 +38,20 @@ from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.forms import FormCall, multipart_module
 from rpcfw._protocols.http.headers import METADATA, TIMEOUT, exchange_metadata, timeout_of, with_forwarded
 from rpcfw._protocols.http.json_types import is_bytes
-from rpcfw._protocols.http.operation import Operation
-from rpcfw._protocols.http.routing.router import Router
+from rpcfw._protocols.http.operation import HttpOperation
+from rpcfw._protocols.http.routing.router import OperationRouter
 from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
 
 FORMAT_HEADERS: Final = ("content-type", "content-encoding", "accept")
-"""The headers that `Gateway.call_for` reads, apart from the timeout and those that frame the body."""
+"""The headers that `HttpGateway.call_for` reads, apart from the timeout and those that frame the body."""
 QUERY_TOKEN: Final = "access_token="
 _STREAM_TYPES: Final = (*NDJSON, EVENT_STREAM)
 
 
-class Gateway:
+class HttpGateway:
     """An HTTP application that serves the methods of a server.
 
     Args:
@@ -63,7 +69,7 @@ class Gateway:
         host: Host,
         encodings: Sequence[Encoding],
         docs: Docs | None,
-        select: Callable[[MethodSpec], Iterable[Operation]],
+        select: Callable[[MethodSpec], Iterable[HttpOperation]],
     ) -> None:
         self._dispatcher = host.dispatcher
         self._limits = host.dispatcher.settings
@@ -72,7 +78,8 @@ class Gateway:
         self._formats = functools.lru_cache(maxsize=512)(self._select_formats)
         by_type = {encoding.media_type.lower(): encoding for encoding in encodings}
         self._media_types = (JSON, *MSGPACK, *by_type)
-        self._codecs: dict[Operation, OperationCodec | str] = {}
+        # The codec of each operation, or the reason why HTTP cannot serve it.
+        self._codecs: dict[HttpOperation, OperationCodec | str] = {}
         for method in host.dispatcher.methods.values():
             for operation in select(method.spec):
                 if operation.form:
@@ -84,7 +91,8 @@ class Gateway:
                         raise
                     self._codecs[operation] = f"{method.path} is not available over HTTP: {error}"
         _log_unavailable(self._codecs)
-        self.router = Router(self._codecs)
+        self.router = OperationRouter(self._codecs)
+        # The module `transcoding.calls`. It needs protobuf, so it is only imported if an operation uses it.
         self._proto_calls: Any = None
         self.proto_services = {each.method.service for each in self._codecs if each.is_proto}
         if self.proto_services:
@@ -96,7 +104,8 @@ class Gateway:
 
     def __call__(self, exchange: Exchange) -> None:
         """Start the call for a request, or reject the request."""
-        operation, metadata = None, b""
+        operation = None
+        metadata = b""
         try:
             if QUERY_TOKEN in exchange.query:
                 _use_query_token(exchange)
@@ -106,13 +115,8 @@ class Gateway:
             operation, values = self.router.find(exchange.method, exchange.path)
             if exchange.raw_path:
                 operation, values = self._with_encoded_slashes(exchange, operation, values)
-            if operation is None and self._proto_calls:  # generated clients encode a whole resource name
-                found = self.router.find(exchange.method, re.sub("%2[Ff]", "/", exchange.path))
-                operation, values = (
-                    found
-                    if found[0] and self._proto_calls.has_whole_names(*found, exchange.path)
-                    else (None, ())
-                )
+            if operation is None and self._proto_calls:
+                operation, values = self._with_resource_names(exchange)
             if values and exchange.path in self.docs_paths and exchange.method in ("GET", "HEAD"):
                 operation = None  # a literal path takes precedence over a parameter
             if operation is not None:
@@ -134,10 +138,21 @@ class Gateway:
         else:
             call.begin()
 
+    def _with_resource_names(self, exchange: Exchange) -> tuple[HttpOperation | None, tuple[str, ...]]:
+        """Return the route of a path such as ``/v1/shelves%2F7``. Generated clients encode a whole resource name."""
+        operation, values = self.router.find(exchange.method, re.sub("%2[Ff]", "/", exchange.path))
+        if operation and self._proto_calls.has_whole_names(operation, values, exchange.path):
+            return operation, values
+        return None, ()
+
     def _with_encoded_slashes(
-        self, exchange: Exchange, operation: Operation | None, values: tuple[str, ...]
-    ) -> tuple[Operation | None, tuple[str, ...]]:
-        """Return the route of a mounted request. Raises HttpError if the caller and the parent read it differently."""
+        self, exchange: Exchange, operation: HttpOperation | None, values: tuple[str, ...]
+    ) -> tuple[HttpOperation | None, tuple[str, ...]]:
+        """Return the route of a path with ``%2F``, which a parent ASGI application has read as a separator.
+
+        `operation` and `values` follow from the parent's reading. Raises HttpError if the caller means another route,
+        because the parent's middleware would then have checked a different path.
+        """
         meant = self.router.find(exchange.method, exchange.raw_path)
         if meant[0] is None or meant == (operation, values):
             return operation, values
@@ -147,7 +162,7 @@ class Gateway:
         raise with_advice(error, "declare the parameter as {name:path} to allow it")
 
     def call_for(
-        self, exchange: Exchange, operation: Operation, values: Sequence[str], metadata: bytes
+        self, exchange: Exchange, operation: HttpOperation, values: Sequence[str], metadata: bytes
     ) -> HttpCall:
         """Check the headers of a request and return its call. Raises RpcError."""
         headers = exchange.headers
@@ -155,45 +170,54 @@ class Gateway:
         is_chunked = "transfer-encoding" in headers
         # A chunked body may turn out to be empty, so a missing type is only reported once data arrives.
         may_be_empty = is_chunked and "content-type" not in headers and operation.stream is None
+        has_body = not may_be_empty if is_chunked else length > 0
         codec, content_type, media_type, is_gzip = self._formats(
             operation,
             headers.get("content-type", ""),
             headers.get("content-encoding", "identity"),
             headers.get("accept", ""),
-            not may_be_empty if is_chunked else length > 0,
+            has_body,
         )
         if may_be_empty:
             content_type = ("", "")
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
+        # A service with grpc-gateway routes trusts X-Forwarded-For, so its other routes must add to that header too.
         if self._proto_calls and not operation.is_proto and operation.method.service in self.proto_services:
             metadata = with_forwarded(dict(headers), exchange, self._limits.max_metadata_bytes)
         timeout_s = timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s
-        cls = FormCall if operation.form else self._proto_calls.ProtoCall if operation.is_proto else HttpCall
-        call: HttpCall = cls(
+        cls: type[HttpCall] = HttpCall
+        if operation.form:
+            cls = FormCall
+        elif operation.is_proto:
+            cls = self._proto_calls.ProtoCall
+        return cls(
             exchange, self._dispatcher, metadata, codec, values, content_type, media_type, is_gzip, timeout_s
         )
-        return call
 
     def _select_formats(
-        self, operation: Operation, content_type: str, coding: str, accept: str, has_body: bool
+        self, operation: HttpOperation, content_type: str, coding: str, accept: str, has_body: bool
     ) -> tuple[OperationCodec, tuple[str, str], str, bool]:
         """Return the codec, the request's type and charset, the response's type, and whether the request is gzipped."""
-        codec, stream = self._codecs[operation], operation.method.stream_parameter
+        codec = self._codecs[operation]
+        stream = operation.method.stream_parameter
         if isinstance(codec, str):
             public = PublicView(f"{operation.method.path} is not available over HTTP")
             raise with_view(RpcError(Code.UNIMPLEMENTED, codec), public)  # the reason was logged at startup
         media_type, charset = parse_content_type(content_type)
         coding = coding or "identity"
         if operation.form:
-            supported: Sequence[str] = FORMS[::-1]
+            supported: Sequence[str] = (MULTIPART, URLENCODED)
             if coding.lower() != "identity":
                 raise HttpError(415, "a form cannot be compressed", [("accept-encoding", "identity")])
-        elif operation.is_proto:  # grpc-gateway ignores the header, and an HttpBody receives all of it
-            supported = (media_type := content_type or BINARY,)
+        elif operation.is_proto:
+            # Like grpc-gateway, accept any type. Keep the whole header, which a google.api.HttpBody receives.
+            media_type = content_type or BINARY
+            supported = (media_type,)
         elif stream is None:
             supported = self._media_types
         elif is_bytes(stream.type):
+            # A stream of bytes can have any type except that of a form.
             supported = (BINARY,) if media_type in FORMS else (media_type,)
         else:
             supported = (*NDJSON, JSON)
@@ -211,9 +235,10 @@ class Gateway:
         response_type = self._response_type(accept, operation, media_type)
         return codec, (media_type or JSON, charset), response_type, coding.lower() != "identity"
 
-    def _response_type(self, accept: str, operation: Operation, request_type: str) -> str:
+    def _response_type(self, accept: str, operation: HttpOperation, request_type: str) -> str:
         """Return the media type of the response. Raises HttpError if the client accepts none of the options."""
-        spec, offers = operation.method, self._media_types
+        spec = operation.method
+        offers = self._media_types
         if operation.result.media_type:
             return BINARY
         if operation.is_proto:
@@ -232,7 +257,7 @@ class Gateway:
         return chosen
 
 
-def codec_class(operation: Operation) -> type[OperationCodec]:
+def codec_class(operation: HttpOperation) -> type[OperationCodec]:
     """Return the class of the codec for an operation."""
     if not (operation.rule or operation.method.marker(ProtoDescriptors)):
         return OperationCodec
@@ -241,7 +266,7 @@ def codec_class(operation: Operation) -> type[OperationCodec]:
     return ProtoCodec if operation.is_proto else CheckedCodec
 
 
-def _no_route(exchange: Exchange, others: Sequence[Operation], hint: str) -> HttpError:
+def _no_route(exchange: Exchange, others: Sequence[HttpOperation], hint: str) -> HttpError:
     """Return a 405 error if `others` has operations for other verbs at the requested path, or else a 404 error."""
     if not others:
         return HttpError(404, f"no route for {exchange.path!r:.200}{hint}")
@@ -257,10 +282,10 @@ def _use_query_token(exchange: Exchange) -> None:
     tokens = parse_qs(exchange.query).get("access_token")
     if tokens and exchange.method == "GET" and exchange.headers.get("accept", "").lower() == EVENT_STREAM:
         exchange.headers.setdefault("authorization", f"Bearer {tokens[0]}")
-        exchange.memo = {}
+        exchange.memo = {}  # the cached metadata lacks the new header
 
 
-def _log_unavailable(codecs: Mapping[Operation, OperationCodec | str]) -> None:
+def _log_unavailable(codecs: Mapping[HttpOperation, OperationCodec | str]) -> None:
     """Log the methods that HTTP cannot serve. Only a declared route shows that one was meant to be served."""
     levels: dict[str, int] = {}
     for operation, reason in codecs.items():

@@ -49,7 +49,12 @@ def exchange_metadata(exchange: Exchange, max_bytes: int) -> bytes:
 
 
 def with_forwarded(headers: dict[str, str], exchange: Exchange, max_bytes: int) -> bytes:
-    """Return the metadata with a proxy's headers. Servicers trust the last address, because grpc-gateway adds it."""
+    """Add the X-Forwarded-For and X-Forwarded-Host headers as grpc-gateway does, and return the encoded metadata.
+
+    Code that was written to run behind grpc-gateway trusts the last address, so a caller must not be able to choose
+    it.
+    """
+    # A peer looks like "10.0.0.1:5000", followed by " (CN=ada)" if it has a certificate.
     host = exchange.peer.partition(" ")[0].rpartition(":")[0].strip("[]") or "unknown"
     headers["x-forwarded-for"] = ", ".join(filter(None, [headers.get("x-forwarded-for"), host]))
     headers.setdefault("x-forwarded-host", headers.get("host", ""))
@@ -64,14 +69,20 @@ def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
         del metadata[name]
     if not special.isdisjoint(_RESERVED):
         metadata |= {key: headers[name] for name, key in RESERVED_METADATA.items() if name in headers}
-    packed, repeats = _pack(metadata) if metadata else b"", 0
-    if packed.find(b"-bin") >= 0:  # `in` is slower
+    packed = _pack(metadata) if metadata else b""
+    repeats = 0
+    # Binary headers are rare, so search the encoded data once instead of testing each name. `in` is slower than
+    # `find`.
+    if packed.find(b"-bin") >= 0:
         for name in [name for name in metadata if name.endswith("-bin")]:
-            repeats += len(name) * headers[name].count(",")  # the size of the names that the encoding repeats
+            # Each comma starts another value, which is encoded with its own copy of the name. Stop decoding once
+            # those copies alone exceed the limit.
+            repeats += len(name) * headers[name].count(",")
             metadata[name] = decode_binary(name, headers[name]) if repeats <= max_bytes else b""
         packed = pack_metadata(metadata) if repeats else _pack(metadata)
     if len(packed) > max_bytes or repeats > max_bytes:
         raise HttpError(431, f"the request headers exceed the limit of {max_bytes:,} bytes")
+    # The class tells the dispatcher that the metadata has an idempotency key.
     return KeyedMetadata(packed) if KEY in metadata else packed
 
 
@@ -80,6 +91,7 @@ def decode_binary(name: str, value: str) -> bytes:
     if count := value.count(","):
         if count >= _MAX_VALUES:
             raise HttpError(431, f"the header {name!r} has more than {_MAX_VALUES:,} values")
+        # The result equals the last value, but also keeps the others.
         last: bytes = repeated([decode_binary(name, part) for part in value.split(",")])
         return last
     value = value.strip()

@@ -1,4 +1,8 @@
-"""Answers questions about declared types: how JSON writes them, and how they appear in a URL or a form."""
+"""Answers questions about declared types: how JSON writes them, and how they appear in a URL or a form.
+
+The *members* of a type are the alternatives of a union, or else the type itself. A *message* is a class with named
+fields, such as a dataclass or a pydantic model.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +71,7 @@ def message_keys(declared: Any) -> set[str] | None:
     shapes = message_shapes(declared)
     keys = {*message_fields(declared), *(shape.tag[0] for shape in shapes if shape.tag)}
     for info in (info for cls in _pydantic_classes(declared) for info in cls.__pydantic_fields__.values()):
+        # pydantic's `AliasChoices` has `choices`, and its `AliasPath` has a `path` that starts with a top-level key.
         aliases = getattr(info.validation_alias, "choices", [info.validation_alias])
         keys.update(alias.path[0] for alias in aliases if hasattr(alias, "path"))
     return keys if shapes and not any(shape.allows_extra for shape in shapes) else None

@@ -55,6 +55,7 @@ class HttpProtocol(BuiltinProtocol):
         self._listener: Listener | None = None
         self._settings: dict[Endpoint, HttpSettings] = {}
         self._planners: dict[tuple[Endpoint, object], Planner | None] = {}
+        # The most recent copy from `for_server`. The program only has the original, which reports the copy's state.
         self._latest: Self | None = None
 
     @property
@@ -93,8 +94,11 @@ class HttpProtocol(BuiltinProtocol):
 
     def attach(self, host: Host) -> None:
         """Store the resources of the server that uses this protocol."""
-        self._proxies, self._latest = self._own_proxies, None
-        self._host, self._listener, self._settings = host, None, {}
+        self._proxies = self._own_proxies
+        self._latest = None
+        self._host = host
+        self._listener = None
+        self._settings = {}
         self._planners = {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
@@ -106,6 +110,7 @@ class HttpProtocol(BuiltinProtocol):
                     f"{names} share a port, so callers could use one to reach the methods that the other hides; "
                     "pass expose= to both, or give one its own address"
                 )
+            # A protocol without trusted proxies of its own uses those of another one on the same port.
             self._proxies, other._proxies = self._proxies or other._proxies, other._proxies or self._proxies
 
     def _on_same_ports(self) -> list[HttpProtocol]:
@@ -163,13 +168,15 @@ class HttpProtocol(BuiltinProtocol):
                 )
             if self._host.shares_ports and not endpoint.port:
                 raise ValueError(f"several workers cannot share {endpoint.address}; use a fixed TCP port")
-            if self._host.shares_ports:  # binding would succeed even if the address is taken
+            # Workers bind with SO_REUSEPORT, which succeeds even if another protocol of this server has the address.
+            if self._host.shares_ports:
                 await self._check_free(endpoint)
             transport = self._host.transports[endpoint.scheme]
             self._listener = await transport.listen(
                 self.with_alpn(endpoint), lambda: self.accept_own(endpoint)
             )
         elif self is next((each for each in self._on_same_ports() if each._expose is not None), None):
+            # Only the first protocol with `expose` gets here, so that the warning is logged once.
             for shared in self._host.endpoints():
                 if shared.scheme in _TRANSPORTS and not _is_loopback(shared.host):
                     get_logger("rpcfw").warning(
@@ -180,7 +187,8 @@ class HttpProtocol(BuiltinProtocol):
 
     async def _check_free(self, endpoint: Endpoint) -> None:
         async def addresses(at: Endpoint) -> set[object]:
-            return {each[4][0] for each in await asyncio.get_running_loop().getaddrinfo(at.host, at.port)}
+            found = await asyncio.get_running_loop().getaddrinfo(at.host, at.port)
+            return {address[0] for *_, address in found}
 
         for other in (
             *self._host.endpoints(),
@@ -196,7 +204,8 @@ class HttpProtocol(BuiltinProtocol):
 
     def _is_request(self, first: bytes) -> bool:
         """Return whether the first bytes on one of the server's ports start a request for this protocol."""
-        return self.listen is None and (first[:3].isalpha() or first[:2] == b"\r\n")  # RFC 9112, 2.2
+        # A request starts with its method, which an empty line may precede (RFC 9112, section 2.2).
+        return self.listen is None and (first[:3].isalpha() or first[:2] == b"\r\n")
 
     def accept_own(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
         """Return the asyncio protocol for a new connection to the protocol's own endpoint."""

@@ -1,4 +1,9 @@
-"""Finds the arguments in a request that the route reads from somewhere else, so that they are not dropped."""
+"""Finds the arguments in a request that the route reads from somewhere else, so that they are not dropped.
+
+The decoders ignore unknown names. If a caller sent ``?limit=5`` to a route that reads `limit` from the body, the
+method would silently run with the default. Such a request is rejected, unless the misplaced value only repeats the
+one in the right place.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_types import form_of, message_fields, message_keys, validates_input
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.body import check_aliases, object_members
 from rpcfw._protocols.http.parts.query import field_owners
 from rpcfw._protocols.http.parts.values import Texts, text_reader
@@ -38,7 +43,7 @@ class MisplacedNames:
         checks_values: Whether `check_query_values` can find anything.
     """
 
-    def __init__(self, operation: Operation, provided: Iterable[str]) -> None:
+    def __init__(self, operation: HttpOperation, provided: Iterable[str]) -> None:
         self._operation = operation
         in_query = operation.query.types
         taken = {"access_token", *in_query, *(each.name for each in operation.parameters)}
@@ -46,6 +51,7 @@ class MisplacedNames:
         self.not_in_query = {each.name: each for each in elsewhere if each.name not in in_query}
         self.renamed = {name: alias for alias, name in operation.aliases.items() if name not in taken}
         self._provided = {*provided} - taken
+        # For each field of a message, the name of the parameter that holds the message.
         self._query_owners = field_owners(operation.query.parameters, taken)
         self._body_owners = field_owners(operation.in_body, taken)
         self.checks_names = bool(self.renamed or self._query_owners)
@@ -70,7 +76,9 @@ class MisplacedNames:
                     data = encode_json(text_reader(self.not_in_query[name])(texts))
                 except MessageError:
                     if has_body and operation.body.is_whole and len(texts) == 1:
-                        continue  # plain text is not a message, as in a webhook's ?event=push
+                        # Text that is not JSON cannot be meant as the body. A webhook may send ?event=push to a
+                        # method whose body parameter is also named `event`.
+                        continue
                     raise _misplaced(operation, name) from None
                 _check_repeated(operation, name, data, values, is_msgpack=False)
             elif name in self._body_owners and (operation.bind or not has_body):
@@ -101,11 +109,13 @@ class MisplacedKeys:
         is_needed: Whether `check` can find anything.
     """
 
-    def __init__(self, operation: Operation) -> None:
+    def __init__(self, operation: HttpOperation) -> None:
         self._operation = operation
-        body, query = operation.body, operation.query.parameters
+        body = operation.body
+        query = operation.query.parameters
         self._embedded = body.embedded
-        # Callers of 0.3.0 send the parameters that a `Query` marker has moved in the body.
+        # Version 0.3.0 ignored `Query` markers, so callers that were written for it send those parameters in the
+        # body.
         self._has_moved = bool(moved_to_query(operation))
         self._rejects_body = not operation.in_body and any(form_of(each.type) != "value" for each in query)
         # If the body is one parameter's value, these are its keys, and whether it can have any other key too.
@@ -132,7 +142,8 @@ class MisplacedKeys:
         return [each.name for each in (operation.in_url if has_named_keys else operation.query.parameters)]
 
     def _describe_whole(self, name: str, declared: object) -> None:
-        fields, keys = message_fields(declared), message_keys(declared)
+        fields = message_fields(declared)
+        keys = message_keys(declared)
         self._own_keys = keys or {*fields}
         self._is_open = keys is None
         is_optional = all(field.default is not REQUIRED for field in fields.values())
@@ -180,7 +191,7 @@ class MisplacedKeys:
         return bool(unknown & self._embedded_keys if self._embedded_keys else unknown)
 
 
-def moved_to_query(operation: Operation) -> list[str]:
+def moved_to_query(operation: HttpOperation) -> list[str]:
     """Return the query parameters that would be in the body without their markers."""
     query = operation.query.parameters
     return [each.name for each in query if form_of(each.type) != "value" and marker_of(each)[0]]
@@ -197,7 +208,8 @@ def as_text(data: Any, is_msgpack: bool = False) -> str | None:
 
 def check_connect_query(query: str, fields: Iterable[Any], body: bytes) -> None:
     """Raise HttpError if a query string names a protobuf field, unless it repeats the value in the JSON body."""
-    found, pairs = object_members(body, False) or {}, parse_qsl(query, keep_blank_values=True)
+    found = object_members(body, is_msgpack=False) or {}
+    pairs = parse_qsl(query, keep_blank_values=True)
     for names in ({field.name, field.json_name} for field in fields):
         sent = {as_text(found[name]) for name in names if name in found}
         if any(name in names and text not in sent for name, text in pairs):
@@ -205,7 +217,7 @@ def check_connect_query(query: str, fields: Iterable[Any], body: bytes) -> None:
 
 
 def _check_repeated(
-    operation: Operation, name: str, data: bytes, values: Sequence[Any], *, is_msgpack: bool
+    operation: HttpOperation, name: str, data: bytes, values: Sequence[Any], *, is_msgpack: bool
 ) -> None:
     """Raise MessageError unless a misplaced value equals the argument, as an ID in both path and body does."""
     for parameter, value in zip(operation.parameters, values, strict=True):
@@ -229,7 +241,7 @@ def _json_decoder(node: Node) -> Callable[[bytes], Any]:
     return plan_of(node.declared, reveal=True).json_decoder()
 
 
-def _misplaced(operation: Operation, name: str) -> MessageError:
+def _misplaced(operation: HttpOperation, name: str) -> MessageError:
     """Return the error for an argument in a part of the request from which the route does not read it."""
     if any(each.name == name for each in operation.path.parameters):
         place = "in the path"

@@ -1,4 +1,4 @@
-"""`Operation`, one way to call a method over HTTP. The router, the codec and the OpenAPI document all read it."""
+"""`HttpOperation`, one way to call a method over HTTP. The router, the codec and the OpenAPI document all read it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rpcfw._protocols.http.parts.result import ResultFormat
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class Operation:
+class HttpOperation:
     """A verb and a path for a method, with the part of the request that holds each parameter.
 
     The parameters in its parts have the names that requests use.

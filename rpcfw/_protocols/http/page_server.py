@@ -40,6 +40,8 @@ class Page(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class _Limits:
+    """The `TimeLimits` of a connection that serves a single request."""
+
     handshake_timeout_s: float
     stall_s: float
     max_connections: int = MAX_CONNECTIONS

@@ -21,9 +21,9 @@ from rpcfw._protocols.http.docs import Docs, check_document_url
 from rpcfw._protocols.http.encodings import Encoding
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.failures.error_format import ErrorFormat, ErrorHook
-from rpcfw._protocols.http.gateway import Gateway
+from rpcfw._protocols.http.gateway import HttpGateway
 from rpcfw._protocols.http.listening import HttpProtocol
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.policies.exposure import exposed_specs
 from rpcfw._protocols.http.routing.routes import SKIPPED_ROUTES, operations_of
@@ -93,13 +93,15 @@ class Http(HttpProtocol):
     ) -> None:
         super().__init__(listen, expose, trusted_proxies)
         self._proto_json = proto_json
-        self.rest_only, self._errors = rest_only, None if errors is None else ErrorFormat(errors)
+        self.rest_only = rest_only
+        self._errors = None if errors is None else ErrorFormat(errors)
         for attribute in ("encode", "decode"):
             check_objects(encodings, "encodings", attribute, "Cbor()")
         self.policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials)
         self._encodings = tuple(encodings)
         check_document_url(openapi_url)
-        self.has_docs, self._openapi_url = docs, openapi_url
+        self.has_docs = docs
+        self._openapi_url = openapi_url
         if operation_id is not None:
             check_function(operation_id, "operation_id", "a method and a route", "fastapi_operation_id")
         self._document_options = DocumentOptions(
@@ -112,7 +114,7 @@ class Http(HttpProtocol):
             rest_only=rest_only,
             proto_json=proto_json,
         )
-        self._gateway: Gateway
+        self._gateway: HttpGateway
 
     def attach(self, host: Host) -> None:
         """Build the routes for a server's methods. Raises InterfaceError if a route is invalid."""
@@ -126,13 +128,15 @@ class Http(HttpProtocol):
             )
         self._report_skipped_routes()
         docs = self._docs(host) if self.has_docs else None
-        self._gateway = Gateway(host, self._encodings, docs, self._operations)
+        self._gateway = HttpGateway(host, self._encodings, docs, self._operations)
 
     def _hide_interfaces(self) -> None:
-        def operations(method: MethodSpec) -> list[Operation]:
+        """Stop serving reflection and the documentation, because `Grpc` has turned reflection off on the same port."""
+
+        def operations(method: MethodSpec) -> list[HttpOperation]:
             return [] if method.service == REFLECTION else self._operations(method)
 
-        self._gateway = Gateway(self._host, self._encodings, None, operations)
+        self._gateway = HttpGateway(self._host, self._encodings, None, operations)
 
     def _docs(self, host: Host) -> Docs:
         options = self._document_options
@@ -149,7 +153,7 @@ class Http(HttpProtocol):
                 for problem in getattr(function, SKIPPED_ROUTES, ()):
                     warn_once(problem)
 
-    def _operations(self, method: MethodSpec) -> list[Operation]:
+    def _operations(self, method: MethodSpec) -> list[HttpOperation]:
         operations = operations_of(method, self._proto_json) if self.exposes(method) else ()
         return [each for each in operations if each.is_rest or not self.rest_only]
 
@@ -173,6 +177,7 @@ class Http(HttpProtocol):
             self._gateway(exchange)
 
     def _planner(self, settings: HttpSettings) -> Planner | None:
+        """Return the object that selects the requests that the C extension runs, or None if it must not run any."""
         if type(self) is not Http or getattr(self.handle, "__func__", None) is not _HANDLE:
             return None  # the core would bypass the methods that a program has overridden or patched
         dispatch = compiled_dispatch(self._host.dispatcher, asyncio.get_running_loop())
@@ -192,3 +197,4 @@ class Http(HttpProtocol):
 
 
 _HANDLE: Final = Http.handle
+"""The original method, by which `_planner` detects that a program has patched it."""

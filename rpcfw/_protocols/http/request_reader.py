@@ -52,11 +52,13 @@ class RequestReader(Generic[T]):
         self._max_header_bytes = max_header_bytes
         self._unchecked_bytes = min(max_header_bytes, MAX_TARGET_BYTES)
         self._target: list[bytes] = []
+        # `on_url` and `on_header` are not methods, which saves a Python call for each header.
         self.on_url = self._target.append
         self._raw_headers: list[tuple[bytes, bytes]] = []
         self.on_header = functools.partial(append_pair, self._raw_headers)
         self._decoder = HeaderDecoder()
         self._headers: dict[str, str] = {}
+        # The bytes received since the parser last completed the headers, a part of the body, or a request.
         self._pending_bytes = 0
         self._head_bytes = 0  # an upper bound for the size of the request line and headers
         self._parser = httptools.HttpRequestParser(self)
@@ -76,8 +78,10 @@ class RequestReader(Generic[T]):
                 self._parser.feed_data(data)
                 break
             except httptools.HttpParserUpgrade as upgrade:
+                # The exception's argument is the offset of the data that has not been parsed.
                 data = self._decline_upgrade() + data[upgrade.args[0] :]
             except httptools.HttpParserCallbackError as error:
+                # httptools wraps the exception that a callback has raised.
                 raise error.__context__ or error from None
             except httptools.HttpParserError as error:
                 raise HttpError(400, f"invalid HTTP request: {error}") from None
@@ -85,6 +89,7 @@ class RequestReader(Generic[T]):
         if self._pending_bytes > self._max_header_bytes + MAX_TARGET_BYTES:
             self._check_target()
             raise self._headers_too_large()
+        # Empty lines between requests do not start a new one.
         return self.exchange is not None or bool(self._target or (self._pending_bytes and data.strip()))
 
     def _decline_upgrade(self) -> bytes:
@@ -92,7 +97,8 @@ class RequestReader(Generic[T]):
 
         httptools skips the body of such a request, but Java's HttpClient and ``curl --http2`` send one.
         """
-        self._parser, self._is_upgrade = httptools.HttpRequestParser(self), False
+        self._parser = httptools.HttpRequestParser(self)
+        self._is_upgrade = False
         names = [name for name in ("content-length", "transfer-encoding") if name in self._headers]
         framing = "".join(f"{name}: {self._headers[name]}\r\n" for name in names)
         return f"POST / HTTP/1.1\r\n{framing}\r\n".encode()
@@ -164,5 +170,6 @@ def _check_framing(version: str, headers: dict[str, str]) -> None:
         raise HttpError(400, "Transfer-Encoding must be 'chunked', and requires HTTP/1.1")
     if len(headers.get("content-length", "")) > _MAX_LENGTH_DIGITS:
         raise HttpError(400, f"Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
+    # Repeated headers have been joined with commas. The default makes a missing Host fail too, except in HTTP/1.0.
     if "," in headers.get("host", "," if version == "1.1" else ""):
         raise HttpError(400, "the request must have exactly one Host header")

@@ -22,8 +22,12 @@ from rpcfw.errors import Code, RpcError
 _ITEMS_PER_TURN: Final = 64
 """The handler yields to the event loop after this many items, even if more are available."""
 _UNCOUNTED_BYTES: Final = 64 * 1024
+"""An incomplete line up to this size does not count toward the server's memory budget."""
 YIELD_TO_LOOP: Final = object()
-"""Follows each piece of input, because a small compressed body can expand to millions of blank lines."""
+"""A marker among the items that makes the reader yield to the event loop.
+
+It follows each decompressed piece, because a small body can expand to millions of blank lines without any item.
+"""
 
 
 class Upload:
@@ -65,7 +69,8 @@ class Upload:
 
     def discard(self) -> None:
         """Release the buffered data because the call has ended. A task that is still reading receives CANCELLED."""
-        if not self._is_done or self._error is not None:  # an earlier error's traceback references the data
+        # An earlier error is replaced too, because its traceback would keep the data in memory.
+        if not self._is_done or self._error is not None:
             self._error = RpcError(Code.CANCELLED, "the call ended before the request body was read")
         self._is_done, self._items = True, iter(())
         self._chunks.clear()
@@ -136,6 +141,7 @@ class CheckedUpload(Upload):
     def __init__(self, *arguments: Any, codec: OperationCodec, declared: Any) -> None:
         super().__init__(*arguments)
         self._codec = codec
+        # Find the constraints in `Annotated`. A pydantic `Field` keeps its own in `metadata`.
         notes = [each for note in node_of(declared).notes for each in getattr(note, "metadata", [note])]
         self._max_length: int = min(
             [getattr(each, "max_length", None) or sys.maxsize for each in notes], default=sys.maxsize
@@ -170,14 +176,18 @@ class JsonLinesUpload(Upload):
             self._first, self._decoder = None, text_decoder(data, self._charset)
             data = data.removeprefix(codecs.BOM_UTF8)
         data = as_utf8(data, self._decoder, final=final)
+        # The first character other than whitespace decides whether the body is an array or has one item per line.
         if self._decode_array and not self._is_array and (start := data.lstrip()[:1]):
             self._is_array = start == b"["
             self._decode_array = self._decode_array if self._is_array else None
         if self._is_array:
             self._extend(data)
-            yield from self._decode(bytes(self._line), self._decode_array, "") if final else ()
+            if final:
+                yield from self._decode(bytes(self._line), self._decode_array, "")
             return
-        *lines, rest = (data + b"\n" * final).split(b"\n")
+        if final:
+            data += b"\n"  # the last line may have no line break
+        *lines, rest = data.split(b"\n")
         for line in lines:
             if self._line:
                 self._extend(line)

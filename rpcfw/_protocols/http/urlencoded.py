@@ -13,7 +13,9 @@ from typing import Final
 _HEX_AS_ZERO: Final = bytes.maketrans(
     string.hexdigits.encode() + b"\x01", b"0" * len(string.hexdigits) + b"."
 )
+"""Turns each hex digit into "0", so that every valid escape reads "%00". It also frees byte 1 for use as a mark."""
 _PERCENT_TO_EQUALS: Final = bytes(ord("%") ^ ord("=") if byte == 1 else 0 for byte in range(256))
+"""Turns byte 1 into the XOR mask that changes "%" to "=", and all other bytes into zero."""
 
 
 def parse_pairs(data: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -41,5 +43,6 @@ def _unescaped(data: bytes) -> bytes:
     # Quoted-printable has the same escapes with "=" in place of "%", and its decoder is written in C.
     data = data.replace(b"=", b"%3D")
     marked = data.translate(_HEX_AS_ZERO).replace(b"%00", b"\x0100")  # byte 1 marks each valid escape
+    # One XOR of two large integers changes all marked percent signs, without a loop in Python.
     changes = int.from_bytes(marked.translate(_PERCENT_TO_EQUALS))
     return binascii.a2b_qp((int.from_bytes(data) ^ changes).to_bytes(len(data)))

@@ -21,10 +21,11 @@ from rpcfw.auth.rules import AccessRule
 from rpcfw.errors import Code, RpcError
 
 _Callers = dict[tuple[int, str], Principal | RpcError]
-"""The first verdict of each `Login` for each service."""
+"""The first result of authenticating a caller, by the `id` of the `Login` and the name of the service."""
 _WELL_KNOWN: Final = "/.well-known/oauth-protected-resource"
 _URL: Final = re.compile(r"https?://[\w.:\[\]-]+(/[\w.~%/:@+=-]*)?", re.ASCII)
 _SCOPE: Final = re.compile(r"[!#-\[\]-~]+")
+"""Printable ASCII without spaces, double quotes and backslashes (RFC 6749, section 3.3)."""
 _OPENID_SCOPES: Final = ("openid", "profile", "email", "address", "phone", "offline_access")
 """These scopes request claims or a refresh token from the identity provider, so no tool needs to require them."""
 
@@ -40,7 +41,10 @@ class ProtectedResource:
         _check([] if url is None else [url], "url", _URL, "https://shop.example/mcp")
         _check(servers, "authorization_servers", _URL, "https://login.shop.example")
         _check(scopes, "scopes", _SCOPE, "orders:read")
-        self._path, self._url, self._given, self._scopes = path, url, [*servers], [*scopes]
+        self._path = path
+        self._url = url
+        self._given = [*servers]
+        self._scopes = [*scopes]
         self.paths: set[str] = set()
         self._servers: list[str] = []
         self._middleware: Sequence[Any] = ()
@@ -124,10 +128,11 @@ class ProtectedResource:
     async def allowed(self, call: Call, tools: Collection[Tool]) -> list[Tool]:
         """Return the tools that the caller of a listing may use. Raises RpcError if it should authenticate."""
         applied = [*logins_of(self._middleware, call.method)] if call.principal.name else []
-        callers: _Callers = {
-            (id(last), tool.spec.service): call.principal for last in applied[-1:] for tool in tools
-        }
-        found, missing = [], None
+        callers: _Callers = {}
+        if applied:  # the last `Login` has authenticated the listing itself, so reuse its result
+            callers = {(id(applied[-1]), tool.spec.service): call.principal for tool in tools}
+        found = []
+        missing = None
         for tool in tools:
             try:
                 for login in logins_of(self._middleware, tool.spec):
@@ -138,12 +143,16 @@ class ProtectedResource:
                     missing = error
                 elif error.code is not Code.PERMISSION_DENIED:
                     raise
-            except (LookupError, ValueError) as error:  # it may have read the arguments
+            except (LookupError, ValueError) as error:
+                # An authenticator may try to read the tool's arguments, which a listing does not have.
                 warn_once(
                     f"MCP hides {tool.spec.path}, because an authenticator raised {type(error).__name__}; "
                     "it must accept a call without arguments"
                 )
-        if missing is not None and (not found or ("authorization" in call.metadata and not _knows(callers))):
+        # Ask the caller to authenticate if it can use no tool at all, or if it has sent a token that nothing accepts.
+        if missing is not None and (
+            not found or ("authorization" in call.metadata and not _is_authenticated(callers))
+        ):
             raise missing
         return found
 
@@ -154,11 +163,15 @@ class ProtectedResource:
         depend on the method.
         """
         call, key = msgspec.structs.replace(call, method=method), (id(login), method.service)
+        # A custom `admit` may decide on anything, so its results are not reused.
         if getattr(login.admit, "__func__", None) is not Login.admit:
             await login.admit(call)
             return
-        needed, known = login._find_roles(method), callers.get(key)
-        if needed is None or (isinstance(known, Principal) and not any(map(known.roles.isdisjoint, needed))):
+        needed = login._find_roles(method)  # groups of alternative roles, or None for a public method
+        if needed is None:
+            return
+        known = callers.get(key)
+        if isinstance(known, Principal) and not any(known.roles.isdisjoint(group) for group in needed):
             return
         if isinstance(known, RpcError) and known.code is Code.UNAUTHENTICATED:
             raise known
@@ -169,7 +182,7 @@ class ProtectedResource:
             raise
 
 
-def _knows(callers: _Callers) -> bool:
+def _is_authenticated(callers: _Callers) -> bool:
     return any(
         isinstance(each, Principal) or each.code is Code.PERMISSION_DENIED for each in callers.values()
     )

@@ -26,7 +26,7 @@ class ToolMarker(Marker):
     description: str | None = None
     idempotent: bool | None = None
     open_world: bool | None = None
-    _is_enforced = True
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
     def __post_init__(self) -> None:
         if self.name is not None and not (isinstance(self.name, str) and NAME.fullmatch(self.name)):
@@ -43,7 +43,7 @@ class ToolMarker(Marker):
             raise InterfaceError(f"{self!r}: max_items must be a positive integer, got {self.max_items!r}")
 
     def __call__(self, marked: F, /) -> F:
-        # It would also expose the methods of subclasses and of other base classes.
+        # Marking a class would also expose the methods of its subclasses and of their other base classes.
         if isinstance(marked, type):
             raise InterfaceError(
                 f"{self!r} cannot be applied to the class {marked.__name__}; mark each method"

@@ -76,10 +76,11 @@ class Params(msgspec.Struct):
     meta: Meta = msgspec.field(default_factory=Meta, name="_meta")
 
 
-class Request(msgspec.Struct):
+class JsonRpcRequest(msgspec.Struct):
     """A request, or a notification if it has no ID."""
 
-    jsonrpc: Annotated[str, msgspec.Meta(pattern=r"\A2\.0\Z")]  # the error for a Literal would copy the value
+    # This is not a Literal, because msgspec's error for one would include the whole invalid value, however large.
+    jsonrpc: Annotated[str, msgspec.Meta(pattern=r"\A2\.0\Z")]
     method: str
     id: _Token | int | msgspec.UnsetType = msgspec.UNSET
     params: Params = msgspec.field(default_factory=Params)
@@ -94,10 +95,10 @@ class _Identified(msgspec.Struct):
     id: _Token | int
 
 
-_decode: Final = msgspec.json.Decoder(Request).decode
+_decode: Final = msgspec.json.Decoder(JsonRpcRequest).decode
 
 
-def read_request(body: bytes) -> Request:
+def read_request(body: bytes) -> JsonRpcRequest:
     """Parse a request, except for the arguments of a tool. Raises ProtocolError."""
     try:
         return _decode(body.removeprefix(codecs.BOM_UTF8))
@@ -115,15 +116,17 @@ def id_of(body: bytes) -> Any:
     return msgspec.UNSET
 
 
-def check_headers(request: Request, headers: Mapping[str, str]) -> None:
+def check_headers(request: JsonRpcRequest, headers: Mapping[str, str]) -> None:
     """Raise ProtocolError if a request's revision is not supported, or if its headers contradict its body."""
-    meta, header = request.params.meta, headers.get("mcp-protocol-version")
+    meta = request.params.meta
+    header = headers.get("mcp-protocol-version")
     is_current = CURRENT in (meta.version, header)
     if is_current and None in (meta.version, meta.capabilities):
         raise ProtocolError(
             INVALID_PARAMS, f"_meta must have {PREFIX}protocolVersion and {PREFIX}clientCapabilities"
         )
     name = request.params.name if request.method == "tools/call" else None
+    # These headers repeat parts of the body for proxies. Only the current revision requires them.
     mirrored = {"MCP-Protocol-Version": meta.version, "Mcp-Method": request.method, "Mcp-Name": name}
     for key, value in mirrored.items():
         given = _unescaped(headers.get("mcp-name")) if key == "Mcp-Name" else headers.get(key.lower())
@@ -143,9 +146,10 @@ def quoted(text: str) -> str:
 
 
 def _unescaped(header: str | None) -> str | None:
+    """Decode a header of the form ``=?base64?...?=``, which MCP uses for values that are not plain ASCII."""
     if header and header.startswith("=?base64?") and header.endswith("?="):
         with contextlib.suppress(ValueError):
-            return base64.b64decode(header[9:-2], validate=True).decode()
+            return base64.b64decode(header[len("=?base64?") : -len("?=")], validate=True).decode()
     return header
 
 

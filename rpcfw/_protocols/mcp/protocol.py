@@ -84,7 +84,9 @@ class Mcp(HttpProtocol):
             raise ValueError(f"invalid path {path!r}; expected a value such as '/mcp'")
         check_instance(name, "name", str, '"shop"')
         check_instance(instructions, "instructions", str, '"Prices are in cents."')
-        self.path, self._name, self._instructions = path, name, instructions
+        self.path = path
+        self._name = name
+        self._instructions = instructions
         self._resource = ProtectedResource(path, url, authorization_servers, scopes)
         self._policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials, is_mcp=True)
         self._catalog: Catalog
@@ -164,6 +166,7 @@ class Mcp(HttpProtocol):
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection, unless `Http` or `Grpc` shares the ports and passes on the requests."""
+        # `Http` and `Grpc` have no fixed `paths`, because they accept every request.
         is_alone = all(other.paths for other in self._on_same_ports())
         return self.http1(endpoint) if is_alone and self._is_request(first) else None
 
@@ -180,24 +183,27 @@ class Mcp(HttpProtocol):
             send_error(exchange, with_advice(HttpError(404, problem), "--http serves JSON"))
         elif exchange.method == "POST":
             self._call(exchange)
-        else:  # earlier clients try to open a stream with GET
+        else:  # clients of earlier MCP revisions try to open a stream with GET
             problem = f"{exchange.method} is not allowed for MCP; use POST"
             send_error(exchange, HttpError(405, problem, [("allow", "POST")]))
 
     def _call(self, exchange: Exchange) -> None:
-        dispatcher, headers = self._host.dispatcher, exchange.headers
-        limits, coding = dispatcher.settings, headers.get("content-encoding", "").lower()
+        dispatcher = self._host.dispatcher
+        headers = exchange.headers
+        limits = dispatcher.settings
+        coding = headers.get("content-encoding", "").lower()
         is_gzip = coding in ("gzip", "x-gzip")
+        # The codec, timeout and metadata are placeholders until the headers and the body have been read.
         call = McpCall(
             exchange,
             dispatcher,
-            b"",
-            self._reflection,
-            (),
-            (JSON, ""),
-            JSON,
-            is_gzip,
-            None,
+            metadata=b"",
+            codec=self._reflection,
+            path_values=(),
+            content_type=(JSON, ""),
+            media_type=JSON,
+            is_gzip=is_gzip,
+            timeout_s=None,
             catalog=self._catalog,
         )
         try:
@@ -215,7 +221,7 @@ class Mcp(HttpProtocol):
 
 
 def _docstring(service: ServiceSpec, method: MethodSpec, implementation: object) -> str:
-    """Return the docstring of the definition that is marked as a tool, or else that of the other one."""
+    """Return a tool's docstring, from the interface or the implementation. The one with the marker is preferred."""
     function = getattr(implementation, method.attribute, None)
     own = inspect.cleandoc(function.__doc__ or "") if inspect.isroutine(function) else ""
     is_declared = any(

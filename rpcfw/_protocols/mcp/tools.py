@@ -39,7 +39,7 @@ class Tool:
         self.name, self.max_items = marker.name or spec.name, marker.max_items
         if not NAME.fullmatch(self.name):
             raise InterfaceError(f"{spec.path}: {NAME_RULE}; use {marker!r}(name=...)")
-        *_, operation = operations_of(spec)
+        *_, operation = operations_of(spec)  # the last one is `POST /Service/method`
         self._result = node_of(GenericAlias(list, spec.result) if spec.kind.streams_out else spec.result)
         self._has_media = holds_media(self._result)
         try:
@@ -63,7 +63,8 @@ class Tool:
         if marker.title:
             self.listed["title"] = marker.title
         self._is_wrapped = False
-        if not self._has_media:  # clients would show structured content to the model as text
+        # A result with media has no structured content, because clients would show its base64 to the model as text.
+        if not self._has_media:
             self.listed["outputSchema"], self._is_wrapped = output_schema(spec)
 
     def arguments(self, data: bytes) -> tuple[Any, ...]:
@@ -96,6 +97,7 @@ def _check_method(spec: MethodSpec) -> None:
 
 
 def _hints(spec: MethodSpec, marker: ToolMarker) -> Json:
+    # `_is_read` identifies the marker `@rpcfw.raft.reads`.
     is_read = any(
         each.verb == "GET" if isinstance(each, Route) else hasattr(each, "_is_read") for each in spec.markers
     )

@@ -3,6 +3,9 @@
 The compiled core converts the most common types and values. In Python, simple types are converted directly. Other
 types, and values such as a dict in place of a dataclass, are converted through built-in data, with the same validation
 and field filtering as in the other formats.
+
+Such built-in data (dicts, lists and scalars) is called *plain*. In it, a field of a pydantic model is *marked* with a
+prefix on its name if it has a value but must not appear in `model_fields_set`.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from rpcfw._protocols.protobuf.forms import Form
 from rpcfw._protocols.protobuf.records import ABSENT, Convert
 
 Codec = tuple[Callable[[Any], bytes], Callable[[bytes], Any]]
+"""An encoder and a decoder."""
 
 
 def message_codec(
@@ -52,7 +56,8 @@ def message_codec(
         build: Returns the writer and the reader. The reader can return `ABSENT`, which is passed on.
         direction: The side that sends the message.
     """
-    unchecked, check_size = guard = size_guard(descriptor, plan.type)
+    guard = size_guard(descriptor, plan.type)
+    unchecked_bytes, check_size = guard  # a message up to that size cannot exceed the memory limits
     encode, decode = _python_codec(descriptor, form, plan, build, direction, parser_of(descriptor, guard))
     layouts = layouts_of(descriptor, node_of(plan.type), build, direction)
 
@@ -67,9 +72,12 @@ def message_codec(
     if choice.records is not None and layouts.encoding is not None:
         compiled = functools.partial(choice.records.encode_message, layouts.encoding)
         conform = _explaining(plan.conformer(reveal=direction.is_request), form, plan)
-        encode = functools.partial(compiled, then(conform, functools.partial(compiled, encode)))
+        second_attempt = then(conform, functools.partial(compiled, encode))
+        encode = functools.partial(compiled, second_attempt)
     if choice.records is not None and layouts.decoding is not None:
-        decode = functools.partial(choice.records.decode_message, layouts.decoding, decode, unchecked, check)
+        decode = functools.partial(
+            choice.records.decode_message, layouts.decoding, decode, unchecked_bytes, check
+        )
     return encode, decode
 
 
@@ -108,13 +116,15 @@ def _python_codec(
             raise _decoding_error(descriptor, error) from None
         if plain is ABSENT:
             return plain
-        is_plain = converter.last_mark is mark
-        if is_recursive and not is_plain:  # an untyped value can have marks outside of models
+        # The reader replaces `last_mark` whenever it marks a field, which saves a search of the data.
+        is_unmarked = converter.last_mark is mark
+        # A recursive alias is sent untyped, so it can have marks where the receiver declares no model. Remove those.
+        if is_recursive and not is_unmarked:
             plain = without_marks(plain, list(nodes_at(node)))
         try:
-            return convert(plain) if is_plain else convert_marked(plain)
+            return convert(plain) if is_unmarked else convert_marked(plain)
         except Exception as error:
-            plain = plain if is_plain else without_marks(plain)
+            plain = plain if is_unmarked else without_marks(plain)
             problem = explain_conversion(error, plain, node, convert, has_secrets=holds_secrets(node))
         raise problem  # outside of the handler, because the original error may show a secret
 
@@ -127,6 +137,7 @@ def _python_codec(
         try:
             return serialize(cls(**write(value)))
         except Exception:
+            # The slower path accepts more kinds of value, and names the field if one is invalid.
             return encode_plain(value)
 
     def decode(data: bytes) -> Any:
@@ -140,7 +151,9 @@ def _python_codec(
 
 def passing_codec(custom: MessageType) -> Codec:
     """Return the encoder and decoder of a ``_pb2`` class, whose messages need no conversion."""
-    parse, serialize, checked = parser_of(custom.descriptor), custom.cls.SerializeToString, custom.checked
+    parse = parser_of(custom.descriptor)
+    serialize = custom.cls.SerializeToString
+    checked = custom.checked
 
     def encode(value: Any) -> Any:
         try:
@@ -178,7 +191,8 @@ def _explaining(convert: Convert, form: Form, plan: Plan) -> Convert:
 
 def _protobuf_message_in(value: Any) -> Message | None:
     """Return a protobuf message that was passed in place of a dataclass, which often has the same name."""
-    pending, seen = [value], set[int]()
+    pending = [value]
+    seen = set[int]()
     while pending:
         value = pending.pop()
         if isinstance(value, Message):

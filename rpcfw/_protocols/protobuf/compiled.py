@@ -3,6 +3,9 @@
 It supports dataclasses and pydantic models without serializers, whose fields are scalars, enums, datetimes, lists,
 dicts or other such classes. It encodes a model that has validators, but does not decode it. Any other type, and any
 unusual value, is left to `converter`.
+
+The description of a message is called its *layout*. Each `_require` states a condition of the compiled codec. If one
+fails, the whole message has no layout.
 """
 
 from __future__ import annotations
@@ -42,12 +45,25 @@ from rpcfw._core.tree import (
 from rpcfw._core.tree.traits import is_instance_of, serializers_of
 from rpcfw._protocols.protobuf import model_fields
 from rpcfw._protocols.protobuf.converter import Converter, Direction
-from rpcfw._protocols.protobuf.forms import Form, Member, has_serializer
+from rpcfw._protocols.protobuf.forms import Form, RecordField, has_serializer
 from rpcfw._protocols.protobuf.records import Convert
 
-# These flags and kinds must match protobuf.h.
-_REPEATED, _PACKED, _PRESENCE, _NULLABLE, _OPTIONAL, _KNOWN_DEFAULT, _OMITTED = (1 << n for n in range(7))
-_LISTED_IF_UNSET, _LISTED_IF_ZERO, _ANY_DEFAULT, _MAP, _TIMESTAMP, _UUID = (1 << n for n in range(7, 13))
+# The flags of a field. They must match protobuf.h.
+_REPEATED: Final = 1 << 0
+_PACKED: Final = 1 << 1
+_PRESENCE: Final = 1 << 2  # an absent field differs from one with the zero value
+_NULLABLE: Final = 1 << 3  # None is sent by omitting the field
+_OPTIONAL: Final = 1 << 4  # a model's field that has a default
+_KNOWN_DEFAULT: Final = 1 << 5  # that default is `_Field.default`, or an empty collection
+_OMITTED: Final = 1 << 6  # the field is not sent if it is unset
+_LISTED_IF_UNSET: Final = 1 << 7  # see `model_fields.UNSET`
+_LISTED_IF_ZERO: Final = 1 << 8  # see `model_fields.ZERO`
+_ANY_DEFAULT: Final = 1 << 9  # an unset field can have any value
+_MAP: Final = 1 << 10
+_TIMESTAMP: Final = 1 << 11
+_UUID: Final = 1 << 12
+
+# The kinds of layout, as in protobuf.h: a dataclass, a pydantic model, a tuple, or the value of the only field.
 _RECORD, _MODEL, _TUPLE, _WRAPPER = range(4)
 
 _MAX_DEPTH: Final = 32
@@ -59,6 +75,7 @@ _TYPES: Final = {
         "text": ["STRING"], "enum": ["ENUM"], "number": ["ENUM", *_INTEGERS],
     }.items()
 }  # fmt: skip
+"""The supported protobuf types for each `Form.kind`."""
 _SCALARS: Final = (bool, int, float, str, bytes)
 _CONSTANTS: Final = (*_SCALARS, type(None), enum.Enum)
 _TEXTS: Final = (uuid.UUID, datetime.date, decimal.Decimal)
@@ -224,7 +241,8 @@ def _chain(first: Convert | None, second: Convert | None) -> Convert | None:
 class _Builder:
     """Creates the layouts of one message and of those nested in it. Its methods raise `_UnsupportedError`.
 
-    A `Shape` argument holds the validators for a value inside a model. It is empty elsewhere, and unless `decodes`.
+    A `Shape` argument holds the validators for a value inside a model. It is empty outside models, and if the layout
+    is only used for encoding.
     """
 
     def __init__(self, descriptor: Any, declared: Node, direction: Direction, *, decodes: bool) -> None:
@@ -232,7 +250,7 @@ class _Builder:
         self._declared = declared
         self._direction = direction
         self._decodes = decodes
-        self._lists = (model_fields.SET[1], direction.unset[1], model_fields.ZERO[1])
+        self._lists = (model_fields.SET.number, direction.unset.number, model_fields.ZERO.number)
         self._known: dict[tuple[Form, object], object] = {}
         self._depth = 0
 
@@ -247,14 +265,15 @@ class _Builder:
         _check_type(self._declared)
         return self._class(form, descriptor)
 
-    def wrapper(self, member: Member, field: object) -> object:
+    def wrapper(self, member: RecordField, field: object) -> object:
         """Return the layout of a message whose only field is the value."""
         _check_type(self._declared)
         return self._layout(_WRAPPER, self._descriptor, [member], Shape(cls=tuple))
 
     def _class(self, form: Form, descriptor: object) -> object:
         if (key := (form, descriptor)) in self._known:
-            _require(self._known[key] is not None)  # the type is recursive
+            # None means that the layout is still being built, so the type is recursive, which is not supported.
+            _require(self._known[key] is not None)
             return self._known[key]
         self._known[key] = None
         record = node_of(form.cls)
@@ -271,8 +290,11 @@ class _Builder:
         self._known[key] = self._layout(kind, descriptor, form.members, shape)
         return self._known[key]
 
-    def _layout(self, kind: int, descriptor: Any, members: Sequence[Member], shape: Shape) -> object:
-        declared = [each for each in descriptor.fields if kind != _MODEL or each.number < self._lists[0]]
+    def _layout(self, kind: int, descriptor: Any, members: Sequence[RecordField], shape: Shape) -> object:
+        # A model's message ends with the hidden fields of `model_fields`, of which SET has the lowest number.
+        declared = [
+            each for each in descriptor.fields if kind != _MODEL or each.number < model_fields.SET.number
+        ]
         _require(len(declared) == len(members) <= MAX_FIELDS and self._depth < _MAX_DEPTH)
         _require(not (oneofs_of(declared) or descriptor.is_extendable))
         shapes = dict(shape.fields)
@@ -285,7 +307,9 @@ class _Builder:
             if kind == _MODEL:
                 made = self._in_model(made, member, shape.cls, inner)
             elif kind == _RECORD and not _is_constant(shape.cls, member.name):
-                made = made._replace(absent=None)  # a factory must not run twice if the message is passed on
+                # Leave an absent field to Python. If the compiled codec called the default factory and then gave up
+                # on the message, the factory would run twice.
+                made = made._replace(absent=None)
             fields.append(made)
         self._depth -= 1
         return self._compile(kind, [member.name for member in members], fields, shape)
@@ -297,7 +321,7 @@ class _Builder:
         assert choice.records is not None
         return choice.records.Layout(kind, outline, in_order, self._lists, is_described)
 
-    def _field(self, member: Member, field: Any, shape: Shape) -> _Field:
+    def _field(self, member: RecordField, field: Any, shape: Shape) -> _Field:
         _require(not field.is_required)
         if field.is_repeated:
             _require(not member.is_nullable)
@@ -308,7 +332,7 @@ class _Builder:
         if field.has_presence:
             made = made.with_flags(_PRESENCE)
         if member.is_nullable:
-            made = made.with_flags(_NULLABLE)._replace(absent=type(None))
+            made = made.with_flags(_NULLABLE)._replace(absent=type(None))  # calling NoneType returns None
         return made._replace(absent=member.default or made.absent)
 
     def _repeated(self, form: Form, field: Any, shape: Shape) -> _Field:
@@ -341,12 +365,12 @@ class _Builder:
         if form.kind in ("list", "map"):
             wrapper = Shape(cls=tuple, fields=(("", shape),))
             return made._replace(
-                message=self._layout(_WRAPPER, field.message_type, [Member("", form)], wrapper)
+                message=self._layout(_WRAPPER, field.message_type, [RecordField("", form)], wrapper)
             )
         _require(shape.validate is None)
         return made._replace(message=self._class(form, field.message_type))
 
-    def _in_model(self, field: _Field, member: Member, model: Any, shape: Shape) -> _Field:
+    def _in_model(self, field: _Field, member: RecordField, model: Any, shape: Shape) -> _Field:
         """Add the rules of `model_fields` to a model's field."""
         _require(member.form.kind != "number")
         info = model.model_fields[member.name]
@@ -366,9 +390,8 @@ class _Builder:
         if type(default) is member.form.cls and isinstance(default, _CONSTANTS):
             return self._with_constant(field, default, shape.validate)
         if not member.is_nullable and not self._direction.omits(member):
-            return field.with_flags(
-                _ANY_DEFAULT | _LISTED_IF_UNSET
-            )  # such as a new UUID, which is always sent
+            # The default is not a constant, as for a new UUID, so the value is always sent.
+            return field.with_flags(_ANY_DEFAULT | _LISTED_IF_UNSET)
         return field
 
     def _with_constant(self, field: _Field, default: object, validate: Convert | None) -> _Field:
@@ -377,7 +400,8 @@ class _Builder:
         try:
             if validate is not None:
                 validate(default)
-        except ValueError:  # pydantic may or may not validate the default
+        except ValueError:
+            # Whether an invalid default is an error depends on the model's settings, so it is left to pydantic.
             return field
         field = field.with_flags(_KNOWN_DEFAULT)._replace(default=default)
         if not (self._direction.omits_defaults and isinstance(default, _SCALARS)):
@@ -402,5 +426,6 @@ def _scalar(form: Form, field: Any, validate: Convert | None) -> _Field:
         return made._replace(flags=_UUID if form.cls is uuid.UUID else 0, read=read, text_class=form.cls)
     write, read_number = Converter(plain=form.cls is None).single(form, field)
     if form.kind == "number":
+        # None is not a number, so it makes the compiled codec leave the message to Python.
         write = lambda value: value.value if type(value) is form.cls else None  # noqa: E731
     return made._replace(write=write, read=_chain(read_number, validate))

@@ -2,6 +2,10 @@
 
 A writer returns what a message's constructor accepts for a field, so a nested message is a dict. A reader takes the
 value of a message's attribute. None in place of either function means that the value needs no conversion.
+
+A `Form` is the structure of a declared type. Values are either instances of that type, or *plain*: dicts, lists and
+scalars that msgspec or pydantic validates separately. In plain data, the name of a model's field is *marked* with
+`PREFIX` if the field is unset, that is, not in `model_fields_set`.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ from rpcfw._core.codec.common.marks import PREFIX, without_marks
 from rpcfw._core.codec.receive.json_literals import truncated
 from rpcfw._core.custom_types.messages import FieldError, MessageType, message_type
 from rpcfw._protocols.protobuf import model_fields, oneofs, tables, well_known
-from rpcfw._protocols.protobuf.forms import Form, Member
+from rpcfw._protocols.protobuf.forms import Form, RecordField
 from rpcfw._protocols.protobuf.layout import key_type
 from rpcfw._protocols.protobuf.model_fields import ModelField
 from rpcfw._protocols.protobuf.records import (
@@ -52,7 +56,7 @@ _TEXT_READERS: Final[dict[Any, Convert]] = {datetime.time: truncated}
 _TEXT_DECODERS: Final[dict[str, Convert]] = {
     "hex": bytes.fromhex,
     "base64": lambda text: base64.b64decode(
-        text.rstrip("=") + "=" * (-len(text.rstrip("=")) % 4), b"-_", True
+        text.rstrip("=") + "=" * (-len(text.rstrip("=")) % 4), b"-_", validate=True
     ),
 }
 _pack_float: Final = struct.Struct("<f").pack
@@ -61,14 +65,19 @@ _MAX_SLICED: Final = 1000
 
 def located(descriptor: Any, fields: Any) -> FieldError | None:
     """Return an error that names the first field that protobuf rejects, because its own errors do not."""
-    for name, value in fields.items() if isinstance(fields, dict) else ():
+    if not isinstance(fields, dict):
+        return None
+    for name, value in fields.items():
         try:
             GetMessageClass(descriptor)(**{name: value})
         except Exception as error:
             inner = descriptor.fields_by_name[name].message_type
-            is_nested = inner is not None and not inner.GetOptions().map_entry
-            items = (value if isinstance(value, list) else [value]) if is_nested else []
-            return FieldError(name, next(filter(None, (located(inner, item) for item in items)), error))
+            if inner is not None and not inner.GetOptions().map_entry:
+                items = value if isinstance(value, list) else [value]
+                for item in items:
+                    if nested_error := located(inner, item):
+                        return FieldError(name, nested_error)
+            return FieldError(name, error)
     return None
 
 
@@ -88,11 +97,11 @@ class Direction:
     omits_defaults: bool = False
 
     @property
-    def unset(self) -> tuple[str, int]:
+    def unset(self) -> model_fields.HiddenField:
         """The name and number of the field that lists a model's unset fields."""
         return model_fields.UNSET if self.is_request else model_fields.REPLY_UNSET
 
-    def omits(self, member: Member) -> bool:
+    def omits(self, member: RecordField) -> bool:
         """Return whether a model's field is absent if it is unset and has its default."""
         return self.omits_defaults and member.default is not None and _is_built_in(member.default())
 
@@ -109,7 +118,8 @@ class Converter:
     """
 
     def __init__(self, *, plain: bool, direction: Direction | None = None) -> None:
-        self._plain, self._direction = plain, direction or Direction()
+        self._plain = plain
+        self._direction = direction or Direction()
         self._records: dict[tuple[Form, Any], tuple[Convert, Convert]] = {}
         self.last_mark = object()
 
@@ -119,8 +129,9 @@ class Converter:
 
     def record(self, form: Form, fields: Sequence[Any]) -> tuple[Convert, Convert]:
         """Return the writer and reader of a record. An anonymous record is a tuple, unless values are plain."""
-        fields, own = fields[: len(form.members)], fields[len(form.members) :]
-        if len(fields) != len(form.members) or (own and form.shape.class_kind != "model"):
+        hidden = fields[len(form.members) :]  # the fields that `model_fields` adds to a model's message
+        fields = fields[: len(form.members)]
+        if len(fields) != len(form.members) or (hidden and form.shape.class_kind != "model"):
             raise InterfaceError(
                 f"{form.name} does not match its .proto file; run `rpcfw gen --from-proto` again"
             )
@@ -129,7 +140,7 @@ class Converter:
         if form.is_table:
             readers = [tables.column_reader(*each) for each in zip(fields, readers, strict=True)]
         read = fields_reader(fields, readers)
-        writers = [pair[0] for pair in pairs]
+        writers = [write for write, _ in pairs]
         if not self._plain and form.cls is not None:
             return dataclass_writer(form, fields, writers), dataclass_reader(form, read)
         checked = [_checked(*each) for each in zip(form.members, writers, strict=True)]
@@ -145,18 +156,22 @@ class Converter:
         described = [
             _model_field(*each, self._direction) for each in zip(form.members, fields, pairs, strict=True)
         ]
-        return self._model(form, pair, described, own[-1])
+        return self._model(form, pair, described, hidden[-1])
 
     def _model(
         self, form: Form, pair: tuple[Convert, Convert], fields: list[ModelField], last: Any
     ) -> tuple[Convert, Convert]:
         """Extend the writer and reader of a pydantic model. `last` is the last field of its message."""
-        unset, is_described = self._direction.unset[0], self._direction.is_described
-        write = model_fields.writer(pair[0], fields, unset, is_described=is_described)
-        read = model_fields.reader(pair[1], fields, unset, self._mark)
+        unset = self._direction.unset.name
+        is_described = self._direction.is_described
+        write, read = pair
+        write = model_fields.writer(write, fields, unset, is_described=is_described)
+        read = model_fields.reader(read, fields, unset, self._mark)
         if not form.shape.allows_extra:
             return write, read
-        value = last.message_type.fields[0].message_type.fields[1].message_type
+        # The extra fields are a google.protobuf.Struct, which maps each name to a Value.
+        entry = last.message_type.fields_by_name["fields"].message_type
+        value = entry.fields_by_name["value"].message_type
         extra = _extra(last, *self.message(Form("any", is_recursive=True), value))
         has_classes = {
             each.name: any(part.name and part.kind == "record" for part in each.form.walk())
@@ -164,7 +179,7 @@ class Converter:
         }
         return model_fields.with_extra((write, read), extra, has_classes, is_described=is_described)
 
-    def field(self, member: Member, field: Any) -> Pair:
+    def field(self, member: RecordField, field: Any) -> Pair:
         """Return the writer and reader of a field that is present."""
         write, read = (
             self._repeated(member.form, field) if field.is_repeated else self.single(member.form, field)
@@ -174,14 +189,17 @@ class Converter:
         return write, read
 
     def reader(
-        self, member: Member, field: Any, pair: Pair
+        self, member: RecordField, field: Any, pair: Pair
     ) -> tuple[Convert | None, Callable[[], Any] | None]:
         """Return the reader of a field, and a function that returns its value if it is absent."""
+        _, read = pair
         if not field.has_presence:
-            return pair[1], None
+            return read, None
         if member.default is None:
-            return pair[1], type(None) if member.is_nullable else missing
-        return pair[1], (lambda: ABSENT) if self._plain else member.default
+            return read, type(None) if member.is_nullable else missing  # calling NoneType returns None
+        if self._plain:
+            return read, lambda: ABSENT  # validation fills in the default
+        return read, member.default
 
     def single(self, form: Form, field: Any) -> Pair:
         """Return the writer and reader of a singular field, or of one item of a repeated field."""
@@ -193,7 +211,8 @@ class Converter:
             return _float32, None
         read_text = _TEXT_READERS.get(form.cls)
         if self._plain:
-            return _plain_writer(form), str.encode if (form.kind, form.cls) == ("str", bytes) else read_text
+            is_encoded_bytes = form.kind == "str" and form.cls is bytes  # such as pydantic's Base64Bytes
+            return _plain_writer(form), str.encode if is_encoded_bytes else read_text
         if form.kind == "number":
             members = {member.value: member for member in form.cls}
             read = lambda number: members[number] if number in members else form.cls(number)  # noqa: E731
@@ -213,7 +232,7 @@ class Converter:
             if not form.is_recursive:
                 return pair
             return model_fields.with_flags(
-                pair[0], self._direction.unset[1], self._mark, is_described=self._direction.is_described
+                pair[0], self._direction.unset.number, self._mark, is_described=self._direction.is_described
             )
         if form.kind == "datetime":
             return _lax(form, well_known.write_timestamp), well_known.read_timestamp
@@ -224,8 +243,9 @@ class Converter:
         if form.kind == "union":
             return self._union(form, descriptor)
         if form.kind != "record":
-            return self.wrapper(Member("", form), descriptor.fields[0])
-        key, records = (form, descriptor), self._records
+            return self.wrapper(RecordField("", form), descriptor.fields[0])
+        key = (form, descriptor)
+        records = self._records
         if key not in records:
             # A recursive type finds these functions while the real ones are being built.
             records[key] = (lambda value: records[key][0](value), lambda value: records[key][1](value))  # noqa: PLW0108
@@ -234,14 +254,16 @@ class Converter:
 
     def _existing(self, custom: MessageType, cls: Any) -> tuple[Convert, Convert]:
         """Return the writer and reader of a ``_pb2`` message. `cls` is its class in the service's own pool."""
-        parse, serialize = cls.FromString, cls.SerializePartialToString
+        parse = cls.FromString
+        serialize = cls.SerializePartialToString
         if self._plain:
             return parse, serialize
         return lambda value: parse(custom.encode(value)), lambda message: custom.decode(serialize(message))
 
-    def wrapper(self, member: Member, field: Any) -> tuple[Convert, Convert]:
+    def wrapper(self, member: RecordField, field: Any) -> tuple[Convert, Convert]:
         """Return the writer and reader of a message whose only field is the value."""
-        name, pair = field.name, self.field(member, field)
+        name = field.name
+        pair = self.field(member, field)
         write, (read, absent) = _checked(member, pair[0]), self.reader(member, field, pair)
         if absent is None:
             get = operator.attrgetter(name)
@@ -280,16 +302,19 @@ class Converter:
         if form.parts[0].kind in ("str", "any") and self._plain:
             write_key = _unmarked
         elif form.parts[0].kind == "float":
-            write_key, read_key = repr, float
+            write_key = repr
+            read_key = float
         elif form.parts[0].kind == "datetime":
             write_key = msgspec.to_builtins
         elif key_type(form.parts[0]) == "string" and form.parts[0].kind == "enum":
             write_key = str
             choices = {str(value): value for value in form.parts[0].choices.values()}
             read_key = lambda text: choices.get(text, text)  # noqa: E731
-        write_value, read_value = write or not_none, read or same
+        write_value = write or not_none
+        read_value = read or same
         if field.message_type is not None and field.message_type.full_name not in well_known.UNTYPED:
-            cls, write_fields = GetMessageClass(field.message_type), write_value
+            cls = GetMessageClass(field.message_type)
+            write_fields = write_value
             write_value = lambda value: _created(cls, write_fields(value))  # noqa: E731
         return (
             # The entries are copied first, because another thread may resize the dict.
@@ -299,9 +324,11 @@ class Converter:
 
     def _enum(self, form: Form, descriptor: Any) -> Pair:
         values = [value if self._plain else form.cls(value) for value in form.choices.values()]
+        # The first value of the descriptor is UNSPECIFIED, which has no Python value.
         by_number = {
             each.number: value for each, value in zip(list(descriptor.values)[1:], values, strict=True)
         }
+        # The key includes the type, because True equals 1.
         numbers: dict[Any, int] = {(type(value), value): number for number, value in by_number.items()}
 
         def write(value: Any) -> int:
@@ -352,6 +379,7 @@ class Converter:
 
 
 def _created(cls: Any, fields: dict[str, Any]) -> Any:
+    """Return a message with the given fields. If one is invalid, the error names it."""
     try:
         return fields if type(fields) is cls else cls(**fields)
     except (TypeError, ValueError) as error:
@@ -363,7 +391,7 @@ def _unmarked(key: Any) -> Any:
     return key.removeprefix(PREFIX) if type(key) is str else key
 
 
-def _checked(member: Member, write: Convert | None) -> Convert:
+def _checked(member: RecordField, write: Convert | None) -> Convert:
     """Return a field's writer, or one that only rejects None, which protobuf would send as the zero value."""
     return write or (same if member.is_nullable else not_none)
 
@@ -382,15 +410,18 @@ def _plain_writer(form: Form) -> Convert | None:
         return _only_text
     if form.kind == "float" and form.text_encoding is None and not form.is_lax:
         return functools.partial(_only_float, form.is_in_model)
-    if form.kind == "text":  # such as a number for a Decimal
+    # The data may not be text yet. For example, a serializer may have returned a number for a Decimal.
+    if form.kind == "text":
         convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
         return lambda value: value if type(value) is str else as_data(convert(not_none(value)))
-    if form.kind == "str":  # a datetime is not converted to text in advance
+    # Plain data keeps datetime objects, so one in a string field is converted here.
+    if form.kind == "str":
         return lambda value: value if type(value) is str else _as_text(value)
     return _lax(form, same) if form.is_lax and form.cls in (bool, int, float) else None
 
 
 def _lax(form: Form, write: Convert) -> Convert:
+    """Wrap a writer so that it first converts a value such as "1" to the form's class, if the form allows that."""
     cls = form.cls
     if not form.is_lax or cls is None:
         return write
@@ -420,7 +451,8 @@ def _only_float(is_in_model: bool, value: Any) -> Any:
         )
         if not is_in_model:
             raise TypeError(problem)
-        warnings.warn(problem, RuntimeWarning, stacklevel=1)  # 0.3.0 sends it, and most validators accept it
+        # This is only a warning, because version 0.3.0 sent such values, and most validators accept a float.
+        warnings.warn(problem, RuntimeWarning, stacklevel=1)
     return not_none(value)
 
 
@@ -438,7 +470,8 @@ def _as_bytes(encoding: str | None, value: Any) -> Any:
 
 
 def _float32(value: Any) -> Any:
-    _pack_float(value)  # protobuf would send infinity if the number is too large
+    # This raises OverflowError if the number is too large for 32 bits. protobuf would send infinity instead.
+    _pack_float(value)
     return value
 
 
@@ -488,13 +521,14 @@ def _is_built_in(value: Any) -> bool:
     return value is None or isinstance(value, str | bytes | int | float | datetime.datetime)
 
 
-def _model_field(member: Member, field: Any, pair: Pair, direction: Direction) -> ModelField:
+def _model_field(member: RecordField, field: Any, pair: Pair, direction: Direction) -> ModelField:
     """Describe a field of a model."""
     reveal = direction.is_request
     default, (write, read) = default_data(member, reveal=reveal), pair
 
     @functools.cache
-    def received() -> Any:  # on first use, as the type may be recursive
+    def received() -> Any:
+        """Return the default after a round trip. This is lazy, because a recursive type has no converters yet."""
         if default is ABSENT or member.is_nullable:
             return default
         try:
@@ -505,8 +539,11 @@ def _model_field(member: Member, field: Any, pair: Pair, direction: Direction) -
         except Exception:
             return ABSENT
 
-    container = (dict if member.form.kind == "map" else list) if has_empty_default(member) else None
-    empty = type(None) if member.is_nullable and member.default else container
+    empty: Callable[[], Any] | None = None
+    if member.is_nullable and member.default:
+        empty = type(None)
+    elif has_empty_default(member):
+        empty = dict if member.form.kind == "map" else list
     accepts_none = member.form.kind == "union" and member.form.accepts_none
     is_scalar = not (field.is_repeated or field.message_type or field.enum_type)
     zero = functools.partial(read or same, field.default_value) if is_scalar else None
@@ -527,4 +564,4 @@ def _default_tags(form: Form) -> list[tuple[str, Any, bool]]:
     """Return the name and default of each of a record's Literal and enum fields, and whether the record is a model."""
     tags = (member for member in form.members if member.form.kind == "enum" and not member.is_nullable)
     defaults = [(member.name, default_data(member), form.shape.class_kind == "model") for member in tags]
-    return [each for each in defaults if each[1] is not ABSENT]
+    return [(name, default, is_model) for name, default, is_model in defaults if default is not ABSENT]

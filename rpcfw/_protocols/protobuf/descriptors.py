@@ -66,6 +66,7 @@ def messages_in_schema(schema: Schema) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=1024)
 def _embedded(data: str) -> Any:
+    """Return the pool for the base64 descriptors in a generated module."""
     return _pool(FileDescriptorSet.FromString(base64.b64decode(data)).file)
 
 
@@ -109,7 +110,9 @@ _services: dict[int, ServiceSpec] = {}
 
 def _service_of(method: MethodSpec) -> ServiceSpec | None:
     """Return the service that declares a method, or None if no class declares it."""
-    key, seen = id(method.definitions), set[int]()
+    key = id(method.definitions)
+    seen = set[int]()
+    # A method has no reference to its service, so search all classes of the process, starting from `object`.
     pending: list[type] = [object]
     while pending and key not in _services:
         cls = pending.pop()
@@ -125,6 +128,7 @@ def _service_of(method: MethodSpec) -> ServiceSpec | None:
 def _is_numbered(method: MethodSpec) -> bool:
     """Return whether .proto files define all of a method's messages."""
     types = [method.result, *method.raises, *(each.type for each in method.parameters)]
+    # The two types are the result and a single parameter.
     is_whole = len(types) == 2 and all(_is_message(node_of(each)) for each in types)
     return is_whole or method.marker(ProtoDescriptors) is not None
 
@@ -143,7 +147,8 @@ def missing_locks(services: Iterable[ServiceSpec]) -> str:
     names: list[str] = []
     commands: dict[str, None] = {}
     for service in services:
-        path, module = lock_path(service.interface), service.interface.__module__
+        path = lock_path(service.interface)
+        module = service.interface.__module__
         is_numbered = all(map(_is_numbered, service.methods.values()))
         if path and not path.exists() and not is_numbered and not _is_reserved(service):
             is_script = module in ("__main__", "__mp_main__")

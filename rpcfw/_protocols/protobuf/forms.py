@@ -1,6 +1,9 @@
 """Reduces declared types to the few forms that protobuf can represent.
 
 `layout` builds descriptors from the forms, and `converter` pairs the forms with descriptors to convert values.
+
+Two terms recur. *Built-in data* is a value as dicts, lists and scalars. A union is *untagged* if its members cannot
+be told apart by that data, so that the sender must name the member.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class Form:
     name: str = ""
     parts: tuple[Form, ...] = ()
     part_names: tuple[str, ...] = ()
-    members: list[Member] = dataclasses.field(default_factory=list)
+    members: list[RecordField] = dataclasses.field(default_factory=list)
     choices: dict[str, Any] = dataclasses.field(default_factory=dict)
     shape: Shape = dataclasses.field(default_factory=lambda: Shape(()))
     needs_validation: bool = False
@@ -127,7 +130,7 @@ class Form:
 
 
 @dataclasses.dataclass(frozen=True)
-class Member:
+class RecordField:
     """A field of a record.
 
     Attributes:
@@ -208,6 +211,7 @@ class Forms:
     def item(self, method: MethodSpec) -> Form:
         """Return a record whose only field is an item of a method's client stream."""
         fields = [_field(each.name, each.type) for each in method.parameters if each.is_stream]
+        # With other parameters, the first message of the stream carries only those, and has no item.
         has_header = len(method.parameters) > 1
         return self._anonymous(dataclasses.replace(field, may_be_absent=has_header) for field in fields)
 
@@ -223,7 +227,8 @@ class Forms:
         if dataclasses.is_dataclass(error):
             return self.of(node_of(error))
         form = self._classes.setdefault(error, self._anonymous([_field("args", list[Any])]))
-        form.cls, form.name = error, error.__name__
+        form.cls = error
+        form.name = error.__name__
         return form
 
     def of(self, node: Node, context: _Context = _OUTERMOST) -> Form:
@@ -281,7 +286,8 @@ class Forms:
 
     def _untagged(self, union: Union, context: _Context) -> Form:
         """Return the form of a union whose sender names the member."""
-        names, parts = [], []
+        names = []
+        parts = []
         literals: list[object] = []
         for name, member in zip(member_names(union), union.members, strict=True):
             if isinstance(member, Choice) and member.is_literal:
@@ -317,7 +323,7 @@ class Forms:
             return Form("str" if kind in _TEXT else kind, needs_validation=True)
         implied = bytes if "Bytes" in node.cls.__name__ else str
         content = self.of(node.children[0] if node.children else node_of(implied), context)
-        # Validation restores the mask.
+        # A secret is sent as its content, and validation wraps that in the secret's class again.
         return dataclasses.replace(content, needs_validation=True, text_encoding="")
 
     def _record(self, record: Record, context: _Context) -> Form:
@@ -338,17 +344,18 @@ class Forms:
 
     def _member(
         self, field: TypedField, context: _Context, factory: Callable[[], Any] | None = None
-    ) -> Member:
+    ) -> RecordField:
         form = self.of(field.node, context)
         default = field.default
         if form.accepts_none and (default is None or default is REQUIRED) and not field.may_be_absent:
-            absent = None if default is REQUIRED else type(None)
-            return Member(field.name, _without_none(form), absent, is_nullable=True, needs_presence=True)
+            absent = None if default is REQUIRED else type(None)  # calling NoneType returns None
+            return RecordField(field.name, _without_none(form), absent, is_nullable=True, needs_presence=True)
         if default is REQUIRED:
-            return Member(field.name, form, needs_presence=field.may_be_absent)
+            return RecordField(field.name, form, needs_presence=field.may_be_absent)
         is_custom = isinstance(field.node, Custom) or is_described(field.node)
+        # protobuf reads an absent list or map as empty, so a field with an empty default needs no presence.
         is_empty = form.kind in ("list", "map") and default is not UNKNOWN and not is_custom and not default
-        return Member(field.name, form, factory or _copier(default), needs_presence=not is_empty)
+        return RecordField(field.name, form, factory or _copier(default), needs_presence=not is_empty)
 
 
 def has_serializer(record: PydanticClass, field: TypedField) -> bool:
@@ -403,7 +410,9 @@ def _literal(values: Sequence[object]) -> Form:
 def _without_none(form: Form) -> Form:
     """Return the form of the other values of a type that accepts None."""
     if form.part_names:
-        count = len(form.parts) - (form.part_names[-1] == _NONE_NAME)
+        count = len(form.parts)
+        if form.part_names[-1] == _NONE_NAME:
+            count -= 1
         return dataclasses.replace(form, parts=form.parts[:count], part_names=form.part_names[:count])
     others = [part for part in form.parts if part.kind != "null"]
     rest = _union(others or [form])
@@ -414,7 +423,8 @@ def _without_none(form: Form) -> Form:
 def _union(forms: list[Form]) -> Form:
     """Return the form of a union whose members differ on the wire. A member can itself be an untagged union."""
     parts = [part for form in forms for part in (form.parts if _is_flattened(form) else [form])]
-    if len(parts) == 1 or all(part.kind == "null" for part in parts):  # `T | None` can be None twice
+    # All parts are null if `T` is None in a generic `T | None`.
+    if len(parts) == 1 or all(part.kind == "null" for part in parts):
         return parts[0]
     if any(part.kind == "any" for part in parts):
         return Form("any", needs_validation=True, is_recursive=any(part.is_recursive for part in parts))
@@ -435,6 +445,7 @@ def _is_simple_dataclass(cls: Any) -> bool:
     if not dataclasses.is_dataclass(cls) or not all(field.init for field in dataclasses.fields(cls)):
         return False
     code = getattr(inspect.getattr_static(cls, "__init__"), "__code__", None)
+    # `dataclasses` defines the methods that it generates inside a function of this name.
     if code is None or not code.co_qualname.startswith("__create_fn__"):
         return False
-    return bool(code.co_argcount + code.co_kwonlyargcount == len(dataclasses.fields(cls)) + 1)
+    return bool(code.co_argcount + code.co_kwonlyargcount == len(dataclasses.fields(cls)) + 1)  # with `self`

@@ -1,4 +1,8 @@
-"""Parses protobuf's JSON format."""
+"""Parses protobuf's JSON format.
+
+protobuf's own `json_format` is slow. So `reader_of` converts the common values, and `parsed` passes a document to
+`json_format` if it has any others.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from rpcfw._core.custom_types.messages import JSON_TYPES
 from rpcfw._protocols.protobuf.converter import located
 
 _MAX_SEARCHED_BYTES: Final = 1 << 16
+"""The size up to which slow steps are acceptable, such as the search for the field that caused an error."""
 
 
 def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
@@ -26,12 +31,16 @@ def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
     try:
         return GetMessageClass(descriptor)(**fields) if type(fields) is dict else fields
     except (TypeError, ValueError) as error:  # a number is out of range
-        raise (located(descriptor, fields) if len(data) <= _MAX_SEARCHED_BYTES else None) or error from None
+        if len(data) > _MAX_SEARCHED_BYTES:
+            raise error from None
+        raise located(descriptor, fields) or error from None
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     entries = dict(pairs)
     if len(entries) < len(pairs):
-        repeated = next(key for key, _ in pairs if entries.pop(key, pairs) is pairs)
-        raise ValueError(f"duplicate key {repeated}")
+        for key, _ in pairs:
+            if key not in entries:  # its first occurrence has removed it
+                raise ValueError(f"duplicate key {key}")
+            del entries[key]
     return entries

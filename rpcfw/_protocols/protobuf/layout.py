@@ -19,7 +19,7 @@ from rpcfw._core.text.method_names import snake_case as snake_case  # noqa: PLC0
 from rpcfw._core.tree import node_of
 from rpcfw._core.tree.traits import protobuf_types
 from rpcfw._protocols.protobuf import model_fields
-from rpcfw._protocols.protobuf.forms import Form, Forms, Member
+from rpcfw._protocols.protobuf.forms import Form, Forms, RecordField
 from rpcfw._protocols.protobuf.lock import Lock
 from rpcfw.errors import InterfaceError
 
@@ -33,6 +33,7 @@ _WELL_KNOWN: Final = {
     "any": ("Value", "struct"),
     "null": ("Empty", "empty"),
 }
+"""The message in ``google.protobuf`` for each kind of form, and the name of its file."""
 _IDENTIFIER: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
 
@@ -79,7 +80,8 @@ class ProtoFileBuilder:
         self._taken = {service for _, _, service in parts}
         self._forms = Forms()
         self._defined: dict[tuple[Form, Lock], str] = {}
-        self._lock, self._service = Lock(None), ""
+        self._lock = Lock(None)
+        self._service = ""
 
     def add(self, methods: Sequence[MethodSpec], lock: Lock, doc: str = "") -> None:
         """Add a service. Methods that pass objects by reference are only mentioned in its comment.
@@ -127,6 +129,7 @@ class ProtoFileBuilder:
     def _signature(self, method: MethodSpec, name: str) -> dict[str, Any]:
         self._lock.use("methods", method.path)
         for error in method.raises:
+            # Remove the leading dot of the type's absolute name.
             self.errors[error] = self._type(self._forms.error(error), f"{method.path} errors", "")[1:]
         request = self._forms.arguments(each for each in method.parameters if not each.is_stream)
         request.members += self._forms.item(method).members
@@ -134,6 +137,7 @@ class ProtoFileBuilder:
         return {
             "input_type": self._type(request, f"{method.path} request", f"{name}Request"),
             "output_type": self._type(result, f"{method.path} response", f"{name}Response"),
+            # None leaves a flag out of the descriptor, whereas False would be stored.
             "client_streaming": method.kind.streams_in or None,
             "server_streaming": method.kind.streams_out or None,
         }
@@ -156,7 +160,8 @@ class ProtoFileBuilder:
             key, name = form.name or key, self._unique(pascal_case(form.name) or name)
             self._defined[form, self._lock] = self._prefix + name
             self.comments[name] = form.doc
-            (self._enum if form.kind == "enum" else self._message)(form, key, name)
+            define = self._enum if form.kind == "enum" else self._message
+            define(form, key, name)
         return self._defined[form, self._lock]
 
     def _imported(self, message: str, file: str) -> str:
@@ -168,7 +173,8 @@ class ProtoFileBuilder:
         """Return a name that is not yet used in the package."""
         if name in self._taken or not _IDENTIFIER.fullmatch(name):
             name = self._service + name
-        unique, count = name, 1
+        unique = name
+        count = 1
         while unique in self._taken:
             count += 1
             unique = f"{name}{count}"
@@ -181,6 +187,7 @@ class ProtoFileBuilder:
         seen: set[str] = set()
         for choice, number in [("UNSPECIFIED", 0), *zip(form.choices, numbers, strict=True)]:
             label = snake_case(choice)
+            # protobuf rejects values whose names differ only in case or underscores.
             if not label or label.replace("_", "") in seen:
                 label = f"{label}_value_{number}".lstrip("_")
             seen.add(label.replace("_", ""))
@@ -188,7 +195,7 @@ class ProtoFileBuilder:
 
     def _message(self, form: Form, key: str, name: str) -> None:
         message = self.file.message_type.add(name=name)
-        members = form.members if form.kind == "record" else [Member("values", form)]
+        members = form.members if form.kind == "record" else [RecordField("values", form)]
         if form.kind == "union":
             message.oneof_decl.add(name="kind")
             members = _alternatives(form)
@@ -206,7 +213,9 @@ class ProtoFileBuilder:
                 field.oneof_index = 0
             elif member.needs_presence:
                 field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
-                message.oneof_decl.add(name=f"{'X' * member.name.startswith('_')}_{member.name}")
+                # An optional field needs a oneof of its own, whose name must not collide with that of a field.
+                prefix = "X_" if member.name.startswith("_") else "_"
+                message.oneof_decl.add(name=prefix + member.name)
         numbers, unused = self._lock.numbers(key, entries)
         for field, number in zip(message.field, numbers, strict=True):
             field.number = number
@@ -227,15 +236,18 @@ class ProtoFileBuilder:
             name, number = model_fields.EXTRA
             _add_field(message, name, self._imported("Struct", "struct")).number = number
 
-    def _field(self, message: DescriptorProto, member: Member, owner: str) -> str:
+    def _field(self, message: DescriptorProto, member: RecordField, owner: str) -> str:
         """Add a field without a number to a message, and return its type as it appears in the lock file."""
-        form, suffix = member.form, pascal_case(member.name)
-        key, name = f"{owner}.{member.name}", message.name + suffix
+        form = member.form
+        suffix = pascal_case(member.name)
+        key = f"{owner}.{member.name}"
+        name = message.name + suffix
         if member.needs_presence or form.kind not in ("list", "map"):
             _add_field(message, member.name, self._type(form, key, name))
             return _label(form)
         item = self._type(form.parts[-1], f"{key}[]", f"{name}Item")
         if form.kind == "map":
+            # A map is a repeated message with a key and a value, and protobuf prescribes that message's name.
             entry_name = "".join(word[:1].upper() + word[1:] for word in member.name.split("_")) + "Entry"
             entry = message.nested_type.add(name=entry_name, options={"map_entry": True})
             _add_field(entry, "key", key_type(form.parts[0])).number = 1
@@ -262,9 +274,9 @@ def _label(form: Form) -> str:
     return _SCALARS.get(form.kind) or form.name or ("tuple" if form.kind == "record" else form.kind)
 
 
-def _alternatives(union: Form) -> list[Member]:
+def _alternatives(union: Form) -> list[RecordField]:
     """Return a field for each member of a union other than None, which is sent as an empty message."""
-    fields: list[Member] = []
+    fields: list[RecordField] = []
     for member_name, part in union.alternatives:
         if member_name:
             name = _field_name(member_name, taken=[field.name for field in fields])
@@ -272,7 +284,7 @@ def _alternatives(union: Form) -> list[Member]:
             name = f"{snake_case(_label(part))}_value"
             if count := sum(field.name.startswith(name) for field in fields):
                 name = f"{name}_{count + 1}"
-        fields.append(Member(name, part, needs_presence=True))
+        fields.append(RecordField(name, part, needs_presence=True))
     return fields
 
 
@@ -280,7 +292,8 @@ def _field_name(member_name: str, taken: Sequence[str]) -> str:
     """Return the field for a member of an untagged union, such as ``list_str_value`` for ``list[str]``."""
     spellings = {name.replace("_", "") for name in taken}  # names must also differ in JSON
     stem = f"{snake_case(member_name)}_value"
-    name, count = stem, 1
+    name = stem
+    count = 1
     while name.replace("_", "") in spellings:
         count += 1
         name = f"{stem}_{count}"

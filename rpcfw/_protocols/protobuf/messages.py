@@ -24,7 +24,8 @@ class ProtoEnum(enum.IntEnum):
         if type(value) is not int or not -(2**31) <= value < 2**31:
             return None
         member = int.__new__(cls, value)  # not cached, because a peer could send billions of numbers
-        member._name_, member._value_ = f"UNKNOWN_{value}", value
+        member._name_ = f"UNKNOWN_{value}"
+        member._value_ = value
         return member
 
 
@@ -36,7 +37,7 @@ class ProtoDescriptors(Marker):
     """
 
     data: str = dataclasses.field(repr=False)
-    _is_enforced = True
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
     def bind(self, classes: Mapping[str, type]) -> None:
         """Record the generated dataclass of each of the file's messages, by full name. Generated code calls this."""
@@ -44,13 +45,12 @@ class ProtoDescriptors(Marker):
             BOUND[cls] = GENERATED[name] = functools.partial(self._find, name)
 
     def _find(self, name: str) -> Any:
-        return (
-            import_module("rpcfw._protocols.protobuf.descriptors")
-            ._embedded(self.data)
-            .FindMessageTypeByName(name)
-        )
+        # Imported on demand, because it needs protobuf.
+        descriptors = import_module("rpcfw._protocols.protobuf.descriptors")
+        return descriptors._embedded(self.data).FindMessageTypeByName(name)
 
     def _contract(self, _: MethodSpec) -> Schema:
+        """Return this marker's entry in schema files, which says that a .proto file assigns the field numbers."""
         return {"numbered": True}
 
 

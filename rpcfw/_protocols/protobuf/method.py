@@ -35,6 +35,7 @@ from rpcfw.errors import Code, RpcError
 __all__ = ["NO_ITEM", "CustomCodec", "MessageTooLarge", "ProtoMethod", "proto_method", "unavailable"]
 
 _LENGTH_DELIMITED: Final = 2
+"""protobuf's wire type for bytes. It is stored in the three lowest bits of a field's tag."""
 NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
 
@@ -93,6 +94,7 @@ class ProtoMethod:
         self._response = _own_descriptor([spec.result]) or self.descriptor.output_type
         self._prepare()
         if _has_unset_fields(spec):
+            # A second codec, whose replies also say which fields of a pydantic model are set.
             self.described = described = copy.copy(self)
             described.described = described
             described._replies = _DESCRIBED_REPLIES
@@ -111,9 +113,9 @@ class ProtoMethod:
 
     def _first_call(self, build: Callable[[], None], name: str, value: object) -> object:
         """Build the function in the attribute `name`, which replaces this placeholder, and call it."""
-        if (
-            getattr(getattr(self, name), "func", None) == self._first_call
-        ):  # a caller may have kept the placeholder
+        # A caller may have kept the placeholder, and call it again after the function has been built.
+        is_placeholder = getattr(getattr(self, name), "func", None) == self._first_call
+        if is_placeholder:
             build()
         return getattr(self, name)(value)
 
@@ -124,7 +126,8 @@ class ProtoMethod:
         self._error_codecs()
 
     def _build_request(self) -> None:
-        spec, forms = self._spec, Forms()
+        spec = self._spec
+        forms = Forms()
         if not (forms.request(spec) or spec.marker(ProtoDescriptors)):
             self._wrap_parameters(spec, forms)
             return
@@ -143,7 +146,8 @@ class ProtoMethod:
 
     def _wrap_parameters(self, spec: MethodSpec, forms: Forms) -> None:
         """Create the codecs of a request that has a field for each parameter."""
-        request, native = self.descriptor.input_type, codec_of(spec)
+        request = self.descriptor.input_type
+        native = codec_of(spec)
         form = forms.arguments(each for each in spec.parameters if not each.is_stream)
         fields = list(request.fields)[: len(form.members)]
         encode, self.decode_request = message_codec(
@@ -204,11 +208,8 @@ class ProtoMethod:
             if cls in codecs:
                 name, (encode, _) = codecs[cls]
                 return name, encode(error)
-        # Only the implementation declares it, so the .proto file lacks it.
-        return (
-            "google.protobuf.Empty",
-            b"",
-        )
+        # The .proto file has no message for this error, because only the implementation declares it.
+        return "google.protobuf.Empty", b""
 
     def decode_error(self, name: str, data: bytes) -> Exception | None:
         """Return the declared error in a message, or None if `name` is not one. Raises MessageError."""
@@ -220,7 +221,7 @@ class CustomCodec(Marker):
     """Provides the codec of a method that has no Python types, such as one found by reflection."""
 
     codec: ProtoMethod
-    _is_enforced = True
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
 
 @functools.lru_cache(maxsize=4096)
@@ -305,7 +306,8 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> C
 
 def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction) -> Codec:
     """Return the codec of a declared error."""
-    plain, plan = dataclasses.replace(form, needs_validation=True), native.plan or plan_of(ERROR_ARGS)
+    plain = dataclasses.replace(form, needs_validation=True)
+    plan = native.plan or plan_of(ERROR_ARGS)
     encode, decode = (_whole if native.plan else _wrapped)(descriptor, plain, plan, direction)
 
     def decode_error(data: bytes) -> Exception:

@@ -2,6 +2,8 @@
 
 A present field counts as set, and an absent field as unset. Additional fields hold the exceptions. They are not part of
 .proto files or of reflection, so other programs ignore them as unknown fields.
+
+In a model's built-in data, the name of an unset field starts with `PREFIX`. Such a name is called *marked*.
 """
 
 from __future__ import annotations
@@ -18,23 +20,31 @@ Convert = Callable[[Any], Any]
 Pair = tuple[Convert, Convert]
 """A writer and a reader."""
 
+
+class HiddenField(NamedTuple):
+    """A field that rpcfw adds to the message of a model."""
+
+    name: str
+    number: int
+
+
 HEADER: Final = "rpcfw-model-fields"
 """The request header that asks a server to send these fields. A client always sends them."""
-SET: Final = ("rpcfw_set", 18_001)
+SET: Final = HiddenField("rpcfw_set", 18_001)
 """The numbers of the fields that are set although they are absent, because they are None or empty."""
-UNSET: Final = ("rpcfw_unset", 18_002)
+UNSET: Final = HiddenField("rpcfw_unset", 18_002)
 """The numbers of the fields in a request that are unset although they are present, or omit a non-zero default."""
-REPLY_UNSET: Final = ("rpcfw_reply_unset", 18_004)
+REPLY_UNSET: Final = HiddenField("rpcfw_reply_unset", 18_004)
 """`UNSET` for replies. A server that modifies and returns a request's message also returns its outdated `UNSET`."""
-EXTRA: Final = ("rpcfw_extra", 18_003)
+EXTRA: Final = HiddenField("rpcfw_extra", 18_003)
 """A Struct with the extra fields of a model that has ``extra="allow"``."""
-ZERO: Final = ("rpcfw_zero", 18_005)
+ZERO: Final = HiddenField("rpcfw_zero", 18_005)
 """The numbers of the required scalars that are absent because they are zero. The receiver may have a default."""
 FLOAT: Final = 18_006
 """The number of the field that flags a whole float in a Value."""
-NULL_COLUMNS: Final = ("rpcfw_null", 18_007)
+NULL_COLUMNS: Final = HiddenField("rpcfw_null", 18_007)
 """The numbers of a table's columns that are absent because they are None, although their type does not allow it."""
-ABSENT_COLUMNS: Final = ("rpcfw_absent", 18_008)
+ABSENT_COLUMNS: Final = HiddenField("rpcfw_absent", 18_008)
 """The numbers of a table's required columns that have no value."""
 
 
@@ -87,6 +97,8 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
                         listed.setdefault(unset, []).append(number)
                     continue
                 data[name] = value
+                # An unset field must be listed if it is present in the message. It is only absent if it has the same
+                # kind of empty value as its default: None, or an empty collection.
                 if empty is None or value or (value is None) != (default is None):
                     listed.setdefault(unset, []).append(number)
             elif (
@@ -95,13 +107,14 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
                 and not data[name]
                 and (data[name] is None) == (default is None)
             ):
-                listed.setdefault(SET[0], []).append(number)
+                # The field was explicitly set to a value that protobuf sends as an absent field.
+                listed.setdefault(SET.name, []).append(number)
         written = write(data)
         if not is_described:
             return written
         for name, number in scalars:
             if name in written and not written[name]:
-                listed.setdefault(ZERO[0], []).append(number)
+                listed.setdefault(ZERO.name, []).append(number)
         return written | listed if listed else written
 
     return write_model
@@ -115,18 +128,24 @@ def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callab
 
     def read_model(message: Any) -> Any:
         data = read(message)
-        for number in message.rpcfw_zero[:] if zeros else ():
-            if number in zeros:
-                data.setdefault(by_number[number].name, zeros[number]())
-        for number in message.rpcfw_set[:] if has_empty else ():
-            if (field := by_number.get(number)) and (field.empty or field.wraps_none):
-                data.setdefault(field.name, field.empty() if field.empty else None)
+        # Slicing is the fastest way to read a repeated field.
+        if zeros:
+            for number in message.rpcfw_zero[:]:
+                if number in zeros:
+                    data.setdefault(by_number[number].name, zeros[number]())
+        if has_empty:
+            for number in message.rpcfw_set[:]:
+                if (field := by_number.get(number)) and (field.empty or field.wraps_none):
+                    data.setdefault(field.name, field.empty() if field.empty else None)
         for number in getattr(message, unset)[:]:
             if (field := by_number.get(number)) and field.name in data:
                 value = data.pop(field.name)
+                # If the sender has omitted its default and the receiver has none, protobuf reads a zero that was
+                # never sent.
                 is_absent = value is not None and not value and field.zero and not field.has_presence
                 if is_absent and number not in message.rpcfw_zero:
                     raise ValueError(f"{field.name}: a required value is missing")
+                # Validation restores the receiver's own default. Any other value must be kept, but stay unset.
                 if value != field.received():
                     data[mark(field.name)] = value
         return data
@@ -153,9 +172,11 @@ def with_extra(pair: Pair, extra: Pair, has_classes: dict[str, bool], *, is_desc
     def read_model(message: Any) -> Any:
         data = read(message)
         for name, value in read_extra(message).items():
+            # The receiver may declare a field that is extra for the sender. A value in the declared field wins.
             if data.get(name) or PREFIX + name in data:
                 continue
-            if value and has_classes.get(name):  # the memory estimate priced the value as untyped data
+            # The memory limit was checked for untyped data, and instances of a class could need far more.
+            if value and has_classes.get(name):
                 raise ValueError(
                     f"{name}: an extra field cannot be read as a message class; declare the field in the sender's model"
                 )

@@ -82,6 +82,7 @@ def reader(options: Sequence[Option], *, is_nullable: bool) -> Convert:
     def read(message: Any) -> object:
         field = message.WhichOneof("kind")
         if field is None:
+            # None is an empty message. If it has content, the sender has used a member that is unknown here.
             if not is_nullable or message.ByteSize():
                 raise ValueError("the value is missing, or its type is not a member of the union")
             return None
@@ -110,8 +111,9 @@ def _record_fit(form: Form, value: Any) -> float:
     if type(value) not in ((list, tuple) if form.shape.layout == "array" else (dict,)):
         return _MISMATCH
     if tag := form.shape.tag:
-        found = value.get(tag[0]) if type(value) is dict else next(iter(value), None)
-        return _IDENTIFIED if found == tag[1] else _MISMATCH
+        tag_field, expected = tag
+        found = value.get(tag_field) if type(value) is dict else next(iter(value), None)
+        return _IDENTIFIED if found == expected else _MISMATCH
     if not isinstance(value, dict):
         return _SAME_TYPE
     data = _unmarked(value)
@@ -120,13 +122,13 @@ def _record_fit(form: Form, value: Any) -> float:
     score = _SAME_TYPE if has_tags else _CONVERTIBLE
     # The share of known fields distinguishes dataclasses without a tag. It is always less than 1.
     if not data:
-        return score if form.members else score + 0.5
+        return score if form.members else score + 0.5  # empty data best matches a class without fields
     known = sum(member.name in data for member in form.members)
     return score + known / (len(data) + 1)
 
 
 def _deep_fit(form: Form, value: Any) -> float:
-    """Return `_fit` for a member of an untagged union, whose rivals may differ only in their content."""
+    """Return `_fit` for a member of an untagged union, whose members may differ only in their content."""
     if form.kind == "any":
         return _CONVERTIBLE
     score = _fit(form, value)

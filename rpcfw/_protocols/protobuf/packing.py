@@ -52,7 +52,8 @@ def parse(data: bytes, cls: type[T]) -> T:
 
 def pack(message: object) -> AnyMessage:
     """Return an ``Any`` that holds a generated dataclass or a ``_pb2`` message."""
-    return AnyMessage(TYPE_PREFIX + _codec(type(message))[0], serialize(message))
+    name, _ = _codec(type(message))
+    return AnyMessage(TYPE_PREFIX + name, serialize(message))
 
 
 def unpack(packed: AnyMessage | any_pb2.Any, cls: type[T]) -> T | None:

@@ -1,4 +1,9 @@
-"""Builds the functions that convert all fields of a record, given the functions that convert each field."""
+"""Builds the functions that convert all fields of a record, given the functions that convert each field.
+
+A *record* is any type with fields. A *writer* converts it to the keyword arguments of a protobuf message, and a
+*reader* converts a message back. These functions run for every message, so each builder prepares a list of `steps`,
+one per field. They are plain tuples, because those are the fastest to unpack.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +19,12 @@ from google.protobuf.message_factory import GetMessageClass
 from rpcfw._core.codec.common.packing import data_converter
 from rpcfw._core.custom_types.messages import FieldError, check_oneofs, oneofs_of
 from rpcfw._core.hints.shape import UNKNOWN
-from rpcfw._protocols.protobuf.forms import Form, Member
+from rpcfw._protocols.protobuf.forms import Form, RecordField
 
 Convert = Callable[[Any], Any]
 
 ABSENT: Final = object()
+"""Stands for a field that has no value, which differs from None."""
 as_data: Final = data_converter(datetime.datetime, reveal=True)
 _SPARSE_FIELDS: Final = 4
 """With this many repeated or optional fields, it is faster to ask a message which of its fields are set."""
@@ -33,6 +39,7 @@ MISSING: Final = "a required value is missing"
 
 
 def missing() -> Any:
+    """Raise the error for a required field that is absent."""
     raise ValueError(MISSING)
 
 
@@ -42,7 +49,7 @@ def not_none(value: Any) -> Any:
     return value
 
 
-def default_data(member: Member, *, reveal: bool = False) -> Any:
+def default_data(member: RecordField, *, reveal: bool = False) -> Any:
     """Return a field's default as built-in data, or `ABSENT` if it has none or it varies."""
     default = UNKNOWN if member.default is None else member.default()
     try:
@@ -84,7 +91,11 @@ def fields_writer(fields: Sequence[Any], writers: list[Convert]) -> Convert:
 def fields_reader(
     fields: Sequence[Any], readers: list[tuple[Convert | None, Callable[[], Any] | None]]
 ) -> Convert:
-    """Return a function that returns the values of a message's fields."""
+    """Return a function that returns the values of a message's fields.
+
+    For each field, `readers` has a function that converts its value, and one that returns the value to use if it is
+    absent. Either is None if it is not needed.
+    """
     names = [field.name for field in fields]
     get = _getter(names)
     converted = [(place, names[place], *each) for place, each in enumerate(readers) if any(each)]
@@ -92,7 +103,8 @@ def fields_reader(
         return get
     if sum(field.is_repeated or field.has_presence for field in fields) >= _SPARSE_FIELDS:
         return _sparse_reader(fields, converted)
-    has_field = GetMessageClass(fields[0].containing_type).HasField  # on an instance, a field could hide it
+    # Take the method from the class, because a field named "HasField" would hide it on an instance.
+    has_field = GetMessageClass(fields[0].containing_type).HasField
 
     def read_fields(message: Any) -> list[Any]:
         values = [*get(message)]
@@ -109,13 +121,19 @@ def fields_reader(
     return read_fields
 
 
+def _unset_value(field: Any) -> Any:
+    """Return the value of a field that a message does not list, or None if the field counts as absent."""
+    if field.is_repeated:
+        return []
+    return None if field.has_presence else field.default_value
+
+
 def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, Any]]) -> Convert:
     """Return a reader that only fetches the fields that are set, because protobuf creates objects for the others."""
     list_fields = GetMessageClass(fields[0].containing_type).ListFields
     places = {field: place for place, field in enumerate(fields)}
-    unset: list[Any] = [
-        [] if field.is_repeated else None if field.has_presence else field.default_value for field in fields
-    ]
+    unset = [_unset_value(field) for field in fields]
+    # `type(None)` is the function that returns None. Such a field needs no step, because `unset` already has None.
     steps = [
         (place, name, read, absent)
         for place, name, read, absent in converted
@@ -142,7 +160,8 @@ def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, A
 
 def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | None]) -> Convert:
     """Return the writer of a dataclass. Its errors have no path, because the caller then retries with plain data."""
-    cls, oneofs = form.cls, oneofs_of(fields)
+    cls = form.cls
+    oneofs = oneofs_of(fields)
     steps = [
         (
             member.name,
@@ -165,7 +184,7 @@ def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | 
                     written[name] = (write or not_none)(value)
             elif write is None:
                 written[name] = value
-            elif type(value) is not container or value:
+            elif type(value) is not container or value:  # an empty list or map need not be written
                 written[name] = write(value)
         if oneofs:
             check_oneofs(oneofs, written)
@@ -175,20 +194,22 @@ def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | 
 
 
 def dataclass_reader(form: Form, read: Convert) -> Convert:
-    cls, attributes = form.cls, [member.name for member in form.members]
+    cls = form.cls
+    attributes = [member.name for member in form.members]
     if any(field.kw_only for field in dataclasses.fields(cls)):
         return lambda message: cls(**dict(zip(attributes, read(message))))  # noqa: B905  # `strict` is slow
     return lambda message: cls(*read(message))
 
 
-def has_empty_default(member: Member) -> bool:
+def has_empty_default(member: RecordField) -> bool:
     """Return whether a field is a list or map for which protobuf cannot distinguish empty from absent."""
     return member.default is not None and not member.needs_presence and member.form.kind in ("list", "map")
 
 
 def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, reveal: bool) -> Convert:
     """Return the writer of a record whose data is a dict."""
-    oneofs, is_dataclass = oneofs_of(fields), form.shape.class_kind == "dataclass"
+    oneofs = oneofs_of(fields)
+    is_dataclass = form.shape.class_kind == "dataclass"
     steps = [
         (
             member.name,
@@ -231,11 +252,13 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
 
 def data_reader(form: Form, read: Convert) -> Convert:
     """Return the reader of a record whose data is a dict."""
-    names, tag = [*enumerate(member.name for member in form.members)], form.shape.tag
+    names = [*enumerate(member.name for member in form.members)]
+    tag = form.shape.tag
     optional = [(each.name, has_empty_default(each)) for each in form.members if each.default is not None]
 
     def read_data(message: Any) -> Any:
-        data, values = {}, read(message)
+        data = {}
+        values = read(message)
         for place, name in names:  # faster than `dict(zip(...))` for a few fields
             data[name] = values[place]
         for name, may_be_empty in optional:
@@ -250,24 +273,27 @@ def data_reader(form: Form, read: Convert) -> Convert:
 
 def plain_array(form: Form, write: Convert, read: Convert) -> tuple[Convert, Convert]:
     """Return the writer and reader of a record whose data is a list."""
-    members, head = form.members, [form.shape.tag[1]] if form.shape.tag else []
+    members = form.members
+    tag = [form.shape.tag[1]] if form.shape.tag else []
 
-    least = len(head) + sum(member.is_required for member in members)
+    least = len(tag) + sum(member.is_required for member in members)
 
     def write_array(data: Any) -> Any:
         if type(data) not in (list, tuple):
             raise TypeError(f"expected {form.name or 'a tuple'}, got {type(data).__name__}")
-        if not least <= len(data) <= len(head) + len(members):
+        if not least <= len(data) <= len(tag) + len(members):
             raise TypeError(
-                f"expected {form.name or 'a tuple'} with {len(members)} values, got {len(data) - len(head)}"
+                f"expected {form.name or 'a tuple'} with {len(members)} values, got {len(data) - len(tag)}"
             )
-        return write([*data[len(head) :], *[ABSENT] * len(members)])
+        # Trailing fields that have defaults may be missing, so pad the values.
+        return write([*data[len(tag) :], *[ABSENT] * len(members)])
 
     def read_array(message: Any) -> Any:
         values = list(read(message))
+        # Validation fills in the defaults at the end. A gap before another value must be filled here.
         while values and values[-1] is ABSENT:
             values.pop()
-        return head + [
+        return tag + [
             as_data((each.default or missing)()) if value is ABSENT else value
             for each, value in zip(members, values, strict=False)
         ]

@@ -24,12 +24,16 @@ def column_reader(field: Any, reader: FieldReader) -> FieldReader:
     if absent is missing:
         return read, lambda: ABSENT
     if read is not None and field.enum_type and not (field.has_presence or field.is_repeated):
+        # Zero is the enum's UNSPECIFIED value, which an absent field reads as.
         return lambda number: read(number) if number else ABSENT, None
     return reader
 
 
 def with_blanks(pair: Pair, table: Form, fields: Sequence[Any], *, is_described: bool) -> Pair:
-    """Wrap the writer and reader of a table's data. The reader must use `column_reader` for each field."""
+    """Wrap the writer and reader of a table's data. The reader must use `column_reader` for each field.
+
+    `is_described` says whether the receiver understands the additional fields.
+    """
     write, read = pair
     return _writer(write, table, fields, is_described=is_described), _reader(read, table, fields)
 
@@ -45,7 +49,8 @@ def _writer(write: Convert, table: Form, fields: Sequence[Any], *, is_described:
         blanks: dict[str, list[int]] = {}
         for member, field in columns:
             value = data.get(member.name, ABSENT)
-            if value is not None and (value is not ABSENT or not member.is_required):
+            is_blank = value is None or (value is ABSENT and member.is_required)
+            if not is_blank:
                 continue
             if not is_described and not field.has_presence:  # the receiver would read zero
                 raise FieldError(member.name, ValueError("None is not allowed" if value is None else MISSING))

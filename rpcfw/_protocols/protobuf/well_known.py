@@ -54,6 +54,7 @@ def _as_days(found: re.Match[str]) -> str:
 
 def read_duration(message: Any) -> datetime.timedelta:
     """Return a Duration as a timedelta, truncated to microseconds."""
+    # The nanoseconds can be negative, and `//` would round them away from zero.
     return datetime.timedelta(0, message.seconds, int(message.nanos / 1000))
 
 
@@ -109,10 +110,11 @@ def read_value(message: Any) -> Any:
     value = getattr(message, kind)
     if kind == "number_value":
         is_whole = value.is_integer() and abs(value) <= _MAX_EXACT_INTEGER
+        # -0.0 stays a float, because an integer would lose its sign.
         return int(value) if is_whole and (value or math.copysign(1, value) > 0) else value
-    return (
-        read_struct(value) if kind == "struct_value" else read_list(value) if kind == "list_value" else value
-    )
+    if kind == "struct_value":
+        return read_struct(value)
+    return read_list(value) if kind == "list_value" else value
 
 
 def read_struct(message: Any) -> dict[str, Any]:

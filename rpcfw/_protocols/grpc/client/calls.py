@@ -1,4 +1,11 @@
-"""The state of one gRPC call on a client: it reads the response, and sends and receives the items of streams."""
+"""The state of one gRPC call on a client: it reads the response, and sends and receives the items of streams.
+
+A response consists of headers, messages, and trailers with the status. Each message has a prefix of five bytes: a
+compression flag and the length.
+
+A server resets its limit on pings whenever it sends headers or data, so each of these events clears the session's
+`may_ping_at`.
+"""
 
 from __future__ import annotations
 
@@ -81,18 +88,22 @@ class ClientCall:
     _reader: MessageReader | None = None
     _message: bytes | None = None
     _headers: Mapping[str, str]
-    _pairs: tuple[tuple[str, str], ...] = ()
-    _held = 0
-    _owns_reader = False
+    _pairs: tuple[tuple[str, str], ...] = ()  # all headers and trailers so far, including repeated names
+    _held = 0  # the bytes that this call has taken from the client's memory budget
+    _owns_reader = False  # see `_own_reader`
 
     def __init__(self, owner: CallOwner, call: Call, codec: ProtoMethod, future: asyncio.Future[Any]) -> None:
-        self.owner, self.call, self.codec, self.future = owner, call, codec, future
+        self.owner = owner
+        self.call = call
+        self.codec = codec
+        self.future = future
 
     def on_headers(self, raw: RawHeaders, is_last: bool) -> None:
         """Handle the response headers or the trailers."""
         owner = self.owner
         owner.session.may_ping_at = 0.0
         try:
+            # Unless the caller collects reply metadata, headers that equal the previous ones need no decoding.
             if self.call.reply_metadata is None:
                 if is_last and raw == owner.usual_trailers:
                     self._succeed()
@@ -115,14 +126,16 @@ class ClientCall:
                 or headers[":status"] != "200"
                 or "application/grpc" not in headers.get("content-type", "")
             ):
-                if headers.get("grpc-status", "0") != "0":  # it takes precedence over the HTTP status
+                # An error in grpc-status takes precedence over the HTTP status.
+                if headers.get("grpc-status", "0") != "0":
                     self._on_status(headers)
                     return
                 status, kind = headers[":status"], headers.get("content-type", "")
                 message = f"{self.codec.path}: {owner.peer} sent HTTP status {status} with {kind!r:.60} instead of gRPC"
                 raise RpcError(_CODE_OF_STATUS.get(status, Code.UNKNOWN), message, origin=Origin.CONNECTION)
             else:
-                limit, self._headers = owner.session.limits.max_message_bytes, headers
+                limit = owner.session.limits.max_message_bytes
+                self._headers = headers
                 self._reader = MessageReader(limit, headers.get("grpc-encoding", "identity"))
                 owner.usual_head = raw, headers, self._reader
         except RpcError as error:
@@ -133,6 +146,8 @@ class ClientCall:
         assert self._reader is not None
         self.owner.session.consume(self.stream, len(data))
         self.owner.session.may_ping_at = 0.0
+        # The data is usually exactly one uncompressed message, which needs no reader. Its flag is then zero, so the
+        # whole prefix equals the length. With `signed`, data that is shorter than a prefix raises no OverflowError.
         is_whole = data[:5] == (len(data) - 5).to_bytes(5, "big", signed=True)
         is_first = self._message is None and not self._owns_reader
         if is_whole and is_first and not is_last and len(data) <= self.owner.session.limits.max_message_bytes:
@@ -172,7 +187,8 @@ class ClientCall:
     def on_closed(self, code: int) -> None:
         """Fail the call, because its stream closed before the status arrived."""
         if code == ResetCode.REFUSED_STREAM and self._reader is None:
-            # A client stream may be partly consumed, which only `Retry` takes into account.
+            # The pool resends a call that fails with `Unsent`. That is unsafe for a client stream, which may be
+            # partly consumed, so its retry is left to the `Retry` middleware.
             kind = RpcError if self.call.method.kind.streams_in else Unsent
             message = f"{self.codec.path}: {self.owner.peer} refused the call before processing it"
             self.fail(kind(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False))
@@ -233,6 +249,7 @@ class ClientCall:
             raise RpcError(code, f"the reply does not match the declared type: {error}") from None
 
     def _hold(self, size: int) -> None:
+        """Count an incomplete message toward the memory budget, if it is large. Raises RpcError."""
         if size >= LARGE_BYTES and size > self._held:
             if not self.owner.budget.take(size - self._held):
                 raise RpcError(
@@ -255,7 +272,8 @@ class ClientCall:
 
     async def send(self, items: AsyncIterable[Any]) -> None:
         """Send the items of the client stream. An exception from `items` is raised to the caller."""
-        session, traffic = self.owner.session, self.call.traffic
+        session = self.owner.session
+        traffic = self.call.traffic
 
         def write(data: bytes, count: int) -> None:
             session.send(self.stream, None, data)
@@ -300,7 +318,7 @@ class StreamingCall(ClientCall):
             self._start.set()
 
     def _set_error(self, error: Exception) -> None:
-        # In the future, the error would be part of a cycle through its traceback once it has been raised.
+        # If `self.future` held the error, raising it would create a reference cycle through its traceback.
         self._error = self._error or error
         self.future.set_result(None)
 
@@ -341,7 +359,10 @@ class StreamingCall(ClientCall):
             del error  # break the cycle through the traceback
 
     def _decode_batch(self) -> list[Any]:
-        batch, size = [], 0
+        batch = []
+        size = 0
+        # Decoded items can be far larger than their messages, so a batch ends at the size up to which data of this
+        # type cannot exceed the memory limits.
         max_size = min(LARGE_BYTES, unchecked_bytes(cost_model(node_of(self.call.method.result))))
         try:
             for message in self._messages:
@@ -360,10 +381,11 @@ class StreamingCall(ClientCall):
 
     def discard(self) -> None:
         """Cancel the call and drop its unread items. A task that is waiting for an item receives CANCELLED."""
-        is_awaited = bool(self._changed)
+        is_awaited = bool(self._changed)  # a Notifier is true while it has waiters
         self._drop()
         if not is_awaited:
-            self._is_over, self._error = True, None
+            self._is_over = True
+            self._error = None
 
     def _drop(self) -> None:
         self.owner.session.consume(self.stream, sum(map(len, self._chunks)))
@@ -375,7 +397,7 @@ class StreamingCall(ClientCall):
 class ReplyBatches:
     """Iterates over the items of a streamed response in batches. Closing or dropping it cancels the call."""
 
-    cancel_safe = True
+    cancel_safe = True  # cancelling a read neither ends the stream nor loses an item
 
     def __init__(self, call: StreamingCall) -> None:
         self._call = call

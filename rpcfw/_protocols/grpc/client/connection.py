@@ -34,6 +34,7 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import is_hung_up
 
 _LAST_CALL: Final = 2**30 - 1
+"""A connection accepts no calls after this one, because HTTP/2 stream IDs have 31 bits."""
 _HEADER_LABELS: Final = ("tri-service-version", "tri-service-group")
 """The endpoint labels that are sent as headers. Dubbo selects a service by them."""
 _USER_AGENT: Final = b"user-agent", b"rpcfw"
@@ -76,8 +77,8 @@ class GrpcConnection(PooledConnection):
         self.usual_trailers: RawHeaders = [(b"grpc-status", b"0")]
         self._checked_at = 0.0
         self.draining = False
-        self.farewell = ""
-        self.next_stream = 1
+        self.farewell = ""  # the reason in the server's GOAWAY frame
+        self.next_stream = 1  # the number of the next call, not its HTTP/2 stream ID
         self._on_closed = on_closed
         self._opened: asyncio.Future[None] = self._loop.create_future()
         self._calls: dict[int, ClientCall] = {}
@@ -85,10 +86,13 @@ class GrpcConnection(PooledConnection):
         self._deadlines = Deadlines(self._loop, self._deadlines_of_calls, self._expire)
         self._idle_since = self._loop.time()
         self._headers = _common_headers(endpoint)
-        self._services, self._own_labels = services, endpoint.labels
+        self._services = services
+        self._own_labels = endpoint.labels
         self._methods: dict[MethodSpec, tuple[ProtoMethod, RawHeaders]] = {}
-        self._metadata: tuple[bytes, RawHeaders] = b"", ()
-        self._has_user_agent = False  # whether that metadata has its own
+        # Consecutive calls usually have the same metadata, so its conversion to headers is cached.
+        self._metadata = b""
+        self._metadata_headers: RawHeaders = ()
+        self._has_user_agent = False  # whether those headers replace the default User-Agent
 
     @property
     def pending(self) -> int:
@@ -105,9 +109,11 @@ class GrpcConnection(PooledConnection):
     # Starting calls
 
     def begin(self, call: Call, now: float) -> asyncio.Future[Any] | None:
+        """Send a unary call and return its future, or return None if it must go through `call_with_checks`."""
         spec = call.method
         if spec.kind is not CallKind.UNARY or spec.oneway or self.draining or not self._queue.free:
             return None
+        # The server may have closed an idle connection without the event loop having noticed yet.
         if now - self.session.read_at > QUIET_S and now - self._checked_at > QUIET_S:
             if is_hung_up(self.session.link):
                 return None
@@ -145,21 +151,23 @@ class GrpcConnection(PooledConnection):
 
     def _send(self, call: Call, now: float) -> ClientCall:
         """Send the headers and the first message of a call. Raises RpcError if the call is invalid or has expired."""
-        spec, session = call.method, self.session
+        spec = call.method
+        session = self.session
         codec, common = self._methods.get(spec) or self._bind(spec)
         headers = [*common]
-        # Without the header, the server uses the method's timeout.
+        # Without this header, the server applies the method's default timeout, even to a call without a deadline.
         if call.deadline != math.inf or spec.timeout_s:
             if call.deadline <= now:
                 raise deadline_passed(call)
             headers.insert(4, timeout_header(call.deadline - now))  # directly after the pseudo-headers
         if metadata := call.metadata_bytes:
-            if metadata != self._metadata[0]:
-                self._metadata = metadata, request_headers(metadata, session.max_header_bytes)
-                self._has_user_agent = b"user-agent" in dict(self._metadata[1])
+            if metadata != self._metadata:
+                self._metadata_headers = request_headers(metadata, session.max_header_bytes)
+                self._metadata = metadata
+                self._has_user_agent = b"user-agent" in dict(self._metadata_headers)
             if self._has_user_agent:
                 headers.remove(_USER_AGENT)
-            headers += self._metadata[1]
+            headers += self._metadata_headers
         if self._services and spec.service in self._services:
             _address_to(headers, *self._services[spec.service])
         items = _client_stream(call) if spec.kind.streams_in else None
@@ -175,9 +183,8 @@ class GrpcConnection(PooledConnection):
         if not stream:
             self._stop_accepting()
             raise self._closing(has_waited=False)
-        started = (StreamingCall if spec.kind.streams_out else ClientCall)(
-            self, call, codec, self._loop.create_future()
-        )
+        call_class = StreamingCall if spec.kind.streams_out else ClientCall
+        started = call_class(self, call, codec, self._loop.create_future())
         started.stream = session.last_stream = stream
         session.streams[stream] = self._calls[stream] = started
         self.next_stream = (stream + 1) // 2 + 1
@@ -192,7 +199,9 @@ class GrpcConnection(PooledConnection):
         return started
 
     def _bind(self, spec: MethodSpec) -> tuple[ProtoMethod, RawHeaders]:
+        """Return the codec of a method and the headers that all of its calls share, and cache both."""
         codec = proto_method(spec)
+        # If a reply can contain pydantic models, ask the server to say which of their fields are set.
         own = [] if codec.described is None else [(model_fields.HEADER.encode(), b"1")]
         codec = codec.described or codec
         if spec.service not in self._services:
@@ -219,6 +228,7 @@ class GrpcConnection(PooledConnection):
                 self._loop.call_soon(session.close, f"the connection to {self.peer} was drained")
 
     def give_up(self, stream: int, code: Code, error: Exception | None = None) -> None:
+        """Cancel a call. `stream` is the number of the call, not its HTTP/2 stream ID."""
         if (call := self._calls.get(2 * stream - 1)) is not None:
             call.fail(error)
 
@@ -290,6 +300,7 @@ class GrpcConnection(PooledConnection):
         self._queue.dismiss()
         for stream, started in list(self._calls.items()):
             message = f"the connection to {self.peer} was lost: {reason}"
+            # A request that was never written can be sent on another connection, unless it has consumed a stream.
             if stream > self.session.written and not started.call.method.kind.streams_in:
                 started.fail(self._closing(has_waited=False))
             else:
@@ -328,11 +339,14 @@ def _address_to(headers: list[tuple[bytes, bytes]], labels: Mapping[str, str], t
     if token and all(name != b"token" for name, _ in headers):
         headers.append((b"token", token.encode()))
     if service := labels.get("tri-service-name"):
-        headers[0] = b":path", b"/%b/%b" % (service.encode(), headers[0][1].rpartition(b"/")[2])
+        _, path = headers[0]
+        method = path.rpartition(b"/")[2]
+        headers[0] = b":path", b"/%b/%b" % (service.encode(), method)
 
 
 def _common_headers(endpoint: Endpoint) -> RawHeaders:
-    labels, address = endpoint.labels, endpoint.address.partition("://")[2] if endpoint.port else "localhost"
+    labels = endpoint.labels
+    address = endpoint.address.partition("://")[2] if endpoint.port else "localhost"
     headers = {
         ":method": "POST",
         ":scheme": "https" if endpoint.transport.scheme == "tls" else "http",

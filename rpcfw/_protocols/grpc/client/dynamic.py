@@ -30,24 +30,30 @@ _JSON_TEXT: Final = {
     "google.protobuf.Timestamp": r".*T.*\.\d{7,9}(Z|[+-]\d\d:\d\d)",  # a datetime has no nanoseconds
     "google.protobuf.FieldMask": ".*",
 }
+"""The patterns of the strings that protobuf's own JSON parser converts, by message type."""
+
+
+def _read_duration(message: Any) -> Any:
+    """Return a Duration as ISO 8601 text, as native calls do."""
+    return msgspec.to_builtins(well_known.read_duration(message))
+
+
 _TIMES: Final[dict[str, tuple[Any, Any]]] = {
     "google.protobuf.Timestamp": (well_known.write_timestamp, well_known.read_timestamp),
-    "google.protobuf.Duration": (
-        well_known.write_duration,
-        lambda message: msgspec.to_builtins(
-            well_known.read_duration(message)
-        ),  # ISO 8601, as in native calls
-    ),
+    "google.protobuf.Duration": (well_known.write_duration, _read_duration),
 }
+"""The functions that write and read each message for time."""
 
 
 class DynamicMethod(ProtoMethod):
     """The client's codec for a `MethodDescriptor`."""
 
     def __init__(self, descriptor: Any) -> None:
-        self.descriptor, self.has_header = descriptor, False
+        self.descriptor = descriptor
+        self.has_header = False
         self.path = f"/{descriptor.containing_service.full_name}/{descriptor.name}"
-        request, parse = GetMessageClass(descriptor.input_type), parser_of(descriptor.output_type)
+        request = GetMessageClass(descriptor.input_type)
+        parse = parser_of(descriptor.output_type)
         names = [field.name for field in descriptor.input_type.fields]
 
         def encode(value: Any, fill: Any) -> bytes:
@@ -75,17 +81,21 @@ class DynamicMethod(ProtoMethod):
 
 
 def _fill(message: Any, value: Any) -> None:
+    """Store a built-in value in an empty message."""
     name = message.DESCRIPTOR.full_name
     if name in well_known.UNTYPED:
-        well_known.UNTYPED[name][0](message, value)
+        fill, _ = well_known.UNTYPED[name]
+        fill(message, value)
     elif name == "google.protobuf.FieldMask" and value == str(value) and "_" in value:
+        # Protobuf's JSON parser only accepts camelCase paths, so text with the original names is split here.
         message.paths.extend(value.split(","))
     elif _is_json_form(name, value):
         message.SetInParent()
         finder: Any = TypeFinder(message.DESCRIPTOR.file.pool)
         json_format.ParseDict(value, message, descriptor_pool=finder)
     elif name in _TIMES:
-        _fill_fields(message, _TIMES[name][0](value))
+        write, _ = _TIMES[name]
+        _fill_fields(message, write(value))
     else:
         _fill_fields(message, {"value": value} if name in WRAPPERS else value)
         if not name.startswith("google.protobuf."):
@@ -101,16 +111,18 @@ def _is_json_form(name: str, value: Any) -> bool:
 
 def _list_cleared(message: Any, values: Mapping[str, Any]) -> None:
     """List the fields that are explicitly None or empty, in case the server reads the message as a pydantic model."""
-    descriptor, number = message.DESCRIPTOR, model_fields.SET[1]
+    descriptor = message.DESCRIPTOR
+    number = model_fields.SET.number
+    # The list is sent as an unknown field, whose number must not have another meaning in this message.
     if number in descriptor.fields_by_number or descriptor.extension_ranges:
         return
     for name, value in values.items():
         field = descriptor.fields_by_name[name]
-        if (
-            field.has_presence
-            if value is None
-            else (field.is_repeated and value is not msgspec.UNSET and not value)
-        ):
+        if value is None:
+            is_cleared = field.has_presence
+        else:
+            is_cleared = field.is_repeated and value is not msgspec.UNSET and not value
+        if is_cleared:
             model_fields.add_unknown(message, number, field.number)
 
 
@@ -175,7 +187,8 @@ def _scalar(field: Any, value: Any) -> Any:
 def _read(message: Any) -> Any:
     descriptor = message.DESCRIPTOR
     if special := well_known.UNTYPED.get(descriptor.full_name) or _TIMES.get(descriptor.full_name):
-        return special[1](message)
+        _, read = special
+        return read(message)
     values: dict[str, Any] = {}
     present = dict(message.ListFields())
     for field in descriptor.fields:
@@ -204,7 +217,8 @@ def _value(field: Any, value: Any) -> Any:
         return _read(value)
     if field.enum_type and (known := field.enum_type.values_by_number.get(value)):
         return known.name
-    if field.type == field.TYPE_FLOAT:  # return 0.1 instead of 0.10000000149011612
+    # Return the shortest decimal that is the same 32-bit float, such as 0.1 instead of 0.10000000149011612.
+    if field.type == field.TYPE_FLOAT:
         rounded = (float(f"{value:.{digits}g}") for digits in range(6, 10))
         return next((each for each in rounded if array.array("f", [each])[0] == value), value)
     return value

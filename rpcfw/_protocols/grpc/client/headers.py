@@ -14,6 +14,7 @@ from rpcfw._protocols.http.headers import RESERVED_METADATA, decode_binary
 from rpcfw.errors import Code, RpcError
 
 _HEADER_OF: Final = {key: header for header, key in RESERVED_METADATA.items()}
+"""The header for each reserved metadata key, such as ``idempotency-key`` for `KEY`."""
 _NAME: Final = re.compile(r"[0-9a-z_.-]+")
 _TRANSPORT: Final = frozenset(
     "connection content-length content-type host keep-alive proxy-connection te transfer-encoding upgrade grpc-timeout "
@@ -23,7 +24,8 @@ _TRANSPORT: Final = frozenset(
 
 def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     """Return the headers for encoded call metadata. Raises RpcError if they are invalid or exceed `max_bytes`."""
-    headers, metadata = [], unpack_metadata(packed)
+    headers = []
+    metadata = unpack_metadata(packed)
     if isinstance(metadata.get(KEY), bytes) and metadata.get(_HEADER_OF[KEY]):
         del metadata[KEY]  # the caller's header takes precedence over a generated key
     for key, value in [(key, part) for key, whole in metadata.items() for part in _sent_parts(whole)]:
@@ -33,6 +35,7 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
         if name.endswith("-bin"):
             value = encode_base64(value if isinstance(value, bytes) else value.encode())
         elif isinstance(value, bytes) and name != key:
+            # A reserved key has a fixed header name without "-bin", so its bytes are sent as text.
             value = value.hex()
         if not _NAME.fullmatch(name) or name in _TRANSPORT:
             raise _invalid(
@@ -41,13 +44,12 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
         if isinstance(value, bytes) or not (
             value.isascii() and value.isprintable() and value == value.strip()
         ):
+            fix = f"send other values under the key '{name}-bin'"
+            if name == "idempotency-key":
+                fix = "pass ':key' as bytes"
             raise _invalid(
                 f"in gRPC, the value of the metadata key {name!r} must be printable ASCII without surrounding spaces; "
-                + (
-                    f"send other values under the key '{name}-bin'"
-                    if name != "idempotency-key"
-                    else "pass ':key' as bytes"
-                )
+                + fix
             )
         headers.append((name.encode(), value.encode()))
     if (size := sum(len(name) + len(value) for name, value in headers)) > max_bytes:
@@ -57,7 +59,12 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
 
 
 def _sent_parts(value: str | bytes) -> Iterable[str | bytes]:
-    """Return the values to send, so that the receiver reads `value`. A trailer's value also holds the header's."""
+    """Return the header values to send for one metadata value.
+
+    A value that came from a repeated header keeps its parts, and is sent as a repeated header again. But if a reply
+    had one name in both its headers and its trailers, the value is only the trailer's, although the parts include
+    both. Such a value is sent whole.
+    """
     parts = parts_of(value)
     return parts if repeated(parts) == value else [value]
 
@@ -78,6 +85,7 @@ def reply_metadata(headers: Mapping[str, str], pairs: Iterable[tuple[str, str]])
 
 def timeout_header(seconds: float) -> tuple[bytes, bytes]:
     """Return the grpc-timeout header for a positive timeout. Its value can have at most 8 digits."""
+    # The units are u (microseconds), m (milliseconds), S, M and H. Use the finest one that fits.
     if seconds < 99:
         return b"grpc-timeout", b"%du" % max(1, seconds * 1e6)
     for unit, count in ((b"m", seconds * 1e3), (b"S", seconds), (b"M", seconds / 60)):

@@ -81,7 +81,8 @@ class ReflectionClient:
                 if len(files) > _MAX_FILES:
                     raise ValueError(f"it imports more than {_MAX_FILES:,} files")
             order = graphlib.TopologicalSorter({name: file.dependency for name, file in files.items()})
-            pool_of(found := FileDescriptorSet(file=[files[name] for name in order.static_order()]))
+            found = FileDescriptorSet(file=[files[name] for name in order.static_order()])
+            pool_of(found)  # raises TypeError if the files are invalid
         except (DecodeError, TypeError, ValueError) as error:
             raise KeyError("; ".join([*problems[:3], f"its descriptors are invalid: {error}"])) from None
         return found
@@ -94,10 +95,13 @@ class ReflectionClient:
             if isinstance(error, RpcError) and error.code not in (Code.NOT_FOUND, Code.UNKNOWN):
                 raise
             problems.append(f"it has no descriptor for {name}")
-            with contextlib.suppress(KeyError):  # a well-known type
+            # This process may have the file itself, as it does for the well-known types.
+            with contextlib.suppress(KeyError):
                 return {name: FileDescriptorProto.FromString(Default().FindFileByName(name).serialized_pb)}
             return {name: FileDescriptorProto(name=name)}
-        if name not in sent:  # the server may know the file by another path
+        # The server may know the file by another path. An empty file with the requested name then re-exports the
+        # files that it has sent.
+        if name not in sent:
             problems.append(f"it did not send {name}")
             sent[name] = FileDescriptorProto(
                 name=name, dependency=[*sent], public_dependency=range(len(sent))

@@ -41,7 +41,9 @@ def schema_of(name: str, files: FileDescriptorSet) -> Schema:
     comments = {
         tuple(each.path): inspect.cleandoc(each.leading_comments) for each in file.source_code_info.location
     }
-    path, types = (FileDescriptorProto.SERVICE_FIELD_NUMBER, service.index), _Types(file.package)
+    # A descriptor locates each comment by the field numbers and list indexes that lead to its element.
+    path = (FileDescriptorProto.SERVICE_FIELD_NUMBER, service.index)
+    types = _Types(file.package)
     methods = {
         method.name: types.method(
             method, comments.get((*path, ServiceDescriptorProto.METHOD_FIELD_NUMBER, index), "")

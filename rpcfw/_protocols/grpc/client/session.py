@@ -23,6 +23,7 @@ logger = get_logger("rpcfw")
 
 MIN_PING_INTERVAL_S: Final = 301.0
 _SILENCE_S: Final = 0.1
+"""The silence after which a heartbeat may use a ping, and the delay from which a timer counts as late."""
 _CHECK_INTERVAL_S: Final = 1.0
 _LINGER_S: Final = 5.0
 
@@ -66,7 +67,8 @@ class ClientSession(Http2Link):
         self.may_ping_at = 0.0
         self.written = self.last_stream = self._pinged_stream = 0
         self.must_write = self._may_ping_early = False
-        self._events, self._keepalive = events, keepalive
+        self._events = events
+        self._keepalive = keepalive
         self._min_interval_s = keepalive.interval_s or MIN_PING_INTERVAL_S
         self._assumed_at = self._pinged_at = -math.inf
         self._is_pinging = self._has_settings = False
@@ -89,15 +91,22 @@ class ClientSession(Http2Link):
             self._check(interval_s, self._keepalive.timeout_s or timeout_s, self.loop.time())
 
     def _check(self, interval_s: float, timeout_s: float, due: float) -> None:
+        """Send a keepalive ping or abort the connection if necessary, and schedule the next check.
+
+        `due` is the time for which this check was scheduled.
+        """
         if self.closed:
             return
         now = self.loop.time()
         next_at = self.read_at + interval_s
         if self._ping_after(interval_s):
-            # As natively, an unanswered heartbeat of an rpcfw server is left to the cluster's failure detector.
+            # A ping is unanswered. A cluster sends frequent heartbeats to an rpcfw server, and has its own failure
+            # detector for them. So as in the native protocol, the timeout does not start before `interval_s` is over.
             next_at = max(self._pinged_at, next_at if self.allows_pings else self.read_at) + timeout_s
             if now >= next_at:
-                if now - due < _SILENCE_S or due > next_at:
+                is_on_time = now - due < _SILENCE_S
+                is_second_check = due > next_at
+                if is_on_time or is_second_check:
                     self.abort(f"the server did not respond to a ping within {timeout_s:g} s")
                     return
                 next_at = now + _SILENCE_S  # this process was paused, so the response may be unread
@@ -112,19 +121,24 @@ class ClientSession(Http2Link):
         if not is_wanted or self._is_pinging or now < self.read_at + silence_s:
             return self._is_pinging
         if now >= self.may_ping_at or self.allows_pings:
+            # `may_ping_at` is 0 if the server has sent a response, which also restores the early ping.
             self._may_ping_early = self._may_ping_early or not self.may_ping_at
         elif self._may_ping_early and self.last_stream > self._pinged_stream:
             self._may_ping_early = False
         else:
             return False
-        self._is_pinging, self._pinged_at, self.may_ping_at = True, now, now + self._min_interval_s
+        self._is_pinging = True
+        self._pinged_at = now
+        self.may_ping_at = now + self._min_interval_s
         self._pinged_stream = self.last_stream
-        self.flush()  # a ping would overtake the requests, and a server without calls allows no pings
+        # Write the requests first. A ping would overtake them, and a server that has no calls allows no pings.
+        self.flush()
         self.send_ping()
         return True
 
     def flush(self) -> None:
-        self.written, self.must_write = self.last_stream, False
+        self.written = self.last_stream
+        self.must_write = False
         super().flush()
 
     def close(self, reason: str = "the connection was closed") -> None:
@@ -135,6 +149,7 @@ class ClientSession(Http2Link):
             self._linger()
 
     def _linger(self) -> None:
+        """Abort the connection if it has not closed within `_LINGER_S` seconds."""
         if self._timer is not None:
             self._timer.cancel()
         if not self._is_lost:
@@ -142,6 +157,7 @@ class ClientSession(Http2Link):
 
     async def wait_closed(self) -> None:
         """Wait until the transport has closed."""
+        # `link` only exists once the connection has been made.
         while not self._is_lost and hasattr(self, "link"):
             await self._gone.next_change()
 
@@ -159,7 +175,8 @@ class ClientSession(Http2Link):
         self._gone.notify()
 
     def on_settings(self, max_streams: int, max_header_bytes: int) -> None:
-        self._has_settings, self.max_header_bytes = True, max_header_bytes
+        self._has_settings = True
+        self.max_header_bytes = max_header_bytes
         self._events.on_settings(max_streams)
 
     def on_ping_ack(self, data: bytes) -> None:

@@ -37,12 +37,14 @@ RawHeaders = Sequence[tuple[bytes, bytes]]
 QUEUED_BYTES: Final = 64 * 1024
 """A sender waits while at least this much of its stream's data has not been written."""
 ALLOWS_PINGS: Final = 0xF72C
-"""A private setting by which an rpcfw server allows pings at any rate. Unlike a header, it ends at an HTTP/2 proxy."""
+"""A private setting by which an rpcfw server allows pings at any rate. Unlike a header, no proxy forwards it."""
 _WRITE_BYTES: Final = 256 * 1024
 _DEFAULT_WINDOW: Final = 65_535
 _MAX_WINDOW: Final = 2**31 - 1
 _WIDE_WINDOW_FACTOR: Final = 8
 """How much a window grows for a large message. It stays limited, because other streams wait behind data in transit."""
+_UNLIMITED: Final = 2**31 - 1
+_DEFAULT_FRAME_BYTES: Final = 16_384
 _MAX_FRAME_BYTES: Final = 2**24 - 1
 _MIN_HEADER_BYTES: Final = 1024 * 1024
 """The library closes the whole connection if headers exceed its limit, so that limit is far above rpcfw's own."""
@@ -66,7 +68,7 @@ class ResetCode(enum.IntEnum):
     INADEQUATE_SECURITY = 12
 
 
-class Stream(Protocol):
+class StreamListener(Protocol):
     """Receives the events of one HTTP/2 stream."""
 
     def on_headers(self, headers: RawHeaders, is_last: bool, /) -> None:
@@ -100,13 +102,13 @@ class Http2Link(asyncio.BufferedProtocol):
             auto_window_update=False,
             stream_reset_rate_limit=_RESET_RATE,
             glitch_rate_limit=_STRAY_FRAME_RATE,
-            max_continuations=header_bytes // 16_384 + 1,
+            max_continuations=header_bytes // _DEFAULT_FRAME_BYTES + 1,
             max_inbound_header_list_size=header_bytes,
             max_inbound_header_count=4096,
             max_send_header_block_length=header_bytes,
         )
         self._engine = ngh2.Connection(ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER, configuration)
-        self.max_header_bytes = _MAX_WINDOW if is_client else min(4 * limits.max_metadata_bytes, _MAX_WINDOW)
+        self.max_header_bytes = _UNLIMITED if is_client else min(4 * limits.max_metadata_bytes, _UNLIMITED)
         own: dict[Any, int] = {ngh2.Setting.ENABLE_PUSH: 0}
         if not is_client:
             own = {
@@ -126,7 +128,7 @@ class Http2Link(asyncio.BufferedProtocol):
         self.loop = asyncio.get_running_loop()
         self.context = contextvars.copy_context()
         self.link: Link
-        self.streams: dict[int, Stream] = {}
+        self.streams: dict[int, StreamListener] = {}
         self.read_at = self.loop.time()
         self.reason = ""
         self.closed = self.write_paused = self.allows_pings = self._is_scheduled = self._is_lost = False
@@ -172,7 +174,8 @@ class Http2Link(asyncio.BufferedProtocol):
         self, stream: int, headers: RawHeaders | None, data: bytes = b"", trailers: RawHeaders | None = None
     ) -> None:
         """Send response headers, body data and trailers. Pass empty trailers to end the stream without any."""
-        engine, is_last = self._engine, trailers is not None and not trailers
+        engine = self._engine
+        is_last = trailers is not None and not trailers
         try:
             if headers is not None:
                 engine.send_response(stream, headers, end_stream=is_last and not data)
@@ -279,6 +282,7 @@ class Http2Link(asyncio.BufferedProtocol):
         self._responses.clear()
 
     def _control(self, send: Any, *arguments: Any) -> None:
+        """Call a method of ngh2 that queues a control frame. Ignore errors, since the stream may have closed."""
         self._submit_responses()  # a GOAWAY frame or a reset must not overtake the queued responses
         with contextlib.suppress(NGH2Error):
             send(*arguments)
@@ -301,7 +305,8 @@ class Http2Link(asyncio.BufferedProtocol):
 
     def _stop(self, reason: str) -> None:
         if not self.closed:
-            self.closed, self.reason = True, reason
+            self.closed = True
+            self.reason = reason
             self.on_lost()
             self.streams.clear()
             while self._blocked:
@@ -327,7 +332,10 @@ class Http2Link(asyncio.BufferedProtocol):
             self._dispatch()
             self.abort(f"HTTP/2 error: {error}")
             return
-        self._is_scheduled, was_scheduled = True, self._is_scheduled  # write after the new handlers have run
+        # Schedule the write only after the events, so that it runs after the handlers that they start, and includes
+        # their responses. Until then, this flag makes `schedule` do nothing.
+        was_scheduled = self._is_scheduled
+        self._is_scheduled = True
         try:
             self._dispatch()
         finally:
@@ -349,7 +357,8 @@ class Http2Link(asyncio.BufferedProtocol):
         streams = self.streams
         event: Any
         for event in self._engine.events():
-            if (kind := type(event)) is WindowUpdated:  # grpcio sends two for each call
+            # Window updates need no handling. They are tested first, because grpcio sends two for each call.
+            if (kind := type(event)) is WindowUpdated:
                 continue
             if kind is DataReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
@@ -374,8 +383,8 @@ class Http2Link(asyncio.BufferedProtocol):
             settings = self._engine.remote_settings
             self.allows_pings = event.settings.get(ALLOWS_PINGS, self.allows_pings) == 1
             self.on_settings(
-                settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _MAX_WINDOW),
-                settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _MAX_WINDOW),
+                settings.get(ngh2.Setting.MAX_CONCURRENT_STREAMS, _UNLIMITED),
+                settings.get(ngh2.Setting.MAX_HEADER_LIST_SIZE, _UNLIMITED),
             )
         elif isinstance(event, ngh2.PingAcknowledged):
             self.on_ping_ack(event.opaque_data)

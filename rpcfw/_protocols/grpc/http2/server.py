@@ -83,11 +83,14 @@ class Http2Exchange(Exchange):
 
     is_streaming = _has_continued = False
     _withheld: int  # the bytes received since the body was paused, or -1 if it is not paused
-    _progress = (0, math.inf)
-    _read_by = _reset_at = math.inf
+    _progress = (0, math.inf)  # the unsent bytes at the last check, and the time at which they last decreased
+    _read_by = math.inf  # the deadline for more of the request body
+    _reset_at = math.inf  # when to reset a stream that the client keeps open after the response
 
     def __init__(self, connection: Http2Connection, stream: int, raw: RawHeaders) -> None:
-        self._connection, self._stream, self.raw_headers = connection, stream, raw
+        self._connection = connection
+        self._stream = stream
+        self.raw_headers = raw
         decoder = connection.decoder
         self.headers = decoder.decode(raw)
         self.memo = decoder.memo
@@ -96,7 +99,8 @@ class Http2Exchange(Exchange):
         self.query = decoder.query
         self.listener = None
         self.received = self.started = self.finished = False
-        self._withheld, self._arrived = -1, 0
+        self._withheld = -1
+        self._arrived = 0
 
     @property
     def scheme(self) -> str:
@@ -120,7 +124,8 @@ class Http2Exchange(Exchange):
             self.started = True
             self._connection.send(self._stream, headers, data, trailers)
             if trailers is not None:
-                self.finished, self.listener = True, None
+                self.finished = True
+                self.listener = None
                 if self._withheld >= 0:
                     self.resume_body()
             else:
@@ -138,6 +143,7 @@ class Http2Exchange(Exchange):
 
     def _head(self, status: int, headers: Headers) -> RawHeaders:
         # gRPC clients would show a Date header as metadata, and simulations must repeat exactly.
+        # Only a simulated loop has `start_task`.
         is_undated = "grpc" in self.headers.get("content-type", "") or hasattr(
             self._connection.loop, "start_task"
         )
@@ -166,7 +172,8 @@ class Http2Exchange(Exchange):
 
     def abort(self) -> None:
         if not self.finished or self._connection.unsent(self._stream):
-            self.finished, self.listener = True, None
+            self.finished = True
+            self.listener = None
             self._connection.reset(self._stream, ResetCode.INTERNAL_ERROR)
 
     async def drain(self) -> None:
@@ -212,18 +219,21 @@ class Http2Exchange(Exchange):
 
     def check_timeouts(self, now: float) -> None:
         """Reset the stream if the client has stopped sending its request or reading its response."""
-        connection, limits = self._connection, self._connection.settings.limits
+        connection = self._connection
+        limits = self._connection.settings.limits
         if unsent := connection.unsent(self._stream):
             before, since = self._progress
             self._progress = (unsent, since if 0 < before <= unsent else now)
-            # A stream may wait indefinitely, as it does natively, because keepalive detects a dead client.
+            # A stream may wait indefinitely, as in the native protocol, because keepalive detects a dead client.
             if not self.is_streaming and now - self._progress[1] >= limits.stall_s:
                 connection.reset(self._stream, ResetCode.CANCEL)
-        elif self.finished:  # a reset would discard unsent data, so it is only sent now
+        elif self.finished:
+            # The client has not ended its request. All data has been sent, so a reset no longer discards any.
             self._reset_at = min(self._reset_at, now + _LINGER_S)
             if now >= self._reset_at:
                 connection.reset(self._stream, ResetCode.NO_ERROR)
         elif not (self.received or self.is_upload):
+            # Each `MIN_BODY_RATE` bytes since the last check extend the deadline by one second.
             self._read_by = min(now + limits.stall_s, self._read_by + self._arrived / MIN_BODY_RATE)
             self._arrived = 0
             if now >= self._read_by:
@@ -246,8 +256,10 @@ class Http2Connection(Http2Link):
         fail_request: Callable[[Exchange, HttpError], None],
     ) -> None:
         super().__init__(limits, settings.connections.buffer, is_client=False)
-        self.settings, self.fail_request = settings, fail_request
-        self.peer, self.is_tls = "", False
+        self.settings = settings
+        self.fail_request = fail_request
+        self.peer = ""
+        self.is_tls = False
         self.certificate: Mapping[str, Any] = {}
         self.decoder = RequestDecoder()
         self._opened_at = self._active_at = self.loop.time()
@@ -281,13 +293,15 @@ class Http2Connection(Http2Link):
         super().resume_writing()
         self.read_at = self.loop.time()
         if not self.link.is_closing():
+            # Later reads run in the context of `resume_reading`, which must not be that of a handler.
             self.context.copy().run(self.link.resume_reading)
 
     def on_settings(self, max_streams: int, max_header_bytes: int) -> None:
         self._handshake_by = math.inf
 
     def on_request(self, stream: int, headers: RawHeaders, is_last: bool) -> None:
-        # Header compression can repeat a large header in one byte, so do not keep such headers in memory.
+        # With header compression, one byte can repeat a large header, so a small request could occupy much memory.
+        # Keep only the headers that are needed to reject it.
         if len(headers) > _FEW_HEADERS and sum(len(value) for _, value in headers) > self.max_header_bytes:
             kept = list({name: value for name, value in headers if name in _KEPT_HEADERS}.items())
             self.streams[stream] = exchange = Http2Exchange(self, stream, kept)
@@ -338,6 +352,7 @@ class Http2Connection(Http2Link):
                 self.abort()
             return
         if now >= self._final_goaway_at:
+            # The client has not acknowledged the ping in time, so continue the shutdown without it.
             self.on_ping_ack(_SHUTDOWN_PING)
         is_unanswered = self._pinged_at > self.read_at
         if now >= self._handshake_by or (

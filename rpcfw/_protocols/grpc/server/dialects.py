@@ -1,4 +1,7 @@
-"""The differences between gRPC, gRPC-Web and Connect: content types, timeouts, and how a response ends."""
+"""The differences between gRPC, gRPC-Web and Connect: content types, timeouts, and how a response ends.
+
+All three carry the same messages, so one class of calls serves them, and leaves the differences to a *dialect*.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from rpcfw._core.interface.http_mapping import STATUS_OF
 from rpcfw._protocols.grpc.http2.link import QUEUED_BYTES
 from rpcfw._protocols.grpc.http2.server import encode_headers
 from rpcfw._protocols.grpc.messages import ENCODINGS, MIN_GZIP_BYTES, frame, pack_prefix
-from rpcfw._protocols.grpc.status import Status, encode_base64
+from rpcfw._protocols.grpc.status import GrpcStatus, encode_base64
 from rpcfw._protocols.http.encodings import JSON, compress, parse_content_type
 from rpcfw._protocols.http.errors import JSON_HEADERS
 from rpcfw._protocols.http.exchange import Exchange, Headers, with_challenge
@@ -24,11 +27,12 @@ _UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e
 _OK: Final = (("grpc-status", "0"),)
 _ENCODED_OK: Final = encode_headers(_OK)
 _CODECS: Final = ("", "proto", "protobuf", "x-protobuf", "data", "json")  # Dubbo for Python sends "+data"
+# The flags in the prefix of the last message, which holds the outcome of the call.
 _WEB_TRAILERS: Final = 0x80
 _CONNECT_END: Final = 0x02
 
 
-class Dialect:
+class GrpcDialect:
     """gRPC over HTTP/2. The subclasses describe how gRPC-Web and Connect differ from it.
 
     Attributes:
@@ -43,8 +47,10 @@ class Dialect:
 
     def __init__(self, content_type: str) -> None:
         self.encoding_header, self.accept_header, self.timeout_header = self._HEADERS
-        self.is_framed, self.is_for_browsers = not isinstance(self, ConnectUnary), type(self) is not Dialect
-        self.is_base64, self.is_supported = False, True
+        self.is_framed = not isinstance(self, ConnectUnary)
+        self.is_for_browsers = type(self) is not GrpcDialect
+        self.is_base64 = False
+        self.is_supported = True
         self.is_json = content_type.endswith("json")
         self.headers = (("content-type", content_type), (self.accept_header, ",".join(ENCODINGS)))
         self._writes_base64 = "-text" in content_type
@@ -61,6 +67,7 @@ class Dialect:
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
         """Send the response headers."""
+        # gRPC itself always has an `Http2Exchange`, whose `send` takes headers that are already encoded.
         stream: Any = exchange
         stream.send([*self._head, *encode_headers(headers)], b"", None)
 
@@ -81,9 +88,10 @@ class Dialect:
         else:  # do not copy a large message
             stream.send(self._head, pack_prefix(0, size), None)
             stream.send(None, message, _ENCODED_OK)
+            # Sending in two steps has marked the response as a stream, which would exempt it from the stall timeout.
             stream.is_streaming = False
 
-    def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
+    def end(self, exchange: Exchange, status: GrpcStatus | None, trailers: Headers) -> None:
         """End the response. `status` is None if the call succeeded."""
         stream: Any = exchange
         encoded = encode_headers([*(_OK if status is None else status.trailers()), *trailers])
@@ -93,19 +101,19 @@ class Dialect:
             stream.send([*self._head, *encoded], b"", ())
 
 
-class Web(Dialect):
+class Web(GrpcDialect):
     """gRPC-Web, which sends the trailers as the last message."""
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
         exchange.start(200, [*self.headers, ("x-accel-buffering", "no"), *headers])
 
-    def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
+    def end(self, exchange: Exchange, status: GrpcStatus | None, trailers: Headers) -> None:
         if not exchange.started:
             self.start(exchange, ())
         self.write(exchange, self._last_message(status, trailers))
         exchange.end()
 
-    def _last_message(self, status: Status | None, trailers: Headers) -> bytes:
+    def _last_message(self, status: GrpcStatus | None, trailers: Headers) -> bytes:
         every = (*(_OK if status is None else status.trailers()), *trailers)
         data = "".join(f"{name}: {value}\r\n" for name, value in every).encode()
         return pack_prefix(_WEB_TRAILERS, len(data)) + data
@@ -116,7 +124,7 @@ class ConnectStream(Web):
 
     _HEADERS = ("connect-content-encoding", "connect-accept-encoding", "connect-timeout-ms")
 
-    def _last_message(self, status: Status | None, trailers: Headers) -> bytes:
+    def _last_message(self, status: GrpcStatus | None, trailers: Headers) -> bytes:
         outcome: dict[str, Any] = {} if status is None else {"error": _connect_error(status)}
         for name, value in trailers:
             outcome.setdefault("metadata", {}).setdefault(name, []).append(value)
@@ -124,7 +132,7 @@ class ConnectStream(Web):
         return pack_prefix(_CONNECT_END, len(data)) + data
 
 
-class ConnectUnary(Dialect):
+class ConnectUnary(GrpcDialect):
     """Connect for unary methods, where the body is the message and errors have an HTTP status."""
 
     _HEADERS = ("content-encoding", "accept-encoding", "connect-timeout-ms")
@@ -141,31 +149,31 @@ class ConnectUnary(Dialect):
             message, own = compress(message), [*own, (self.encoding_header, "gzip")]
         exchange.respond(200, own, message)
 
-    def end(self, exchange: Exchange, status: Status | None, trailers: Headers) -> None:
+    def end(self, exchange: Exchange, status: GrpcStatus | None, trailers: Headers) -> None:
         assert status is not None
         headers = [(f"trailer-{name}", value) for name, value in trailers]
         send_connect_error(exchange, STATUS_OF[status.code], headers, status)
 
 
-def send_connect_error(exchange: Exchange, http_status: int, headers: Headers, status: Status) -> None:
+def send_connect_error(exchange: Exchange, http_status: int, headers: Headers, status: GrpcStatus) -> None:
     """Send an error as the whole response."""
     every = with_challenge(http_status, [*JSON_HEADERS, *headers])
     exchange.respond(http_status, every, json.dumps(_connect_error(status)).encode())
 
 
-def _connect_error(status: Status) -> dict[str, Any]:
+def _connect_error(status: GrpcStatus) -> dict[str, Any]:
     details = [{"type": name, "value": encode_base64(data)} for name, data in status.details]
     code = "canceled" if status.code is Code.CANCELLED else status.code.name.lower()
     return {"code": code, "message": status.message, "details": details}
 
 
 @functools.lru_cache(maxsize=64)
-def dialect_of(header: str, accepts_text: bool = False) -> Dialect | None:
+def dialect_of(header: str, accepts_text: bool = False) -> GrpcDialect | None:
     """Return the dialect for a Content-Type header, or None if it belongs to none of them."""
     kind, _, codec = header.partition(";")[0].strip().lower().partition("+")
-    suffix = "+json" if codec == "json" else "+proto" if codec == "proto" else ""
+    suffix = f"+{codec}" if codec in ("json", "proto") else ""
     if kind == "application/grpc":
-        dialect = Dialect(kind + suffix)
+        dialect = GrpcDialect(kind + suffix)
     elif kind in ("application/grpc-web", WEB_TEXT):
         dialect = Web((WEB_TEXT if accepts_text else kind) + (suffix or "+proto"))
     elif kind == "application/connect" and codec:
@@ -173,5 +181,6 @@ def dialect_of(header: str, accepts_text: bool = False) -> Dialect | None:
     else:
         media_type = parse_content_type(header)[0]
         return ConnectUnary(media_type) if media_type in (JSON, "application/proto") else None
-    dialect.is_supported, dialect.is_base64 = codec in _CODECS, kind == WEB_TEXT
+    dialect.is_supported = codec in _CODECS
+    dialect.is_base64 = kind == WEB_TEXT
     return dialect

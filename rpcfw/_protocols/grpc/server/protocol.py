@@ -15,8 +15,8 @@ from rpcfw._protocols.dispatcher.host import GrpcProtocol, Host, ProtocolDetecto
 from rpcfw._protocols.grpc.http2.server import Http2Connection, Http2Exchange
 from rpcfw._protocols.grpc.messages import ENCODINGS
 from rpcfw._protocols.grpc.server.calls import GrpcCall
-from rpcfw._protocols.grpc.server.dialects import WEB_TEXT, ConnectUnary, Dialect, dialect_of
-from rpcfw._protocols.grpc.server.standard import Route, standard_routes
+from rpcfw._protocols.grpc.server.dialects import WEB_TEXT, ConnectUnary, GrpcDialect, dialect_of
+from rpcfw._protocols.grpc.server.standard import GrpcRoute, standard_routes
 from rpcfw._protocols.grpc.server.variants import GetCall, SharedPath, allows_get, java_routes, query_of
 from rpcfw._protocols.grpc.status import status_of
 from rpcfw._protocols.http.calls import HttpCall
@@ -27,7 +27,7 @@ from rpcfw._protocols.http.errors import EXECUTED, HttpError, fail_request, send
 from rpcfw._protocols.http.exchange import Exchange
 from rpcfw._protocols.http.headers import METADATA, exchange_metadata, with_forwarded
 from rpcfw._protocols.http.listening import HttpProtocol
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.policies.browsers import BrowserPolicy
 from rpcfw._protocols.http.protocol import Http
 from rpcfw._protocols.protobuf import model_fields
@@ -37,6 +37,7 @@ from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
 
+# The dialect of a Connect request with an unsupported codec, so that it is rejected in Connect's error format.
 _UNKNOWN_CODEC = ConnectUnary(JSON)
 _UNKNOWN_CODEC.is_supported = False
 
@@ -88,9 +89,11 @@ class Grpc(HttpProtocol, GrpcProtocol):
         super().__init__(listen, expose, trusted_proxies)
         self._policy = BrowserPolicy(cors_origins, allowed_hosts, cors_credentials)
         self._has_own_policy = bool(cors_origins or allowed_hosts)
-        self._gzip, self.has_reflection = gzip, reflection
-        self._routes: dict[str, Route] = {}
+        self._gzip = gzip
+        self.has_reflection = reflection
+        self._routes: dict[str, GrpcRoute] = {}
         self._unavailable: dict[str, str] = {}
+        # The services that also have grpc-gateway routes. Their calls get X-Forwarded-For metadata on every protocol.
         self._forwarded: Collection[str] = ()
 
     def attach(self, host: Host) -> None:
@@ -109,7 +112,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         codecs = [proto_method(method.spec) for method in methods]
         self._routes = standard_routes(host, self._specs, codecs, reflection=self.has_reflection)
         self._routes |= {
-            codec.path: (method, codec, GrpcCall) for method, codec in zip(methods, codecs, strict=True)
+            codec.path: GrpcRoute(method, codec) for method, codec in zip(methods, codecs, strict=True)
         }
         self._java_routes = java_routes(self._routes)
 
@@ -117,7 +120,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         """Start listening, and warn about services that have no protobuf lock file."""
         if self._expose is None and (method := dispatcher.methods.get("rpcfw.Statistics/read_packed")):
             codec = proto_method(method.spec)  # for the console; observers can be added after `attach`
-            self._routes[codec.path] = (method, codec, GrpcCall)
+            self._routes[codec.path] = GrpcRoute(method, codec)
         if (http := self._http()) is not None:
             self._forwarded = http._gateway.proto_services
         await super().start(dispatcher)
@@ -146,48 +149,56 @@ class Grpc(HttpProtocol, GrpcProtocol):
             self.handle(exchange)
 
     def _connection(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol:
-        if first.startswith(b"PRI "):
+        if first.startswith(b"PRI "):  # the connection preface of HTTP/2
             return Http2Connection(self.settings(endpoint), self._host.dispatcher.settings, _fail_request)
         return self.http1(endpoint)
 
     def handle(self, exchange: Exchange) -> None:
         """Start the call for a request, pass the request to `Http`, or reject it."""
-        dialect, route = dialect_of(exchange.headers.get("content-type", "")), self._routes.get(exchange.path)
+        dialect = dialect_of(exchange.headers.get("content-type", ""))
+        route = self._routes.get(exchange.path)
         if dialect is not None and not dialect.is_for_browsers and isinstance(exchange, Http2Exchange):
             self._call(exchange, dialect, route)
         else:
             self._handle_other(exchange, dialect, route)
 
-    def _handle_other(self, exchange: Exchange, dialect: Dialect | None, route: Route | None) -> None:
-        """Handle a request that is not gRPC over HTTP/2."""
-        http, headers = self._http(), exchange.headers
+    def _handle_other(self, exchange: Exchange, dialect: GrpcDialect | None, route: GrpcRoute | None) -> None:
+        """Pass a request that is not gRPC over HTTP/2 to `Http`, or serve it as gRPC-Web or Connect.
+
+        `dialect` follows from Content-Type alone, which is not enough: Connect and `Http` both use JSON, and a GET
+        request has no type. So it is corrected first. None means that the request is plain HTTP.
+        """
+        http = self._http()
+        headers = exchange.headers
         if route is not None and ("encoding" in (query := query_of(exchange)) or "connect" in query):
-            dialect = None
-            if http is None or query.get("connect") == "v1" or not _operation(http, exchange):
-                is_known = query.get("encoding") in ("json", "proto")
-                dialect = dialect_of(f"application/{query['encoding']}") if is_known else _UNKNOWN_CODEC
+            dialect = _dialect_of_get(exchange, query, http)
         elif dialect is None:
             if route and exchange.method == "POST" and http and not _operation(http, exchange):
                 dialect = _UNKNOWN_CODEC
-        elif dialect.is_framed:
+        elif dialect.is_framed:  # a gRPC-Web client can ask for a base64 response
             dialect = dialect_of(headers["content-type"], WEB_TEXT in headers.get("accept", ""))
-        elif http is not None and not _is_grpc_or_connect(headers):
+        elif http is not None and not _is_grpc_or_connect(headers):  # JSON without Connect's version header
             if route is None:
                 dialect = None
-            elif exchange.path[1:] == route[0].path and (operation := _operation(http, exchange)):
-                http.handle(exchange)
-                call = exchange.listener
-                if isinstance(call, HttpCall) and not (
-                    operation.is_rest or operation.stream or exchange.query
-                ):
-                    exchange.listener = SharedPath(
-                        call, route, lambda: self._for_browser(exchange, dialect, route)
-                    )
+            elif exchange.path[1:] == route.method.path and (operation := _operation(http, exchange)):
+                self._handle_shared_path(exchange, dialect, route, http, operation)
                 return
-        if http and dialect is None and not (exchange.method == "OPTIONS" and route and self._has_own_policy):
+
+        is_own_preflight = exchange.method == "OPTIONS" and route and self._has_own_policy
+        if http and dialect is None and not is_own_preflight:
             http.handle(exchange)
         else:
             self._for_browser(exchange, dialect, route)
+
+    def _handle_shared_path(
+        self, exchange: Exchange, dialect: GrpcDialect, route: GrpcRoute, http: Http, operation: HttpOperation
+    ) -> None:
+        """Pass JSON at a path that both protocols serve to `Http`. Switch to Connect if the body is meant for it."""
+        http.handle(exchange)
+        call = exchange.listener
+        is_certainly_http = operation.is_rest or operation.stream or exchange.query
+        if isinstance(call, HttpCall) and not is_certainly_http:
+            exchange.listener = SharedPath(call, route, lambda: self._for_browser(exchange, dialect, route))
 
     def _planner(self, settings: HttpSettings) -> Planner | None:
         """Let the compiled core run the requests that `handle` would pass to `Http` unchanged."""
@@ -202,7 +213,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
             planner.is_other_protocol = _is_grpc_or_connect
         return planner
 
-    def _for_browser(self, exchange: Exchange, dialect: Dialect | None, route: Route | None) -> None:
+    def _for_browser(self, exchange: Exchange, dialect: GrpcDialect | None, route: GrpcRoute | None) -> None:
         """Start a gRPC-Web or Connect call, if the browser policy allows it."""
         http = None if self._has_own_policy else self._http()
         if not (http.policy if http else self._policy).allows(exchange):
@@ -221,26 +232,31 @@ class Grpc(HttpProtocol, GrpcProtocol):
         """Return the HTTP protocol if it is served on the same ports."""
         return next((other for other in self._on_same_ports() if isinstance(other, Http)), None)
 
-    def _call(self, exchange: Exchange, dialect: Dialect, route: Route | None) -> None:
-        headers, dispatcher, metadata = exchange.headers, self._host.dispatcher, b""
+    def _call(self, exchange: Exchange, dialect: GrpcDialect, route: GrpcRoute | None) -> None:
+        headers = exchange.headers
+        dispatcher = self._host.dispatcher
+        metadata = b""
         if self._proxies is not None:
             self._proxies.apply(exchange)
         try:
             metadata = exchange.memo.get(METADATA) or exchange_metadata(
                 exchange, dispatcher.settings.max_metadata_bytes
             )
-            if route is None and not (
-                "tri-consumer-appname" in headers and (route := self._java_routes.get(exchange.path))
-            ):
+            if route is None and "tri-consumer-appname" in headers:  # the caller is a Dubbo client
+                route = self._java_routes.get(exchange.path)
+            if route is None:
                 reason = self._unavailable.get(exchange.path, f"unknown method {exchange.path!r:.200}")
                 raise RpcError(Code.UNIMPLEMENTED, reason)
-            method, codec, call_class = route
+            method = route.method
+            codec = route.codec
+            call_class = route.call_class
             if self._forwarded and method.spec.service in self._forwarded:
                 metadata = with_forwarded(dict(headers), exchange, dispatcher.settings.max_metadata_bytes)
             if exchange.method != "POST" or not dialect.is_supported:
                 _check_get(exchange, dialect, route)
                 call_class = GetCall
             if codec.described is not None and model_fields.HEADER in headers:
+                # The caller is an rpcfw client that asks which fields of a pydantic model are set.
                 codec = codec.described
             timeout_s = (
                 dialect.timeout_s(headers) if dialect.timeout_header in headers else method.spec.timeout_s
@@ -254,12 +270,14 @@ class Grpc(HttpProtocol, GrpcProtocol):
                 self._negotiate(call)
             call.begin()
         except RpcError as error:
-            asked: ServedMethod | str = exchange.path[:200] if route is None else route[0]
+            asked: ServedMethod | str = exchange.path[:200] if route is None else route.method
             GrpcCall(exchange, dispatcher, metadata, dialect).reject(asked, error)
 
     def _negotiate(self, call: GrpcCall) -> None:
         """Select the compression of a call, and check that its dialect supports the method. Raises RpcError."""
-        dialect, headers, descriptor = call.dialect, call.exchange.headers, call.codec.descriptor
+        dialect = call.dialect
+        headers = call.exchange.headers
+        descriptor = call.codec.descriptor
         query = query_of(call.exchange)
         if (version := query.get("connect", "v" + headers.get("connect-protocol-version", "1"))) != "v1":
             raise HttpError(400, f"unsupported Connect version {version!r:.40}; use version 1")
@@ -276,6 +294,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
 
 
 _HANDLE = Grpc.handle
+"""The original method, by which `_planner` detects that a program has patched it."""
 
 
 def _is_grpc_or_connect(headers: Mapping[str, str]) -> bool:
@@ -286,11 +305,20 @@ def _is_grpc_or_connect(headers: Mapping[str, str]) -> bool:
     return dialect.is_framed or not dialect.is_json or "connect-protocol-version" in headers
 
 
-def _operation(http: Http, exchange: Exchange) -> Operation | None:
+def _dialect_of_get(exchange: Exchange, query: Mapping[str, str], http: Http | None) -> GrpcDialect | None:
+    """Return the dialect of a GET request that has Connect's query parameters, or None if a REST route serves it."""
+    if http is not None and query.get("connect") != "v1" and _operation(http, exchange):
+        return None
+    if query.get("encoding") in ("json", "proto"):
+        return dialect_of(f"application/{query['encoding']}")
+    return _UNKNOWN_CODEC
+
+
+def _operation(http: Http, exchange: Exchange) -> HttpOperation | None:
     return http._gateway.router.find(exchange.method, exchange.path)[0]
 
 
-def _check_get(exchange: Exchange, dialect: Dialect, route: Route) -> None:
+def _check_get(exchange: Exchange, dialect: GrpcDialect, route: GrpcRoute) -> None:
     """Raise HttpError unless a request is a Connect GET with a known codec, for a method that allows it."""
     if not dialect.is_supported:
         name = query_of(exchange).get("encoding", exchange.headers.get("content-type", ""))

@@ -102,7 +102,8 @@ class FileIndex:
                         }
                     }
                 return {"file_descriptor_response": {"file_descriptor_proto": self._with_imports(found)}}
-        if kind == "file_containing_symbol" and self._exposed is None:  # such as the content of an Any
+        # A client may ask for a message that no service refers to, such as the content of an Any.
+        if kind == "file_containing_symbol" and self._exposed is None:
             with contextlib.suppress(KeyError):
                 file = TypeFinder(POOL).FindMessageTypeByName(asked).file
                 return {"file_descriptor_response": {"file_descriptor_proto": self._with_imports(file)}}
@@ -112,6 +113,7 @@ class FileIndex:
     def _with_imports(self, first: Any) -> list[bytes]:
         """Return a serialized file, followed by its direct and indirect imports."""
         files = [first]
+        # The list grows during the loop, so the imports of each import are visited too.
         for file in files:
             files += [each for each in file.dependencies if each not in files]
         return [self._commented.get(file.name) or self._without_hidden(file) for file in files]

@@ -5,6 +5,7 @@ Their calls run the methods of `rpcfw.Health` and `rpcfw.Reflection`, so middlew
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, ClassVar, cast
 
@@ -22,13 +23,19 @@ from rpcfw._protocols.grpc.server.reflection import FileIndex
 from rpcfw._protocols.grpc.server.standard_files import HEALTH, POOL, REFLECTIONS
 from rpcfw._protocols.protobuf.method import ProtoMethod
 
-Route = tuple[ServedMethod, ProtoMethod, type[GrpcCall]]
-"""The method that the dispatcher runs for a gRPC path, its codec, and the class of its calls."""
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class GrpcRoute:
+    """The method that the dispatcher runs for a gRPC path, its codec, and the class of its calls."""
+
+    method: ServedMethod
+    codec: ProtoMethod
+    call_class: type[GrpcCall] = GrpcCall
 
 
 def standard_routes(
     host: Host, specs: Sequence[ServiceSpec], codecs: Sequence[ProtoMethod], *, reflection: bool
-) -> dict[str, Route]:
+) -> dict[str, GrpcRoute]:
     """Return the routes of the standard services by gRPC path. `codecs` are those of the exposed `specs`.
 
     A standard service is omitted if the user provides a service of the same name.
@@ -39,25 +46,29 @@ def standard_routes(
     hidden = {spec.name for spec in host.specs} - {spec.name for spec in specs}
 
     def statuses(_: object) -> dict[str, Any]:
+        # The empty name stands for the whole server.
         names = [name for name in ("", *host.health.services(), *host.health._custom) if name not in hidden]
         return {"statuses": {name: _status(host.health.status(name)) for name in names}}
 
-    routes: list[Route] = []
+    routes: list[GrpcRoute] = []
     if HEALTH in services:
-        check, watch = methods[f"{health.HEALTH}/check"], methods[f"{health.HEALTH}/watch"]
+        check = methods[f"{health.HEALTH}/check"]
+        watch = methods[f"{health.HEALTH}/watch"]
         routes += [
-            (check, _Adapter(f"{HEALTH}.Check", lambda request: (request.service,), _status), GrpcCall),
-            (watch, _Adapter(f"{HEALTH}.Watch", lambda request: (request.service,), _status), GrpcCall),
-            (check, _Adapter(f"{HEALTH}.List", lambda _: ("",), statuses), GrpcCall),
+            GrpcRoute(check, _Adapter(f"{HEALTH}.Check", lambda request: (request.service,), _status)),
+            GrpcRoute(watch, _Adapter(f"{HEALTH}.Watch", lambda request: (request.service,), _status)),
+            GrpcRoute(check, _Adapter(f"{HEALTH}.List", lambda _: ("",), statuses)),
         ]
     if reflection:
         files = FileIndex(specs, None if specs is host.specs else {codec.path for codec in codecs})
         routes += [
-            (methods[f"{REFLECTION}/list"], _ReflectionAdapter(name, files, services), _ReflectionCall)
+            GrpcRoute(
+                methods[f"{REFLECTION}/list"], _ReflectionAdapter(name, files, services), _ReflectionCall
+            )
             for name in services
             if name != HEALTH
         ]
-    return {route[1].path: route for route in routes}
+    return {route.codec.path: route for route in routes}
 
 
 def _status(status: health.Status) -> dict[str, Any]:
@@ -79,7 +90,8 @@ class _Adapter(ProtoMethod):
         arguments_of: Callable[[Any], tuple[Any, ...]],
         fields_of: Callable[[Any], dict[str, Any]],
     ) -> None:
-        self.descriptor, self.has_header = POOL.FindMethodByName(name), False
+        self.descriptor = POOL.FindMethodByName(name)
+        self.has_header = False
         self.path = f"/{self.descriptor.containing_service.full_name}/{self.descriptor.name}"
         self._request = self.descriptor.input_type
         self._response = self.descriptor.output_type
@@ -102,7 +114,8 @@ class _Adapter(ProtoMethod):
 class _ReflectionAdapter(_Adapter):
     def __init__(self, service: str, files: FileIndex, standard: Sequence[str]) -> None:
         super().__init__(f"{service}.ServerReflectionInfo", lambda _: (), dict)
-        self._files, self._standard = files, standard
+        self._files = files
+        self._standard = standard
 
     async def answers(self, requests: Any, services: Sequence[str]) -> AsyncIterator[dict[str, Any]]:
         async for request in requests:

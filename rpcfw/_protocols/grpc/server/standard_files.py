@@ -42,10 +42,11 @@ _REFLECTION_MESSAGES: Final = {
 
 def _health_file() -> FileDescriptorProto:
     file = _file(HEALTH, "health", _HEALTH_MESSAGES)
-    statuses = file.message_type[1].enum_type.add(name="ServingStatus")
+    messages = {message.name: message for message in file.message_type}
+    statuses = messages["HealthCheckResponse"].enum_type.add(name="ServingStatus")
     for number, name in enumerate(("UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN")):
         statuses.value.add(name=name, number=number)
-    entry = file.message_type[3].nested_type.add(name="StatusesEntry", options={"map_entry": True})
+    entry = messages["HealthListResponse"].nested_type.add(name="StatusesEntry", options={"map_entry": True})
     _add_fields(entry, "string key 1, HealthCheckResponse value 2")
     for name, prefix in (("Check", "HealthCheck"), ("List", "HealthList"), ("Watch", "HealthCheck")):
         file.service[0].method.add(

@@ -18,7 +18,7 @@ from rpcfw._core.interface import REQUIRED
 from rpcfw._core.metadata import Metadata, SuccessOnly, merge_headers
 from rpcfw._protocols.grpc.messages import decompress
 from rpcfw._protocols.grpc.server.calls import GrpcCall, Pairs
-from rpcfw._protocols.grpc.server.standard import Route
+from rpcfw._protocols.grpc.server.standard import GrpcRoute
 from rpcfw._protocols.http.calls import HttpCall
 from rpcfw._protocols.http.encodings import GzipReader
 from rpcfw._protocols.http.errors import HttpError
@@ -29,17 +29,21 @@ from rpcfw._protocols.protobuf.messages import ProtoDescriptors
 from rpcfw.errors import Code, RpcError
 
 _JAVA_WRAPPER: Final = re.compile(rb"\n.(hessian[24]|fastjson2?|kryo|fury|protostuff|msgpack)\x12", re.DOTALL)
+"""Matches the start of Dubbo's wrapper message: field 1 with the name of a serialization, then the tag of field 2."""
 _FIRST_KEY: Final = re.compile(rb'\s*{\s*"(\w+)"')
 
 
 def query_of(exchange: Exchange) -> dict[str, str]:
     """Return the query parameters of a GET request. Values are decoded as Latin-1."""
-    return dict(parse_qsl(exchange.query, True, encoding="latin-1")) if exchange.method == "GET" else {}
+    if exchange.method != "GET":
+        return {}
+    return dict(parse_qsl(exchange.query, keep_blank_values=True, encoding="latin-1"))
 
 
-def allows_get(route: Route) -> bool:
+def allows_get(route: GrpcRoute) -> bool:
     """Return whether a method is unary and declared to have no side effects."""
-    spec, method = route[0].spec, route[1].descriptor
+    spec = route.method.spec
+    method = route.codec.descriptor
     is_safe = method.GetOptions().idempotency_level == method.GetOptions().NO_SIDE_EFFECTS
     is_safe |= any(isinstance(each, RestRoute) and each.verb == "GET" for each in spec.markers)
     return is_safe and not (method.client_streaming or method.server_streaming)
@@ -49,9 +53,11 @@ class GetCall(GrpcCall, eq=False):
     """A Connect call whose message is in the URL."""
 
     def begin(self) -> None:
-        exchange, query = self.exchange, query_of(self.exchange)
-        headers, exchange.listener = exchange.headers, self
-        # Unlike a POST request, this one has not passed a preflight request.
+        exchange = self.exchange
+        query = query_of(self.exchange)
+        headers = exchange.headers
+        exchange.listener = self
+        # A browser sends a GET request from any site without a CORS preflight request, so check the origin here.
         site = headers.get("sec-fetch-site", "cross-site" if "origin" in headers else "none")
         if site not in ("same-origin", "none") and "access-control-allow-origin" not in dict(
             exchange.extra_headers
@@ -95,14 +101,18 @@ class GetCall(GrpcCall, eq=False):
 
 
 class SharedPath:
-    """Listens to a request for a JSON route, and passes it to `connect` if the body is a bare request message.
+    """Decides from its body whether a JSON request is for `Http` or for Connect, if both serve its path.
 
-    The route requires that message under the name of its parameter, so it would reject such a request. If a large
-    compressed body comes from a caller who is not authenticated yet, only its first key is examined.
+    `Http` expects the message under the name of its parameter, as in ``{"request": {"id": 7}}``. Connect expects a
+    *bare* message, as in ``{"id": 7}``. The request starts as an `HttpCall`, and `connect` replaces that call if the
+    body is bare. If a large compressed body comes from a caller who is not authenticated yet, only its first key is
+    examined.
     """
 
-    def __init__(self, call: HttpCall, route: Route, connect: Callable[[], None]) -> None:
-        self._call, self._route, self._connect = call, route, connect
+    def __init__(self, call: HttpCall, route: GrpcRoute, connect: Callable[[], None]) -> None:
+        self._call = call
+        self._route = route
+        self._connect = connect
         self.on_body = call.on_body
         self.on_body_error = call.on_body_error
         self.on_disconnect = call.on_disconnect
@@ -112,7 +122,10 @@ class SharedPath:
         exchange: Any = call.exchange
         exchange.listener = call
         if self._is_bare(body := bytes(call.body)):
-            exchange.listener, exchange.extra_headers, exchange.has_credentials = None, (), False
+            # Undo the CORS decisions of `Http`, because Connect may have its own policy.
+            exchange.listener = None
+            exchange.extra_headers = ()
+            exchange.has_credentials = False
             call.finish()
             self._connect()
             if exchange.listener is not None:
@@ -121,8 +134,10 @@ class SharedPath:
             exchange.listener.on_body_end()
 
     def _is_bare(self, body: bytes) -> bool:
-        parameters, message = self._route[0].spec.parameters, self._route[1].descriptor.input_type
-        is_whole = self._route[0].spec.marker(ProtoDescriptors) or any(
+        """Return whether a body is the request message itself. An invalid body is left to `Http`."""
+        parameters = self._route.method.spec.parameters
+        message = self._route.codec.descriptor.input_type
+        is_whole = self._route.method.spec.marker(ProtoDescriptors) or any(
             hasattr(each.type, "DESCRIPTOR") for each in parameters
         )
         if len(parameters) == 1 and parameters[0].default is REQUIRED and is_whole:
@@ -134,7 +149,8 @@ class SharedPath:
                     body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
                 members = _members(parameters[0].name, message)
                 wrapped, *fields = msgspec.structs.astuple(members.decode(body))
-                # The route would drop other fields.
+                # If the message has a field with the parameter's name, that key can be either. It is the field if its
+                # value does not look like the message, or if it is next to other fields, which `Http` would drop.
                 if wrapped and parameters[0].name in message.fields_by_name:
                     is_message = re.match(rb"{\s*}", wrapped) or (
                         re.match(rb"{", wrapped) and any(msgspec.structs.astuple(members.decode(wrapped)))
@@ -171,14 +187,17 @@ def _members(parameter: str, message: Any) -> msgspec.json.Decoder[Any]:
     return msgspec.json.Decoder(raw_struct(tuple(names)))
 
 
-def java_routes(routes: Mapping[str, Route]) -> dict[str, Route]:
+def java_routes(routes: Mapping[str, GrpcRoute]) -> dict[str, GrpcRoute]:
     """Return the routes under the names that Dubbo sends for a Java interface: `sayHello` and `sayHelloAsync`."""
-    return {
-        f"{path.rpartition('/')[0]}/{name[0].lower()}{name[1:]}{suffix}": (method, codec, _JavaCall)
-        for suffix in ("Async", "")
-        for path, (method, codec, call_class) in routes.items()
-        if call_class is GrpcCall and (name := codec.descriptor.name)
-    }
+    renamed = {}
+    for suffix in ("Async", ""):  # a method whose own name ends in "Async" takes precedence
+        for path, route in routes.items():
+            if route.call_class is GrpcCall:
+                service = path.rpartition("/")[0]
+                name = route.codec.descriptor.name
+                java_name = name[0].lower() + name[1:] + suffix
+                renamed[f"{service}/{java_name}"] = GrpcRoute(route.method, route.codec, _JavaCall)
+    return renamed
 
 
 class _JavaCall(GrpcCall, eq=False):

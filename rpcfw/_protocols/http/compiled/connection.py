@@ -2,6 +2,8 @@
 
 The core sees each read first, and passes it to `parse` unless it can run the request. For most calls, only `route`
 runs here. If any code needs the `Call`, `call_of` creates the objects that the Python path would have created.
+
+"The core" is rpcfw's C extension, and "the Python path" is the ordinary `Http1Connection`.
 """
 
 from __future__ import annotations
@@ -18,14 +20,14 @@ from rpcfw._core.undecoded import PENDING, DeferredArguments, UndecodedCall
 from rpcfw._protocols.dispatcher import ServedMethod
 from rpcfw._protocols.dispatcher.dispatcher import invalid_arguments, read_arguments
 from rpcfw._protocols.http.calls import HttpCall
-from rpcfw._protocols.http.compiled.plans import HEADER_USES, Plan, Planner
+from rpcfw._protocols.http.compiled.plans import HEADER_USES, Planner, RequestPlan
 from rpcfw._protocols.http.connection import Http1Connection, Http1Exchange
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.exchange import Headers
 from rpcfw._protocols.http.gateway import QUERY_TOKEN
 from rpcfw._protocols.http.policies.proxies import Forwarded
 
-Target = tuple[Plan, tuple[str, ...], str, float, str]
+Target = tuple[RequestPlan, tuple[str, ...], str, float, str]
 """A request's plan, path parameters, query string, deadline and path. The core reads the first four."""
 
 
@@ -62,6 +64,7 @@ class CompiledConnection(Http1Connection):
         self._core.register_waiting()
         if incomplete := self._core.take_incomplete():
             self.parse(incomplete)
+        # Replace the infinity that `route` has stored.
         self._active_at = min(self._active_at, now)
         super().check_timeouts(now)
 
@@ -171,7 +174,7 @@ class _CompiledExchange(Http1Exchange):
     received = True
 
     def __init__(
-        self, connection: CompiledConnection, plan: Plan, path: str, query: str, head: bytes
+        self, connection: CompiledConnection, plan: RequestPlan, path: str, query: str, head: bytes
     ) -> None:
         # The base constructor is skipped, because it needs the parsed headers.
         self._connection = connection

@@ -10,7 +10,7 @@ and a length of 1 for any body:
     content-length:1
 
 The ordinary parser, policy and gateway examine each outline once for each operation, and the outcome is a cached
-`Plan`. If one of them would reject the request, there is no plan, and the request takes the Python path.
+`RequestPlan`. If one of them would reject the request, there is no plan, and the request takes the Python path.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from rpcfw._protocols.http.codec import OperationCodec
 from rpcfw._protocols.http.connection import Http1Connection, Http1Exchange, HttpSettings, response_start
 from rpcfw._protocols.http.encodings import JSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
-from rpcfw._protocols.http.gateway import FORMAT_HEADERS, Gateway
+from rpcfw._protocols.http.gateway import FORMAT_HEADERS, HttpGateway
 from rpcfw._protocols.http.headers import NOT_METADATA, RESERVED_METADATA, TIMEOUT
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.policies.browsers import CHECKED_HEADERS, BrowserPolicy
 from rpcfw._protocols.http.policies.proxies import TrustedProxies
 from rpcfw.errors import RpcError
@@ -68,7 +68,7 @@ HEADER_USES: Final = _header_uses()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Plan:
+class RequestPlan:
     """The decisions that apply to all requests with one operation and one outline.
 
     Attributes:
@@ -104,7 +104,7 @@ class Planner:
     dispatch: object
     dispatcher: Dispatcher
     settings: HttpSettings
-    gateway: Gateway
+    gateway: HttpGateway
     policy: BrowserPolicy
     proxies: TrustedProxies | None
     error_format: ErrorFormat | None
@@ -117,7 +117,7 @@ class Planner:
         self.max_body_bytes = min(self.dispatcher.settings.max_message_bytes, LARGE_BYTES - 1)
         self._method = functools.cache(_method_of)
 
-    def _plan(self, operation: Operation | None, outline: bytes) -> Plan | None:
+    def _plan(self, operation: HttpOperation | None, outline: bytes) -> RequestPlan | None:
         # The methods of a service with protobuf's JSON receive additional metadata.
         if operation is None or operation.method.service in self.gateway.proto_services:
             return None
@@ -133,13 +133,14 @@ class Planner:
         is_one_message = type(call) is HttpCall and call.codec.method.is_plain and not call.is_gzip
         if not is_one_message or exchange.method == "OPTIONS" or self.is_other_protocol(exchange.headers):
             return None
-        self.observers.counter_for(call.codec.method)  # the core does not create counters
+        # The core only updates existing counters, so create the method's counter now.
+        self.observers.counter_for(call.codec.method)
         status = operation.result.status
         headers = exchange.with_extra(call.usual_headers)
         is_http11 = exchange.is_chunked  # until a response starts, this means that it may use chunks
         needs_connection_header = not (is_http11 and exchange.keep_alive)
         sends_result = exchange.method != "HEAD" and status < HTTPStatus.NO_CONTENT
-        return Plan(
+        return RequestPlan(
             method=self._method(call.codec, call.media_type),
             outline=exchange,
             codec=call.codec,

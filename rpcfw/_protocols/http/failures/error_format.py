@@ -22,6 +22,7 @@ from rpcfw._protocols.http.exchange import WITHOUT_BODY, Headers
 from rpcfw.errors import Code
 
 _RETRIED: Final = (408, 409, 429, 502, 503, 504)
+"""The statuses after which clients and proxies may retry a request on their own."""
 _encoder_of: Callable[[Any], Callable[[Any], bytes]] = functools.lru_cache(maxsize=256)(json_encoder)
 
 
@@ -112,25 +113,35 @@ class ErrorFormat:
     ) -> tuple[int, Headers, bytes]:
         """Return the response for an error. If the hook fails, log that and return the default response."""
         try:
-            known = msgspec.json.decode(default[2])
+            default_status, headers, default_body = default
+            shown = msgspec.json.decode(default_body)
             fields = error.fields() if isinstance(error, InvalidRequest) else ()
-            parts = Code[known["code"]], known["reason"], known["message"], known["details"]
-            if (answer := self._hook(Failure(default[0], *parts, error, method, fields))) is None:
+            failure = Failure(
+                default_status,
+                Code[shown["code"]],
+                shown["reason"],
+                shown["message"],
+                shown["details"],
+                error,
+                method,
+                fields,
+            )
+            answer = self._hook(failure)
+            if answer is None:
                 return default
             status, body = answer
             if not (isinstance(status, int) and 200 <= status <= 599) or status in WITHOUT_BODY:
                 raise ValueError(f"expected a status that allows a body, got {status!r}")
+            # Encode the body as its annotated type if only one is possible for this status, or else as its own class.
             declared = self.bodies.get(status) or self.bodies.get(None, [])
             is_exact = len(declared) == 1 and (status not in self.bodies or None not in self.bodies)
             data = _encoder_of(declared[0] if is_exact else type(body))(body)
         except Exception:
             get_logger("rpcfw").exception("the error hook %s failed", name_of(self._hook))
             return default
-        return (
-            500 if isinstance(error, UnsafeToRetry) and status in _RETRIED else int(status),
-            default[1],
-            data,
-        )
+        if isinstance(error, UnsafeToRetry) and status in _RETRIED:
+            status = 500  # the call may have taken effect, so the hook must not invite a retry
+        return int(status), headers, data
 
 
 class HTTPValidationError(TypedDict):

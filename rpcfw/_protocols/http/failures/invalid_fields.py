@@ -12,7 +12,7 @@ import itertools
 import json
 import re
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 from urllib.parse import parse_qs
 
@@ -25,7 +25,7 @@ from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.http.context import File
 from rpcfw._protocols.http.json_types import file_type, form_of, message_fields
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw.errors import RpcError
 
@@ -33,13 +33,14 @@ _Input = tuple[list[Any], Parameter, Any]
 """The location of a parameter, the parameter, and its unconverted value or `REQUIRED` if it is missing."""
 _MAX_BYTES: Final = 256 * 1024
 _MAX_COST: Final = 250_000
+"""A value is not validated again if `_Weights.cost` exceeds this, because its errors could use too much memory."""
 _MAX_FIELDS: Final = 1000
 _MAX_INPUT_CHARACTERS: Final = 4096
 
 
 def invalid_fields(
     error: RpcError,
-    operation: Operation,
+    operation: HttpOperation,
     path: Sequence[str],
     query: str,
     body: bytes | Mapping[str, list[File]] | None,
@@ -61,12 +62,11 @@ def invalid_fields(
         with contextlib.suppress(Exception):  # pydantic does not support all types
             found += _errors(*each)
     sizes = itertools.accumulate(len(str(each)) for each in found)
-    return [each for each, size in zip(found, sizes, strict=True) if size <= _MAX_BYTES] or [
-        _first_error(error, operation)
-    ]
+    within_limit = [each for each, size in zip(found, sizes, strict=True) if size <= _MAX_BYTES]
+    return within_limit or [_first_error(error, operation)]
 
 
-def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
+def _from_body(operation: HttpOperation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
     if isinstance(body, Mapping) and operation.form:
         files = {each.name for each in operation.form.fields if file_type(each.type)}
         texts = {
@@ -89,19 +89,22 @@ def _from_body(operation: Operation, body: bytes | Mapping[str, list[File]] | No
 
 
 def _from_texts(place: str, part: QueryParameters, texts: dict[str, list[str]]) -> Iterator[_Input]:
+    """Yield the inputs in a query string or a form. As in FastAPI, the last of several values for a scalar counts."""
     values: dict[str, Any] = {name: each[-1] for name, each in texts.items() if name != "access_token"}
-    opaque = set[str]()  # files, and text that should be JSON
-    model, others = part.model, part.others
+    # The names that pydantic cannot validate: files, and text that is not the JSON that it should be.
+    opaque = set[str]()
+    model = part.model
+    others = part.others
     fields = (
         [Parameter(name, each.type) for name, each in message_fields(model.type).items()] if model else []
     )
     for each in (each for each in (*others, *fields) if each.name in texts):
         values[each.name] = texts[each.name] if form_of(each.type) == "list" else texts[each.name][-1]
-        if file_type(each.type) or form_of(each.type) == "json":
+        if file_type(each.type):
+            opaque.add(each.name)
+        elif form_of(each.type) == "json":
             try:
-                values[each.name] = json.loads(
-                    "" if file_type(each.type) else texts[each.name][-1][:_MAX_BYTES]
-                )
+                values[each.name] = json.loads(texts[each.name][-1][:_MAX_BYTES])
             except ValueError:
                 opaque.add(each.name)
     for each in others:
@@ -125,6 +128,7 @@ def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[d
         adapter.validate_python(value, from_attributes=True)
     except pydantic.ValidationError as error:
         entries = error.errors(include_url=False, include_input=not holds_secrets(node))
+        # Long inputs are omitted. Many errors can share one input, so each is measured only once, by its identity.
         is_short: dict[int, bool] = {}
         for entry in map(dict, entries[:_MAX_FIELDS]):
             if (key := id(entry.get("input"))) not in is_short:
@@ -137,7 +141,17 @@ def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[d
 
 @dataclasses.dataclass
 class _Weights:
-    """The properties of a type that determine how many errors a value can cause, and their size."""
+    """The properties of a type that determine how many errors a value can cause, and their size.
+
+    The estimate is rough. Its constants are weights for comparison with `_MAX_COST`, not exact sizes.
+
+    Attributes:
+        branches: The most members of one union that refer to a shared definition, as recursive classes do. Each of
+            them can report its own errors for the same value.
+        fields: The most fields of one class. Each missing field is an error.
+        message_size: The additional cost of an error that lists the choices of an enum or a union.
+        parses_text: Whether a validator may turn a string into nested data.
+    """
 
     branches: int = 1
     fields: int = 0
@@ -145,16 +159,22 @@ class _Weights:
     parses_text: bool = False
 
     def cost(self, value: Any, size: int = 50) -> int:
-        """Estimate the size of all errors. Each has a copy of its path, for each member of a union above it."""
+        """Estimate the size of all errors in a value. `size` is that of one error, which grows with its path."""
         total = size + self.message_size
         if isinstance(value, str) and self.parses_text:
+            # The text may be JSON or a list, so guess its structure from its punctuation and its length.
             nested = value.count("{") + value.count("[")
             count = 1 + len(value) // 16 + value.count(",") + nested * self.fields
-            return int(count * (total + len(value) * bool(nested) // 16) * self.branches ** min(nested, 20))
-        total += size * max(0, self.fields - len(value)) if isinstance(value, dict) else 0
-        for key, item in (
-            value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
-        ):
+            path_size = len(value) // 16 if nested else 0
+            return int(count * (total + path_size) * self.branches ** min(nested, 20))
+        children: Iterable[tuple[object, object]] = ()
+        if isinstance(value, dict):
+            missing_fields = max(0, self.fields - len(value))
+            total += size * missing_fields
+            children = value.items()
+        elif isinstance(value, list):
+            children = enumerate(value)
+        for key, item in children:
             total += self.branches * self.cost(item, size + 4 + len(str(key)))
             if total > _MAX_COST:
                 break
@@ -163,9 +183,12 @@ class _Weights:
 
 @per_node
 def _adapter(node: Node) -> tuple[pydantic.TypeAdapter[Any], _Weights]:
-    with warnings.catch_warnings(action="ignore"):  # about a parameter's alias or default
+    """Return pydantic's validator for a type, and the weights found by walking its core schema."""
+    # pydantic warns that an alias or a default has no effect outside a model.
+    with warnings.catch_warnings(action="ignore"):
         adapter = pydantic.TypeAdapter(node.declared)
-    pending, found = list[Any]([adapter.core_schema]), _Weights()
+    pending = list[Any]([adapter.core_schema])
+    found = _Weights()
     for part in pending:
         kind = part.get("type") if isinstance(part, dict) else None
         if kind == "union":
@@ -178,24 +201,28 @@ def _adapter(node: Node) -> tuple[pydantic.TypeAdapter[Any], _Weights]:
         elif kind in ("enum", "literal"):
             found.message_size = max(found.message_size, 2 * len(part.get("members") or part["expected"]))
         found.parses_text |= kind in ("json", "function-before", "function-wrap")
-        pending += part.values() if isinstance(part, dict) else part if isinstance(part, list | tuple) else ()
+        if isinstance(part, dict):
+            pending += part.values()
+        elif isinstance(part, list | tuple):
+            pending += part
     return adapter, found
 
 
-def _first_error(error: RpcError, operation: Operation) -> dict[str, Any]:
+def _first_error(error: RpcError, operation: HttpOperation) -> dict[str, Any]:
     """Return the decoder's error as an entry."""
+    # Split a path such as "order.items[0]" into ["order", "items", 0].
     steps = re.findall(r"\[([0-9]+)\]|([^.\[\]'\"]+)", error.details.get("field", ""))
     location = [int(index) if index else name for index, name in steps]
     places = {each.name: "query" for each in (*operation.query.parameters, *operation.query.fields)}
     places |= {each.name: "path" for each in operation.path.parameters}
+    # The names of these parameters do not appear in a request, so they are not part of a location.
     unnamed = [operation.query.model, operation.form and operation.form.model, operation.body.whole]
     first = str(location[0]) if location else ""
+    if any(each and each.name == first for each in unnamed):
+        location = location[1:]
     message = (public_view(error) or error).message.removeprefix(f"{operation.method.path}: ")
     return {
         "type": "missing" if "missing required" in message else "value_error",
-        "loc": [
-            places.get(first, "body" if operation.in_body else "query"),
-            *location[any(each and each.name == first for each in unnamed) :],
-        ],
+        "loc": [places.get(first, "body" if operation.in_body else "query"), *location],
         "msg": message,
     }

@@ -16,7 +16,8 @@ from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.parts.values import arguments_plan, checked_json, identifier, raw_struct
 
 _OBJECT: Final = dict[str, msgspec.Raw]
-_OBJECT_DECODERS: Final = (msgspec.json.Decoder(_OBJECT), msgspec.msgpack.Decoder(_OBJECT))
+_JSON_OBJECT: Final = msgspec.json.Decoder(_OBJECT)
+_MSGPACK_OBJECT: Final = msgspec.msgpack.Decoder(_OBJECT)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -128,7 +129,7 @@ def check_aliases(given: Collection[str], renamed: Mapping[str, str]) -> None:
 
 def object_members(data: bytes | str | msgspec.Raw, is_msgpack: bool) -> dict[str, msgspec.Raw] | None:
     """Return the members of an encoded object, or None for any other value."""
-    decoder: Any = _OBJECT_DECODERS[is_msgpack]
+    decoder: Any = _MSGPACK_OBJECT if is_msgpack else _JSON_OBJECT
     try:
         members: dict[str, msgspec.Raw] = decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -103,7 +103,8 @@ class ModelReader:
         """Return the same values, with the fields of the message joined into one JSON parameter."""
         others = {name: texts[name] for name in self._other_names if name in texts}
         own = {name: values for name, values in texts.items() if name not in others}
-        name, named = self._model.name, self._named_fields(own)
+        name = self._model.name
+        named = self._named_fields(own)
         if name in own and name not in named:  # the message is already JSON
             if named:
                 raise MessageError(f"{name}: pass this parameter either as JSON or as fields, not both")
@@ -117,10 +118,11 @@ class ModelReader:
 
     def _named_fields(self, texts: Texts) -> set[str]:
         """Return the names in a request that are fields of the message."""
-        named, name = self._readers.keys() & texts.keys(), self._model.name
+        named = self._readers.keys() & texts.keys()
+        name = self._model.name
         if named == {name} and not self._is_form:
             # A field has the parameter's name, so the value decides which one is meant.
-            keys = object_members(texts[name][0], False)
+            keys = object_members(texts[name][0], is_msgpack=False)
             if keys is not None and keys.keys() <= self._readers.keys():
                 return set()
         return named
@@ -135,6 +137,7 @@ class ModelReader:
             if name in self._readers:
                 fields[name] = self._readers[name](values)
             elif self.reads_extra and (self._is_form or name != "access_token"):
+                # In a query string, "access_token" is a credential, so it never becomes an extra field.
                 fields[name] = values[0] if len(values) == 1 else values
         return fields
 

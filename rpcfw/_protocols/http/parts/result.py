@@ -40,7 +40,8 @@ class ResultFormat:
 
     def check(self, method: MethodSpec) -> None:
         """Raise InterfaceError if the result of a method cannot be sent in this format."""
-        results, is_stream = members_of(method.result), method.kind.streams_out
+        results = members_of(method.result)
+        is_stream = method.kind.streams_out
         is_text = results == [str]
         if self.status in WITHOUT_BODY and (is_stream or results):
             raise InterfaceError(

@@ -81,13 +81,16 @@ def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = 
         is_field: Whether it is a field of a message whose fields are sent separately.
         is_raw: Whether a validator of that message expects the unconverted text.
     """
-    name, declared = parameter.name, parameter.type
+    name = parameter.name
+    declared = parameter.type
     form = form_of(declared)
     is_list = form == "list" and not validates_input(declared)
     convert = _converter(item_type(declared) if is_list else declared, is_raw)
     is_binary = members_of(declared) == [bytes]
     has_items = bool(item_type(declared))
     is_marked = is_field or marker_of(parameter)[0] in ("Query", "Form")
+    # A type such as tuple[int, str] is normally sent as JSON. With a marker, it can also be a repeated name, as in
+    # FastAPI. There is one converter for each position of a tuple, or one for all items of a list.
     items = [_converter(each, is_raw) for each in repeated_items(declared) if is_marked]
     choices = [value for choice in _choices(declared) for value in choice.values]
 
@@ -126,7 +129,9 @@ def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
     """Return a function that converts text to the JSON value that a type expects, such as a number or a boolean."""
     members = members_of(declared)
     choices = [value for choice in _choices(declared) for value in choice.values]
-    is_literal = any(choice.is_literal for choice in _choices(declared))  # pydantic does not parse these
+    # A validator that expects raw input gets the text. Literals are converted even so, because pydantic would not
+    # accept "1" for Literal[1].
+    is_literal = any(choice.is_literal for choice in _choices(declared))
     if (is_raw and not is_literal) or validates_input(declared):
         return str
     classes = {*members, *map(type, choices)}

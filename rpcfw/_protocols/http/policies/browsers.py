@@ -1,4 +1,8 @@
-"""Protects a server from other websites that its users visit: the Host check, cross-site requests and CORS."""
+"""Protects a server from other websites that its users visit: the Host check, cross-site requests and CORS.
+
+A browser asks for permission with a *preflight* request before most cross-site requests, but not before it posts a
+form or plain text. Those requests are checked here instead. A policy is *open* if its origins include ``"*"``.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ _ORIGIN: Final = re.compile(
 _HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9._-]+")
 _SENT_WITHOUT_PREFLIGHT: Final = ("", "text/plain", *FORMS)
 _SENT_BY_BROWSERS: Final = ("basic", "digest", "negotiate", "ntlm")
+"""The authentication schemes whose credentials a browser adds on its own, like cookies."""
 CHECKED_HEADERS: Final = ("host", "origin", "sec-fetch-site", "content-type")
 """The headers that `BrowserPolicy.check` reads, apart from credentials and those of a preflight request."""
 
@@ -45,7 +50,8 @@ class BrowserPolicy:
         *,
         is_mcp: bool = False,
     ) -> None:
-        self._is_mcp, self._owner = is_mcp, "Mcp" if is_mcp else "Http"
+        self._is_mcp = is_mcp
+        self._owner = "Mcp" if is_mcp else "Http"
         self._origins = _checked(cors_origins, "cors_origins", _ORIGIN, "https://shop.example")
         self._hosts = _checked(allowed_hosts, "allowed_hosts", _HOST, "api.shop.example")
         if credentials and ("*" in self._origins or not self._origins):
@@ -53,6 +59,7 @@ class BrowserPolicy:
                 "cors_credentials requires a list of trusted origins in cors_origins, without '*'"
             )
         self._credentials = credentials
+        # "(?!)" never matches.
         patterns = "|".join(map(re.escape, self._origins - {"*"})) or "(?!)"
         self._is_listed = re.compile(
             patterns.replace(r":\*", "(:[0-9]+)?").replace(r"\*", "[a-z0-9_-]+")
@@ -61,7 +68,8 @@ class BrowserPolicy:
 
     def with_defaults(self, other: BrowserPolicy) -> BrowserPolicy:
         """Return a policy that takes the origins and the hosts that another one names, unless this one has its own."""
-        origins, hosts = self._origins or other._origins - {"*"}, self._hosts or other._hosts - {"*"}
+        origins = self._origins or other._origins - {"*"}
+        hosts = self._hosts or other._hosts - {"*"}
         credentials = self._credentials if self._origins else other._credentials
         return BrowserPolicy([*origins], [*hosts], credentials, is_mcp=self._is_mcp)
 
@@ -112,7 +120,8 @@ class BrowserPolicy:
         if self._is_mcp and "origin" in exchange.headers and not is_open:
             host = origin.partition("://")[2]
             is_own = host == exchange.headers.get("host", "").lower() and self._allows_host(host)
-            if not (is_own or exchange.parent_allows(origin, has_credentials=True)):  # no "*"
+            # With `has_credentials`, a parent ASGI application must list the origin, and its "*" does not count.
+            if not (is_own or exchange.parent_allows(origin, has_credentials=True)):
                 return True
         return _is_forged(exchange, origin, is_open)
 
@@ -151,9 +160,11 @@ def _checked(values: Sequence[str], name: str, pattern: re.Pattern[str], example
 
 def check_untyped_body(exchange: Exchange) -> None:
     """Raise HttpError if a route that ignores Content-Type gets a request that would be forged if it were a form."""
-    # Otherwise, `allows` has checked it.
+    # Only an open policy needs this check. Any other has already rejected such a request in `allows`.
     is_open = ("access-control-allow-origin", "*") in exchange.extra_headers
-    if is_open and _is_forged(exchange, exchange.headers.get("origin", "null").lower(), True, as_form=True):
+    if is_open and _is_forged(
+        exchange, exchange.headers.get("origin", "null").lower(), is_open=True, as_form=True
+    ):
         raise HttpError(
             403, "a cross-site request with credentials requires 'Content-Type: application/json'"
         )

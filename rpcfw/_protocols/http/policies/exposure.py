@@ -14,6 +14,7 @@ def exposed_specs(specs: Sequence[ServiceSpec], expose: Sequence[str | type] | N
     if expose is None:
         return specs
     methods = [method for spec in specs for method in spec.methods.values()]
+    # "*" selects these services. rpcfw's own services must be listed by name.
     public = [
         spec.name
         for spec in specs
@@ -37,6 +38,7 @@ def exposed_specs(specs: Sequence[ServiceSpec], expose: Sequence[str | type] | N
 def _selected(entry: str | type, methods: Sequence[MethodSpec], public: list[str]) -> list[MethodSpec]:
     services = [spec.name for spec in specs_of(entry)] if isinstance(entry, type) else [entry]
     if members := [each for each in methods if each.service in (public if entry == "*" else services)]:
+        # Selecting a service does not select its transaction steps, whose markers have `_is_internal`.
         return [each for each in members if not any(hasattr(one, "_is_internal") for one in each.markers)]
     path = find_method(str(entry), (each.path for each in methods))
     return [each for each in methods if each.path == path]

@@ -12,6 +12,7 @@ from rpcfw._protocols.http.exchange import Exchange
 
 _Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 _HOP: Final = re.compile(r"\[([0-9a-f:.]{2,45})\](?::[0-9]+)?|([0-9.]{7,15}):[0-9]+|([0-9a-f:.]{2,45})")
+"""An entry of X-Forwarded-For: ``[IPv6]`` with an optional port, ``IPv4:port``, or a bare address."""
 _MAX_HOPS: Final = 16
 
 
@@ -31,7 +32,8 @@ class TrustedProxies:
     def __init__(self, proxies: Sequence[str]) -> None:
         if isinstance(proxies, str):
             raise TypeError(f"trusted_proxies must be a list; use trusted_proxies=[{proxies!r}]")
-        self._trusts_any, self._trusts_unix = "*" in proxies, "unix" in proxies
+        self._trusts_any = "*" in proxies
+        self._trusts_unix = "unix" in proxies
         try:
             self._networks = [
                 ipaddress.ip_network(str(each)) for each in proxies if each not in ("*", "unix")
@@ -54,12 +56,14 @@ class TrustedProxies:
 
     def forwarded(self, peer: str, headers: Mapping[str, str]) -> Forwarded:
         """Return the caller that the headers of a request name, if its direct peer is a trusted proxy."""
+        # A peer looks like "10.0.0.1:5000", followed by " (CN=ada)" if it has a certificate.
         host, is_trusted = self._parse(peer.partition(" ")[0].rpartition(":")[0])
         if not (is_trusted or self._trusts_any or (self._trusts_unix and not host)):
             return Forwarded()
         header = headers.get("x-forwarded-for", "").lower()
         hops = header.rsplit(",", _MAX_HOPS) if header else []
-        caller, count = "", 0
+        caller = ""
+        count = 0
         # Each proxy appends its own peer, so entries before the last untrusted one come from the caller.
         for hop in reversed(hops):
             count += 1
@@ -69,6 +73,7 @@ class TrustedProxies:
             if not is_trusted:
                 break
         schemes = headers.get("x-forwarded-proto", "").lower().rsplit(",", _MAX_HOPS)
+        # Take the scheme at the caller's position from the end, or the first one if the proxies have sent fewer.
         scheme = schemes[-(count or 1) :][0].strip()
         return Forwarded(caller, scheme if scheme in ("http", "https") else "")
 

@@ -8,21 +8,22 @@ from urllib.parse import unquote
 
 from rpcfw._core.interface.http_mapping import PARAMETER, path_pattern, path_shape, precedence
 from rpcfw._protocols.http.errors import HttpError
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw.errors import InterfaceError
 
 
-class Router:
+class OperationRouter:
     """Finds the operation for a request. A literal path segment takes precedence over a parameter.
 
     Raises:
         InterfaceError: Two operations have the same verb and path.
     """
 
-    def __init__(self, operations: Iterable[Operation]) -> None:
-        self._literal: dict[str, dict[str, Operation]] = {}
-        templates: dict[str, dict[str, Operation]] = {}
+    def __init__(self, operations: Iterable[HttpOperation]) -> None:
+        self._literal: dict[str, dict[str, HttpOperation]] = {}
+        templates: dict[str, dict[str, HttpOperation]] = {}
         for operation in operations:
+            # A shape is a path without the names of its parameters, so routes that match the same requests share one.
             shape = path_shape(operation.path.template)
             by_verb = (templates if "{" in shape else self._literal).setdefault(shape, {})
             other = by_verb.setdefault(operation.verb, operation)
@@ -33,7 +34,7 @@ class Router:
                 )
 
         def rank(shape: str) -> tuple[bool, object]:
-            """In a .proto file's route, a custom verb such as ``:cancel`` is not part of the last segment."""
+            """Return the sort key. A .proto route with a custom verb (``/{name}:cancel``) precedes ``/{name}``."""
             has_verb = re.search(r":[^/{}]+$", shape) and any(each.rule for each in templates[shape].values())
             return not has_verb, precedence(shape)
 
@@ -44,7 +45,7 @@ class Router:
             if by_verb := {verb: each for verb, each in templates[shape].items() if _allows_empty(each)}:
                 self._templates.append((path_pattern(shape, allows_empty=True), by_verb))
 
-    def find(self, verb: str, path: str) -> tuple[Operation | None, tuple[str, ...]]:
+    def find(self, verb: str, path: str) -> tuple[HttpOperation | None, tuple[str, ...]]:
         """Return the operation for a request and the values of its path parameters, or None if there is none.
 
         Raises:
@@ -63,11 +64,11 @@ class Router:
                 return by_verb[verb], values
         return None, ()
 
-    def at(self, path: str) -> list[Operation]:
+    def at(self, path: str) -> list[HttpOperation]:
         """Return the operations for all verbs at a path."""
         return [operation for by_verb, _ in self._matches(path) for operation in by_verb.values()]
 
-    def _matches(self, path: str) -> Iterator[tuple[dict[str, Operation], tuple[str, ...]]]:
+    def _matches(self, path: str) -> Iterator[tuple[dict[str, HttpOperation], tuple[str, ...]]]:
         if "%" in path:  # decode everything except the characters that would change how the path is split
             try:
                 segments = [unquote(segment, errors="strict") for segment in path.split("/")]
@@ -81,7 +82,7 @@ class Router:
                 yield by_verb, tuple(map(unquote, found.groups()))
 
 
-def _allows_empty(operation: Operation) -> bool:
+def _allows_empty(operation: HttpOperation) -> bool:
     """Return whether the ``{name:path}`` parameters of a route also match an empty path.
 
     A route that changes data must ask for that with a default, or ``DELETE /files/`` would name the whole directory.

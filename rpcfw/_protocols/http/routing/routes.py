@@ -13,7 +13,7 @@ from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.method_codec import codec_of
 from rpcfw._protocols.http.encodings import parse_content_type
 from rpcfw._protocols.http.fastapi_parameters import check_parameters, with_default
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.path import PathTemplate
 from rpcfw._protocols.http.parts.query import QueryParameters
@@ -63,7 +63,7 @@ class Route(Marker):
     description: str = dataclasses.field(default="", kw_only=True)
     deprecated: bool = dataclasses.field(default=False, kw_only=True)
     include_in_schema: bool = dataclasses.field(default=True, kw_only=True)
-    _is_enforced = True
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
     def __post_init__(self) -> None:
         _check_path(f"@rpcfw.http.{self.verb.lower()}", self.path)
@@ -89,7 +89,7 @@ class Route(Marker):
     def __repr__(self) -> str:
         return f"@rpcfw.http.{self.verb.lower()}({self.path!r})"
 
-    def _operation(self, method: MethodSpec, proto_json: bool) -> Operation:
+    def _operation(self, method: MethodSpec, proto_json: bool) -> HttpOperation:
         """Return the operation that this route declares. Raises InterfaceError if it does not fit the method."""
         if not self.path:
             raise InterfaceError("an empty path requires @rpcfw.http.prefix(...) on the service; or use '/'")
@@ -97,16 +97,20 @@ class Route(Marker):
         placement = Placement(method, repr(self))
         path = placement.take_path(self.path)
         if self.form or placement.implies_form(self.body):
-            form, body = placement.take_form(self.body, takes_all=self.form), RequestBody()
+            form = placement.take_form(self.body, takes_all=self.form)
+            body = RequestBody()
         else:
-            form, body = None, placement.take_body(self.body)
+            form = None
+            body = placement.take_body(self.body)
         query = placement.take_query()
         stream = method.stream_parameter and renamed(method.stream_parameter)
 
         events = [each for each in (("id", self.event_id), ("event", self.event_name)) if each[1]]
         result = ResultFormat(self.status, self.other_statuses, self.media_type, events)
         result.check(method)
-        return Operation(method, self.verb, path, query, body, form, stream, result, aliases, is_rest=True)
+        return HttpOperation(
+            method, self.verb, path, query, body, form, stream, result, aliases, is_rest=True
+        )
 
     def _contract(self, method: MethodSpec) -> Schema:
         return _routes_schema(method)
@@ -117,7 +121,7 @@ class Prefix(Marker):
 
     path: str
     tags: Sequence[str] = ()
-    _is_enforced = True
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
     def __post_init__(self) -> None:
         _check_path("@rpcfw.http.prefix", self.path)
@@ -162,7 +166,7 @@ def routes_of(method: MethodSpec) -> list[Route]:
     return [dataclasses.replace(each, path=start + each.path, tags=(*tags, *each.tags)) for each in routes]
 
 
-def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Operation]:
+def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[HttpOperation]:
     """Yield the REST operations of a method, and then ``POST /Service/method``. Raises InterfaceError if invalid."""
     routes = routes_of(method)
     check_parameters(method, has_body=any(route.body != "" for route in routes))
@@ -171,12 +175,13 @@ def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Oper
             yield route._operation(method, proto_json)
         except InterfaceError as error:
             raise InterfaceError(f"{method.path}: invalid route {route!r}: {error}") from None
-    path, stream = PathTemplate(f"/{method.path}"), method.stream_parameter
+    path = PathTemplate(f"/{method.path}")
+    stream = method.stream_parameter
     given = tuple(with_default(each) for each in method.parameters if not each.is_stream)
     if stream is None:
-        yield Operation(method, "POST", path, body=RequestBody(given))
+        yield HttpOperation(method, "POST", path, body=RequestBody(given))
     else:
-        yield Operation(method, "POST", path, QueryParameters(given), stream=stream)
+        yield HttpOperation(method, "POST", path, QueryParameters(given), stream=stream)
 
 
 def _routes_schema(method: MethodSpec) -> Schema:
@@ -188,7 +193,7 @@ def _routes_schema(method: MethodSpec) -> Schema:
     return {"routes": [_schema_entry(each) for each in operations if each.is_rest]}
 
 
-def _schema_entry(operation: Operation) -> Schema:
+def _schema_entry(operation: HttpOperation) -> Schema:
     """Describe a route for schema files, which `rpcfw check` compares."""
     sources = {}
     for name, source in _sources(operation).items():
@@ -207,7 +212,7 @@ def _schema_entry(operation: Operation) -> Schema:
     return entry
 
 
-def _sources(operation: Operation) -> dict[str, str]:
+def _sources(operation: HttpOperation) -> dict[str, str]:
     """Return the location of each parameter, in the words that schema files store."""
     sources = {each.name: f"path parameter {n}" for n, each in enumerate(operation.path.parameters, 1)}
     sources |= {each.name: "the query string" for each in operation.query.parameters}

@@ -15,8 +15,8 @@ from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.method_codec import codec_of
 from rpcfw._core.tree import node_of
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
-from rpcfw._protocols.http.operation import Operation
-from rpcfw._protocols.http.routing.router import Router
+from rpcfw._protocols.http.operation import HttpOperation
+from rpcfw._protocols.http.routing.router import OperationRouter
 from rpcfw._protocols.http.routing.routes import Route, operations_of, routes_of
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, unique_name
 from rpcfw._protocols.http.schemas.operation_schema import operation_schema
@@ -44,7 +44,7 @@ class DocumentOptions:
 class _Entry(NamedTuple):
     """An operation in the document. `route` is None for ``POST /Service/method``."""
 
-    operation: Operation
+    operation: HttpOperation
     route: Route | None
 
     @property
@@ -124,7 +124,7 @@ def _entries(methods: Sequence[MethodSpec], options: DocumentOptions) -> list[_E
         )
         if route is not None or not options.rest_only
     ]
-    Router(each.operation for each in entries)  # rejects conflicting routes
+    OperationRouter(each.operation for each in entries)  # rejects conflicting routes
     return [each for each in entries if each.route is None or each.route.include_in_schema]
 
 
@@ -154,7 +154,8 @@ def _paths(
         operation, route = entry
         # OpenAPI forbids paths that differ only in the names of their parameters.
         path = templates.setdefault(PARAMETER.sub("{}", operation.path.template), operation.path.documented)
-        by_verb, verb = paths.setdefault(path, {}), operation.verb.lower()
+        by_verb = paths.setdefault(path, {})
+        verb = operation.verb.lower()
         if verb in by_verb:
             continue
         chosen = ids.get((route.verb, route.path), "") if route else ""
@@ -171,17 +172,19 @@ def _paths(
     return paths
 
 
-def _default_id(operation: Operation) -> str:
+def _default_id(operation: HttpOperation) -> str:
     name = re.sub(r"\W", "_", operation.method.path)
     return f"{name}_{operation.verb.lower()}" if operation.is_rest else name
 
 
 def _texts(entry: _Entry) -> Json:
     """Return the summary and the description of an operation."""
-    docstring, route = entry.operation.method.doc, entry.route
+    docstring = entry.operation.method.doc
+    route = entry.route
     summary, _, description = docstring.partition("\n\n")
     if route and route.summary:
-        summary, description = route.summary, docstring
+        summary = route.summary
+        description = docstring
     if route and route.description:
         description = route.description
     return {"summary": " ".join(summary.split()), "description": description}

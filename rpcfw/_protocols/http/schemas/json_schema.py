@@ -1,6 +1,9 @@
 """Describes Python types as JSON Schema (draft 2020-12), in the form that the JSON codec reads and writes.
 
 Pydantic describes its own models and types. It is imported only if a declared type needs it.
+
+The name of a definition depends on which others exist, so references are placeholders of the form ``#/pending/...``
+until `Schemas.resolve` replaces them.
 """
 
 from __future__ import annotations
@@ -140,7 +143,8 @@ class Schemas:
             case Choice():
                 values = {"type": "integer"} if issubclass(node.cls, enum.Flag) else _choice(node.values)
                 return self.define(node.inner, mode, lambda: _titled(node.cls, values))
-            case Positions() | Items(is_empty_tuple=True) if node.inner is not typing.Tuple:  # noqa: UP006  # it has any length
+            # A bare `typing.Tuple` has no arguments, like `tuple[()]`, but allows any length.
+            case Positions() | Items(is_empty_tuple=True) if node.inner is not typing.Tuple:  # noqa: UP006
                 items = [self.of(item, mode) for item in node.arguments]
                 return _array(items, len(items), is_closed=True)
             case Items():
@@ -189,10 +193,12 @@ class Schemas:
         members: dict[str, list[list[str]]] = {}
         for group in self._equal_definitions():
             members.setdefault(self._definitions[group[0]].name, []).append(group)
-        taken, chosen = set[str](), dict[str, Json]()
+        taken = set[str]()
+        chosen = dict[str, Json]()
         for name, groups in members.items():
             modes = [{self._definitions[reference].mode for reference in group} for group in groups]
             for group, used in zip(groups, modes, strict=True):
+                # A suffix is needed if this definition is only used in one mode, and another one only in the other.
                 is_split = len(used) == 1 and {"validation", "serialization"} - used in modes
                 suffix = ("-Input" if "validation" in used else "-Output") if is_split else ""
                 unique = unique_name(name + suffix, taken)
@@ -206,7 +212,12 @@ class Schemas:
         return resolved, definitions
 
     def _equal_definitions(self) -> list[list[str]]:
-        """Group the references to equal definitions. Groups are split until no group refers to different groups."""
+        """Group the references to equal definitions.
+
+        Definitions can be recursive, so they cannot be compared directly. This starts with one group for each name,
+        and splits the groups whose members differ once each reference is replaced by its group, until nothing
+        changes.
+        """
         labels = {reference: definition.name for reference, definition in self._definitions.items()}
         while True:
             groups: dict[tuple[str, str], list[str]] = {}
@@ -318,7 +329,8 @@ def any_of(schemas: Iterable[Json]) -> Json:
 
 def unique_name(name: str, taken: set[str]) -> str:
     """Return a name that is not in `taken`, by appending a number if necessary, and add it to `taken`."""
-    unique, number = name, 1
+    unique = name
+    number = 1
     while unique in taken:
         number += 1
         unique = f"{name}_{number}"
@@ -370,10 +382,12 @@ def _constrained(schema: Json, constraints: Json) -> Json:
     if "anyOf" in schema:
         return {**schema, "anyOf": [_constrained(member, constraints) for member in schema["anyOf"]]}
     schema, keywords = dict(schema), _KEYWORDS.get(schema.get("type", ""), {})
+    # The format "date-time" requires a time zone.
     if constraints.get("tz") is False:
         schema.pop("format", None)
     for name, value in constraints.items():
         if name in keywords and (name == "pattern" or isinstance(value, int | float)):
+            # The length of bytes is converted to that of their base64 text.
             schema[keywords[name]] = (value + 2) // 3 * 4 if "contentEncoding" in schema else value
     return schema
 

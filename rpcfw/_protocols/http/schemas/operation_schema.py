@@ -8,7 +8,7 @@ from typing import Final
 from rpcfw._core.interface import REQUIRED, MethodSpec, Parameter
 from rpcfw._core.interface.http_mapping import PARAMETER, status_of_declared
 from rpcfw._core.tree import Record, node_of
-from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, FORMS, JSON, NDJSON
+from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, MULTIPART, NDJSON, URLENCODED
 from rpcfw._protocols.http.exchange import WITHOUT_BODY
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
 from rpcfw._protocols.http.fastapi_parameters import marker_of
@@ -22,7 +22,7 @@ from rpcfw._protocols.http.json_types import (
     message_fields,
     message_nodes,
 )
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.form import FormFields
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw._protocols.http.schemas.json_schema import (
@@ -38,7 +38,7 @@ _RAW: Final = {"schema": {"type": "string", "format": "binary"}}
 
 
 def operation_schema(
-    operation: Operation, path: str, schemas: Schemas, hook: ErrorFormat | None, body_name: str
+    operation: HttpOperation, path: str, schemas: Schemas, hook: ErrorFormat | None, body_name: str
 ) -> Json:
     """Return the parameters, the request body and the responses of an operation.
 
@@ -112,7 +112,7 @@ def _without_null(schema: Json) -> Json:
     return any_of(members) | rest if members else schema
 
 
-def _request_body(operation: Operation, schemas: Schemas, name: str) -> Json:
+def _request_body(operation: HttpOperation, schemas: Schemas, name: str) -> Json:
     if operation.form is not None:
         return _form_body(operation.form, operation.stream, schemas, name)
     if operation.stream is not None:
@@ -145,7 +145,9 @@ def _form_body(form: FormFields, stream: Parameter | None, schemas: Schemas, nam
     required = [each.name for each in fields if each.default is REQUIRED]
     is_required = bool(required)
     if stream is not None and len(required) < len(fields):
-        required.pop()  # generators send required fields first, but the streamed file must be last
+        # Generated clients send required fields first, but the streamed file must be last. So it is listed as
+        # optional.
+        required.pop()
     if name and form.model is not None:
         name = message_nodes(form.model.type)[0].cls.__name__
     content: Json = {"schema": _named(object_of(properties, required), name, schemas)}
@@ -153,7 +155,7 @@ def _form_body(form: FormFields, stream: Parameter | None, schemas: Schemas, nam
     as_json = [each for each in fields if each not in files and form_of(each.type) == "json"]
     if as_json:
         content["encoding"] = {each.name: {"contentType": JSON} for each in as_json}
-    media_type = FORMS[1] if files or as_json else FORMS[0]
+    media_type = MULTIPART if files or as_json else URLENCODED
     return {"required": is_required, "content": {media_type: content}}
 
 
@@ -167,7 +169,7 @@ def _named(schema: Json, name: str, schemas: Schemas) -> Json:
     return schemas.add(name, "validation", schema) if name else schema
 
 
-def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None) -> Json:
+def _responses(operation: HttpOperation, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     statuses = (int(operation.result.status), *operation.result.other_statuses)
     responses = {str(status): _result(operation, status, schemas, hook) for status in statuses}
     errors = _errors(operation.method, schemas, hook)
@@ -183,15 +185,17 @@ def _responses(operation: Operation, schemas: Schemas, hook: ErrorFormat | None)
     return responses | errors
 
 
-def _result(operation: Operation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
-    method, results = operation.method, members_of(operation.method.result)
+def _result(operation: HttpOperation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
+    method = operation.method
+    results = members_of(operation.method.result)
     # A redirect has no body if the result can be None.
     if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).inner not in results):
         return {"description": "The call succeeded."}
     if media_type := operation.result.media_type.partition(";")[0].strip():
         if media_type.startswith("text/"):
             return {"description": "The result.", "content": {media_type: {"schema": {"type": "string"}}}}
-        return {"description": "The result.", "content": {BINARY: _RAW, media_type: _RAW}}  # for generators
+        # The generic binary type is listed too, for client generators that do not know the specific one.
+        return {"description": "The result.", "content": {BINARY: _RAW, media_type: _RAW}}
     if method.kind.streams_out and is_bytes(method.result) and not operation.result.events:
         return {"description": "A stream of bytes.", "content": {BINARY: _RAW, "*/*": _RAW}}
     result = schemas.of(
@@ -217,8 +221,9 @@ def _errors(method: MethodSpec, schemas: Schemas, hook: ErrorFormat | None) -> J
     by_status: dict[str, list[type[Exception]]] = {"4XX": [], "5XX": []}
     for error in method.raises:
         by_status.setdefault(str(status_of_declared(error)), []).append(error)
-    for status in filter(None, hook.bodies) if hook else ():
-        by_status.setdefault(str(status), [])
+    if hook:
+        for status in filter(None, hook.bodies):
+            by_status.setdefault(str(status), [])
     return {
         status: {
             "description": ", ".join(error_info(error).reason for error in errors) or "The call failed.",
@@ -243,10 +248,12 @@ def _any_error(
 
 def _error(error: type[Exception], schemas: Schemas) -> Json:
     def build() -> Json:
-        info, text = error_info(error), {"type": "string"}
+        info = error_info(error)
+        text = {"type": "string"}
         code: Json = {**text, "const": info.code.name}
         reason: Json = {**text, "const": info.reason}
-        details, described = object_of({"args": {"type": "array", "items": {}}}), description_of(error)
+        details = object_of({"args": {"type": "array", "items": {}}})
+        described = description_of(error)
         if error is RpcError:
             code = reason = {**text, "enum": [each.name for each in Code]}
             details = {"type": "object", "additionalProperties": True}

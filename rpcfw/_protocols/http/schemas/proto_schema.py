@@ -26,6 +26,7 @@ def message_schema(descriptor: Any, define: Define) -> Schema:
     """Return the schema of a message, given its descriptor."""
     if descriptor.full_name not in JSON_TYPES:
         return define(descriptor, lambda: _object(descriptor, define))
+    # The other types with a special JSON form are wrappers such as Int32Value, which are written as their only field.
     is_wrapper = descriptor.name not in _WELL_KNOWN
     return _single(descriptor.fields[0], define) if is_wrapper else dict(_WELL_KNOWN[descriptor.name])
 
@@ -33,7 +34,10 @@ def message_schema(descriptor: Any, define: Define) -> Schema:
 def field_schema(field: Any, define: Define) -> Schema:
     """Return the schema of a field, given its descriptor."""
     if is_map(field):
-        return {"type": "object", "additionalProperties": _single(field.message_type.fields[1], define)}
+        return {
+            "type": "object",
+            "additionalProperties": _single(field.message_type.fields_by_name["value"], define),
+        }
     return {"type": "array", "items": _single(field, define)} if field.is_repeated else _single(field, define)
 
 
@@ -47,6 +51,7 @@ def _object(descriptor: Any, define: Define) -> Schema:
     schema = {"type": "object", "title": descriptor.name, "properties": properties}
     if required := [field.json_name for field in descriptor.fields if field.is_required]:
         schema["required"] = required
+    # Each field of a oneof forbids the others.
     for names in ([*map(json_name, oneof.fields)] for oneof in descriptor.oneofs if len(oneof.fields) > 1):
         for name in names:
             others = {other: False for other in names if other != name}

@@ -14,6 +14,7 @@ from rpcfw._core.tree import Anything, Model, Node, node_of
 from rpcfw._core.tree.unions import is_untagged
 
 _CUSTOM = "x-rpcfw-custom"
+"""The key of a placeholder for a class that rpcfw describes. Its value is an index into a list of these classes."""
 
 
 def pydantic_schema(
@@ -52,6 +53,7 @@ def pydantic_schema(
             return {} if described is None and is_custom and not guesses else described
 
     def completed(part: Any) -> Any:
+        """Return a part of the schema with its placeholders replaced."""
         if isinstance(part, list):
             return [*map(completed, part)]
         if not isinstance(part, dict):
@@ -59,6 +61,7 @@ def pydantic_schema(
         own = {key: completed(value) for key, value in part.items() if key != _CUSTOM}
         return {**describe(classes[part[_CUSTOM]]), **own} if _CUSTOM in part else own
 
+    # Unlike `json_schema`, this also puts the outermost model into `$defs`. 0 is an arbitrary key for the only input.
     schemas, definitions = TypeAdapter.json_schemas(
         [(0, mode, TypeAdapter(node.declared))], ref_template=prefix + "{model}", schema_generator=Generator
     )

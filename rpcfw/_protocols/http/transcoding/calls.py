@@ -43,12 +43,16 @@ class ProtoCall(HttpCall, eq=False):
 
     def begin(self) -> None:
         """Read grpc-gateway's headers, and start receiving the request body."""
-        exchange, headers = self.exchange, dict[str, str]()
+        exchange = self.exchange
+        headers = dict[str, str]()
         use_status_errors(exchange)
         try:
             check_untyped_body(exchange)
-            for name, value in exchange.headers.items():  # a proxy may vouch for either spelling
-                if headers.setdefault(key := name.removeprefix(_PREFIX), value) != value:
+            # "Grpc-Metadata-X" and "X" both become the metadata "x". A trusted proxy may have set either one, so the
+            # caller must not be able to override it with the other.
+            for name, value in exchange.headers.items():
+                key = name.removeprefix(_PREFIX)
+                if headers.setdefault(key, value) != value:
                     raise HttpError(400, f"the headers {key!r} and {_PREFIX + key!r} differ; send only one")
             self.metadata = with_forwarded(headers, exchange, self.dispatcher.settings.max_metadata_bytes)
             if text := headers.get("grpc-timeout"):
@@ -65,7 +69,8 @@ class ProtoCall(HttpCall, eq=False):
     def set_reply_metadata(self, metadata: Metadata) -> None:
         """Add ``Grpc-Metadata-`` headers, or ``Grpc-Trailer-`` trailers once a stream has started."""
         prefix = "grpc-trailer-" if self.exchange.started else _PREFIX
-        self._add_headers(headers := [(prefix + name, value) for name, value in headers_of(metadata)])
+        headers = [(prefix + name, value) for name, value in headers_of(metadata)]
+        self._add_headers(headers)
         self.error_headers = merge_headers(self.error_headers, headers)
 
     def announce_stream(self) -> None:
@@ -86,6 +91,7 @@ class ProtoCall(HttpCall, eq=False):
 
     def _error_response(self, method: ServedMethod | None, error: Exception) -> Response:
         status, headers, body = HttpCall._error_response(self, method, error)
+        # grpc-gateway sends the error of a streaming method as a line of the stream, even before the first item.
         is_line = self.codec.method.spec.kind.streams_out and not isinstance(error, InvalidRequest)
         return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
 
@@ -94,6 +100,7 @@ def has_whole_names(operation: Any, values: Sequence[str], path: str) -> bool:
     """Return whether each segment of a path that has an encoded slash holds a whole resource name."""
     names = {text for _, text in path_fields(operation.rule, values)} if operation.is_proto else set()
     encoded = [each for each in map(unquote, path.split("/")) if "/" in each]
+    # A custom verb, such as ":cancel", can follow the name.
     return bool(names) and all(each in names or each.rpartition(":")[0] in names for each in encoded)
 
 
@@ -103,18 +110,26 @@ def use_status_errors(exchange: Exchange) -> None:
 
 
 def _status_response(hook: Any, default: Response, error: Exception, spec: MethodSpec | None) -> Response:
+    """Convert rpcfw's default error response to a ``google.rpc.Status``, unless `hook` replaces it."""
     if hook and (own := hook(default, error, spec)) is not default:
         return cast("Response", own)
-    status, shown = default[0], msgspec.json.decode(default[2])
+    status, headers, default_body = default
+    shown = msgspec.json.decode(default_body)
     if type(error) is RpcError and error.code is Code.UNKNOWN and _is_deliberate(error):
-        # Only undeclared exceptions are hidden.
-        shown = msgspec.json.decode(error_response(error, dev=True)[2])
-    code, plain = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]], shown["details"]
-    if isinstance(error, HttpError) and status in (404, 405):
-        code, status = (Code.NOT_FOUND, 404) if status == 404 else (code, 501)
+        # The default response hides the message of every UNKNOWN error, but this one is meant for the caller.
+        _, _, full_body = error_response(error, dev=True)
+        shown = msgspec.json.decode(full_body)
+    code = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]]
+    plain = shown["details"]
+    if isinstance(error, HttpError):  # report an unknown path or verb as grpc-gateway does
+        if status == 404:
+            code = Code.NOT_FOUND
+        elif status == 405:
+            status = 501
     pool = TypeFinder((proto_method(spec).descriptor.input_type.file if spec else any_pb2.DESCRIPTOR).pool)
     details = []
-    with contextlib.suppress(KeyError, TypeError, ValueError):  # other values become part of the ErrorInfo
+    # If "grpc_details" does not hold protobuf messages, it stays in `plain` and becomes part of the ErrorInfo.
+    with contextlib.suppress(KeyError, TypeError, ValueError):
         details = [_detail(name, base64.b64decode(data), pool) for name, data in plain["grpc_details"]]
         del plain["grpc_details"]
     if plain or shown["reason"] != shown["code"]:
@@ -122,7 +137,7 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
         info = error_details_pb2.ErrorInfo(reason=shown["reason"], domain="rpcfw", metadata=values)
         details.append(_detail(info.DESCRIPTOR.full_name, info.SerializeToString(), pool))
     body = {"code": code.value, "message": shown["message"], "details": details}
-    return status, default[1], msgspec.json.encode(body)
+    return status, headers, msgspec.json.encode(body)
 
 
 def _is_deliberate(error: RpcError) -> bool:

@@ -1,4 +1,8 @@
-"""The codecs of operations whose messages come from .proto files, for rpcfw's JSON and for protobuf's."""
+"""The codecs of operations whose messages come from .proto files, for rpcfw's JSON and for protobuf's.
+
+A ``google.api.http`` rule spreads the fields of one request message over the path, the body and the query string.
+Here, a nested field such as ``book.name`` is a list of the field descriptors that lead to it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ from rpcfw._protocols.dispatcher.result_error import result_error
 from rpcfw._protocols.http.codec import OperationCodec
 from rpcfw._protocols.http.encodings import JSON, Encoding, parse_content_type
 from rpcfw._protocols.http.json_types import message_fields
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.query import parse_query
 from rpcfw._protocols.http.parts.values import checked_json
 from rpcfw._protocols.http.transcoding.fields import (
@@ -47,16 +51,33 @@ _HTTP_BODY: Final = "google.api.HttpBody"
 _MAX_MASK_BYTES: Final = 1024 * 1024
 
 
-class Binding:
-    """The descriptors of the fields that an operation's `HttpRule` names. Raises InterfaceError if there are none."""
+class RuleFields:
+    """The descriptors of the fields that an operation's `HttpRule` names.
 
-    def __init__(self, operation: Operation) -> None:
-        spec, rule = operation.method, operation.rule
+    Attributes:
+        cls: The Python class of the request.
+        new: Creates an empty protobuf message for the request.
+        in_path: The field of each variable in the path.
+        body: The field that the body holds. It is empty if the body is the whole message, or if there is none.
+        result: The field of the response that is sent in its place, or an empty list.
+        reads_raw: Whether the request body is a ``google.api.HttpBody``, which holds raw bytes instead of JSON.
+        writes_raw: Whether the response body is such a message.
+        mask: The name of the update mask that a PATCH request derives from its body, or an empty string.
+
+    Raises:
+        InterfaceError: The messages are not from a .proto file, or lack one of the fields.
+    """
+
+    def __init__(self, operation: HttpOperation) -> None:
+        spec = operation.method
+        rule = operation.rule
         self.cls = node_of(spec.parameters[0].type).inner
         if not (spec.marker(ProtoDescriptors) or hasattr(self.cls, "DESCRIPTOR")):
             raise InterfaceError(f"{spec.path}: proto_json requires messages from a .proto file for {rule!r}")
-        self.proto, self._declared = proto_method(spec), {each.name for each in operation.query.parameters}
-        self.request, self.response = self.proto._request, self.proto._response
+        self.proto = proto_method(spec)
+        self._declared = {each.name for each in operation.query.parameters}
+        self.request = self.proto._request
+        self.response = self.proto._response
         self.new, self.pool = GetMessageClass(self.request), TypeFinder(self.request.file.pool)
 
         def find(path: str, descriptor: Any = self.request, cls: Any = self.cls) -> list[Any]:
@@ -69,19 +90,23 @@ class Binding:
         self.body = find(rule.body) if rule.body and rule.body != "*" else []
         result = node_of(spec.result).inner
         self.result = find(rule.response_body, self.response, result) if rule.response_body else []
-        self._bound = [*self.in_path.values(), *[self.body] * bool(rule.body)]
+        self._bound = [*self.in_path.values()]
+        if rule.body:
+            self._bound.append(self.body)  # for "*", the empty list is a prefix of every field
+
         body_type = type_name(self.body[-1]) if self.body else rule.body and self.request.full_name
+        result_type = type_name(self.result[0]) if self.result else self.response.full_name
         self.reads_raw = body_type == _HTTP_BODY and not operation.stream
-        self.writes_raw = (
-            type_name(self.result[0]) if self.result else self.response.full_name
-        ) == _HTTP_BODY
-        masks = [
-            each
-            for each in self.request.fields
-            if type_name(each) == FIELD_MASK and not self.is_bound([each])
-        ]
-        is_patch = rule.verb == "PATCH" and self.body and body_type and not self.reads_raw
-        self.mask = masks[0].name if is_patch and len(masks) == 1 else ""
+        self.writes_raw = result_type == _HTTP_BODY
+        self.mask = self._update_mask() if rule.verb == "PATCH" else ""
+
+    def _update_mask(self) -> str:
+        """Return the name of the only FieldMask outside the path and the body, if the body is a nested message."""
+        if not self.body or not type_name(self.body[-1]) or self.reads_raw:
+            return ""
+        masks = [each for each in self.request.fields if type_name(each) == FIELD_MASK]
+        unbound = [each.name for each in masks if not self.is_bound([each])]
+        return unbound[0] if len(unbound) == 1 else ""
 
     def is_bound(self, fields: list[Any]) -> bool:
         """Return whether a nested field belongs in the path or the body."""
@@ -103,11 +128,13 @@ class Binding:
         for key, texts in parse_query(query).items():
             path, bracket, rest = key.partition("[")
             fields, path = ([], path) if key in self._declared else resolve(self.request, self.cls, path)
-            found.setdefault(name := path + bracket + rest, (fields, name, []))[2].extend(texts)
+            name = path + bracket + rest
+            _, _, values = found.setdefault(name, (fields, name, []))  # a field has several spellings
+            values.extend(texts)
         yield from found.values()
 
     def apply(self, message: Any, fields: list[Any], name: str, texts: list[str]) -> None:
-        """Set a field from the query string, which can only repeat the path and the body. Raises MessageError."""
+        """Set a field from the query string. Raises MessageError if it contradicts the path or the body."""
         target = self.new() if self.is_bound(fields) else message
         populate(target, fields, name, texts)
         if target is not message and value_at(target, fields) != value_at(message, fields):
@@ -118,26 +145,32 @@ class Binding:
 class CheckedCodec(OperationCodec):
     """Uses rpcfw's JSON, and rejects the values that the method's .proto file does not allow."""
 
-    def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
+    def __init__(
+        self, operation: HttpOperation, method: ServedMethod, encodings: Mapping[str, Encoding]
+    ) -> None:
         super().__init__(operation, method, encodings)
-        self._proto, self._binding = None, None
+        self._proto = None
+        self._binding = None
         self._parameter_names = {each.name for each in operation.parameters}
         self._nested = {each.name for each in operation.query.parameters if "." in each.name}
         with contextlib.suppress(InterfaceError):  # the method is not in a .proto file
-            self._binding = Binding(operation) if operation.rule else None
+            self._binding = RuleFields(operation) if operation.rule else None
             self._proto = proto_method(method.spec)
         if (item := self.decode_item) is not None:
             self.decode_item = lambda data: self._checked(self._spelled(item, data))
         if (array := self.decode_array) is not None:
             self.decode_array = lambda data: [*map(self._checked, self._spelled(array, data))]
         if operation.result.field:
-            whole, name = self._encode, operation.result.field.name
+            whole = self._encode
+            name = operation.result.field.name
             self._encode = lambda value: bytes(
                 msgspec.json.decode(whole(value), type=dict[str, msgspec.Raw])[name]
             )
 
     def _spelled(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
-        decoded, document = decode(data), json.loads(data)
+        """Decode items of a client stream. Raises MessageError if a field only has its name from protobuf's JSON."""
+        decoded = decode(data)
+        document = json.loads(data)
         for item in document if isinstance(document, list) else [document]:
             self._check_spellings(item)
         return decoded
@@ -148,6 +181,7 @@ class CheckedCodec(OperationCodec):
             check_spellings(self._proto._request, cls, request)
 
     def _checked(self, request: Any) -> Any:
+        """Return a request after encoding it as protobuf, which raises MessageError for values that it cannot hold."""
         if self._proto is not None:
             self._proto.encode_item(without_untyped(self._proto._request, request))
         return request
@@ -191,7 +225,8 @@ class CheckedCodec(OperationCodec):
                 if key not in self.operation.query.types and key.partition("[")[0].partition(".")[0] in known:
                     raise MessageError(f"{key:.200}: this route cannot read the field from the query string")
             return query, []
-        own, others = {}, []
+        own = {}
+        others = []
         for fields, name, texts in self._binding.query(query):
             if not fields or name in self._parameter_names:
                 is_mask = name.endswith(".paths") and any(
@@ -203,12 +238,14 @@ class CheckedCodec(OperationCodec):
                 others.append((fields, name, texts))
         return urlencode(own, doseq=True), others
 
-    def _add(self, binding: Binding, request: Any, parameters: list[Any]) -> None:
+    def _add(self, binding: RuleFields, request: Any, parameters: list[Any]) -> None:
+        """Set the fields that only protobuf can parse from a query string, by way of a protobuf copy of the request."""
         message = binding.new.FromString(binding.proto.encode_item(request))
         for each in parameters:
             binding.apply(message, *each)
         decoded = binding.proto.decode_item(message.SerializePartialToString())
-        for fields, name, _ in parameters:  # other fields keep their time zones and their precision
+        # Copy back only these fields, because the round trip loses time zones and precision.
+        for fields, name, _ in parameters:
             path = name.partition("[")[0]
             if not binding.is_bound(fields):
                 assign(request, path, functools.reduce(getattr, path.split("."), decoded))
@@ -217,12 +254,15 @@ class CheckedCodec(OperationCodec):
 class ProtoCodec(OperationCodec):
     """Uses protobuf's JSON. Values pass through the method's gRPC codec, so both protocols agree."""
 
-    def __init__(self, operation: Operation, method: ServedMethod, encodings: Mapping[str, Encoding]) -> None:
+    def __init__(
+        self, operation: HttpOperation, method: ServedMethod, encodings: Mapping[str, Encoding]
+    ) -> None:
         super().__init__(operation, method, encodings)
-        self.binding = Binding(operation)
+        self.binding = RuleFields(operation)
         self._costs = json_costs(self.binding.request, [self.binding.cls])
         self._encode = self._result_as_json
-        self.decode_item, self.decode_array = lambda data: self._decoded(self._parsed(data)), None
+        self.decode_item = lambda data: self._decoded(self._parsed(data))
+        self.decode_array = None
         self.is_text = False
 
     def arguments(
@@ -234,11 +274,13 @@ class ProtoCodec(OperationCodec):
         parts: Any = None,
     ) -> tuple[Any, ...]:
         """Return the arguments of a request. `content_type` starts with the whole header. Raises RpcError."""
-        binding, message = self.binding, self.binding.new()
+        binding = self.binding
+        message = self.binding.new()
         try:
             if binding.reads_raw:
                 raw = value_at(message, binding.body)
-                raw.content_type, raw.data = content_type[0], body
+                raw.content_type = content_type[0]
+                raw.data = body
             elif body := self._body.normalized(body, JSON, parse_content_type(content_type[0])[1]).strip():
                 message = message if body == b"null" else self._parsed(body)
             for name, text in path_fields(self.operation.rule, path_values):
@@ -255,6 +297,7 @@ class ProtoCodec(OperationCodec):
     def _parsed(self, body: bytes) -> Any:
         if not self.operation.rule.body and body != b"{}":
             raise MessageError("this route has no request body; pass the fields in the URL")
+        # Nest the body under the names of its fields, so that it can be parsed as the whole request.
         for field in reversed(self.binding.body):
             body = msgspec.json.encode({field.json_name: checked_json(body, "the request body")})
         check_json(body, self._costs)
@@ -270,6 +313,7 @@ class ProtoCodec(OperationCodec):
             raise MessageError(str(error)) from None
 
     def _mask(self, body: bytes) -> Iterator[str]:
+        """Yield the paths of the fields that a PATCH body sets, which form its update mask."""
         size = 0
         for path in mask_paths(self.binding.body[-1].message_type, json.loads(body or b"{}")):
             if (size := size + len(path)) > _MAX_MASK_BYTES:  # each path repeats the keys of its parents
@@ -282,7 +326,8 @@ class ProtoCodec(OperationCodec):
         return GetMessageClass(self.binding.response).FromString(self.binding.proto.encode_result(value))
 
     def _result_as_json(self, value: Any) -> bytes:
-        message, fields = self._result(value), self.binding.result
+        message = self._result(value)
+        fields = self.binding.result
         if fields and type_name(fields[0]):
             message, fields = value_at(message, fields), []
         document = as_json(message, self.binding.pool)

@@ -9,7 +9,7 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from google.protobuf import json_format
 
@@ -33,21 +33,32 @@ def type_name(field: Any) -> str:
     return field.message_type.full_name if field.message_type and not field.is_repeated else ""
 
 
+class _PythonField(NamedTuple):
+    """A protobuf field, with its attribute in the Python class. `cls` is its type, if that class is a dataclass."""
+
+    descriptor: Any
+    attribute: str
+    cls: Any
+
+
 @functools.lru_cache(maxsize=4096)
-def _by_name(descriptor: Any, cls: Any) -> dict[str, tuple[Any, str, Any]]:
+def _by_name(descriptor: Any, cls: Any) -> dict[str, _PythonField]:
     """Return each field with its attribute and its class, by its JSON, Python and original names."""
-    entries = [(field, field.name, None) for field in descriptor.fields]
+    entries = [_PythonField(field, field.name, None) for field in descriptor.fields]
     node = node_of(cls)
     if isinstance(node, Record) and node.class_kind == "dataclass":
         pairs = zip(descriptor.fields, node.fields, strict=False)
-        entries = [(field, own.name, next(iter(members_of(own.type)), None)) for field, own in pairs]
-    aliases = {name: each for each in entries for name in (each[0].json_name, each[1])}
-    return aliases | {each[0].name: each for each in entries}
+        entries = [
+            _PythonField(field, own.name, next(iter(members_of(own.type)), None)) for field, own in pairs
+        ]
+    aliases = {name: each for each in entries for name in (each.descriptor.json_name, each.attribute)}
+    return aliases | {each.descriptor.name: each for each in entries}
 
 
 def resolve(descriptor: Any, cls: Any, path: str) -> tuple[list[Any], str]:
     """Return the fields along a dotted path and its Python spelling, or no fields if unknown. Raises MessageError."""
-    fields, attributes = list[Any](), list[str]()
+    fields = list[Any]()
+    attributes = list[str]()
     for name in path.split("."):
         if fields and (not type_name(fields[-1]) or len(fields) == _MAX_DEPTH):
             raise MessageError(f"{path:.200}: a URL cannot set the fields of {fields[-1].name!r}")
@@ -55,31 +66,39 @@ def resolve(descriptor: Any, cls: Any, path: str) -> tuple[list[Any], str]:
             raise MessageError(f"{path:.200}: pass the whole {descriptor.name} as one parameter")
         if (found := _by_name(descriptor, cls).get(name)) is None:
             return [], path
-        descriptor, cls = found[0].message_type, found[2]
-        fields.append(found[0])
-        attributes.append(found[1])
+        descriptor = found.descriptor.message_type
+        cls = found.cls
+        fields.append(found.descriptor)
+        attributes.append(found.attribute)
     return fields, ".".join(attributes)
 
 
 def check_spellings(descriptor: Any, cls: Any, document: Any) -> None:
     """Raise MessageError if rpcfw's JSON would drop a field, because it only has its name in protobuf's JSON."""
     if not dataclasses.is_dataclass(cls):
+        # Check the items of a list, or the values of a dict.
         if descriptor and (arguments := node_of(cls).arguments) and isinstance(document, list | dict):
-            inner = descriptor.fields[1].message_type if descriptor.GetOptions().map_entry else descriptor
+            inner = (
+                descriptor.fields_by_name["value"].message_type
+                if descriptor.GetOptions().map_entry
+                else descriptor
+            )
             for item in document.values() if isinstance(document, dict) else document:
                 check_spellings(inner, arguments[-1], item)
         return
-    for key, value in document.items() if isinstance(document, dict) else ():
+    if not isinstance(document, dict):
+        return
+    for key, value in document.items():
         if key == "@type" and descriptor.full_name == "google.protobuf.Any":
             raise MessageError(
                 "unknown field '@type'; use type_url and value, or enable proto_json on the server"
             )
         if found := _by_name(descriptor, cast("Any", cls)).get(key):
-            if found[1] not in document:
+            if found.attribute not in document:
                 raise MessageError(
-                    f"unknown field {key!r}; use {found[1]!r}, or enable proto_json on the server"
+                    f"unknown field {key!r}; use {found.attribute!r}, or enable proto_json on the server"
                 )
-            check_spellings(found[0].message_type, found[2], value)
+            check_spellings(found.descriptor.message_type, found.cls, value)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -94,6 +113,7 @@ def without_untyped(descriptor: Any, value: Any) -> Any:
     if descriptor.file.name == _UNTYPED_FILE:
         return type(value)() if type(value) in (dict, list) else value
     if isinstance(value, dict):
+        # The descriptor is that of a map's entries, whose second field is the value.
         return {key: without_untyped(descriptor.fields[1].message_type, item) for key, item in value.items()}
     if isinstance(value, list):
         return [without_untyped(descriptor, item) for item in value]
@@ -114,10 +134,8 @@ def populate(message: Any, fields: Sequence[Any], key: str, texts: Sequence[str]
     try:
         for depth, field in enumerate(fields):
             oneof = field.containing_oneof
-            if oneof and (other := value_at(message, fields[:depth]).WhichOneof(oneof.name)) not in (
-                None,
-                field.name,
-            ):
+            other = value_at(message, fields[:depth]).WhichOneof(oneof.name) if oneof else None
+            if other not in (None, field.name):
                 raise ValueError(f"{other!r} is also set, but {oneof.name!r} allows only one field")
         _set(value_at(message, fields[:-1]), fields[-1], key, texts)
     except Exception as error:
@@ -126,7 +144,9 @@ def populate(message: Any, fields: Sequence[Any], key: str, texts: Sequence[str]
 
 def _set(message: Any, field: Any, key: str, texts: Sequence[str]) -> None:
     if is_map(field) != key.endswith("]") or is_map(field) != ("[" in key):
-        raise ValueError(f"pass this field as {field.json_name}{'[key]' * is_map(field)}=value")
+        suffix = "[key]" if is_map(field) else ""
+        raise ValueError(f"pass this field as {field.json_name}{suffix}=value")
+    # A mask can be passed as ?mask=a,b or as ?mask.paths=a,b. In the second case, `message` is the mask.
     mask = getattr(message, field.name) if type_name(field) == FIELD_MASK else message
     if mask.DESCRIPTOR.full_name == FIELD_MASK:  # protobuf's JSON would reject the original names of fields
         mask.paths.extend([path for text in texts for path in text.split(",") if path])
@@ -134,7 +154,8 @@ def _set(message: Any, field: Any, key: str, texts: Sequence[str]) -> None:
     if len(texts) > 1 and (is_map(field) or not field.is_repeated):
         raise ValueError(f"expected one value, got {len(texts)}")
     if is_map(field):
-        value: Any = {key.partition("[")[2][:-1]: _from_text(field.message_type.fields[1], texts[0])}
+        map_key = key.partition("[")[2].removesuffix("]")
+        value: Any = {map_key: _from_text(field.message_type.fields_by_name["value"], texts[0])}
     else:
         value = (
             [_from_text(field, text) for text in texts] if field.is_repeated else _from_text(field, texts[0])
@@ -150,13 +171,16 @@ def _from_text(field: Any, text: str) -> Any:
         if field.type == field.TYPE_BYTES:  # json_format skips invalid characters
             base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
         if field.type in (field.TYPE_FLOAT, field.TYPE_DOUBLE) and text[-1:].isdigit():
-            return float(text)  # json_format only checks the range of numbers
+            # json_format checks the range of a number, but not that of a number in a string.
+            return float(text)
         return _BOOLEANS.get(text.lower(), text) if field.type == field.TYPE_BOOL else text
     if inner.file.name == WRAPPERS:
         return _from_text(inner.fields[0], text)
     if inner.full_name == "google.protobuf.Duration" and re.fullmatch(f"[+-]?({_DURATION.pattern})+|0", text):
+        # Convert Go's format, such as 1h30m, to seconds.
         total = sum(Decimal(number) * int(_NANOSECONDS[unit]) for number, unit in _DURATION.findall(text))
-        return f"{'-' * text.startswith('-')}{total / Decimal(10**9):.9f}s"  # Go's format, such as 1h30m
+        sign = "-" if text.startswith("-") else ""
+        return f"{sign}{total / Decimal(10**9):.9f}s"
     if inner.full_name not in JSON_TYPES:
         raise ValueError(
             f"a {inner.name} cannot be a URL parameter; pass its fields, or use a route with a body"
@@ -170,12 +194,15 @@ def mask_paths(descriptor: Any, document: Any, path: str = "") -> Iterator[str]:
         yield path  # even for an empty body, since a mask without paths would replace every field
         return
     for key, value in document.items():
-        name, inner, is_leaf = key, None, False
+        name = key
+        inner = None
+        is_leaf = False
         if descriptor and descriptor.full_name not in JSON_TYPES:
             if (found := _by_name(descriptor, None).get(key)) is None:
                 raise MessageError(f"{descriptor.full_name} has no field {key!r:.100} to update")
-            name, inner = found[0].name, found[0].message_type
-            is_leaf = type_name(found[0]) in ("", "google.protobuf.Any")
+            name = found.descriptor.name
+            inner = found.descriptor.message_type
+            is_leaf = type_name(found.descriptor) in ("", "google.protobuf.Any")
         yield from mask_paths(inner, None if is_leaf else value, f"{path}.{name}" if path else name)
 
 
@@ -194,14 +221,20 @@ def as_json(message: Any, pool: Any) -> Any:
 
 
 def _add_nulls(descriptor: Any, document: Any, pool: Any) -> None:
+    """Add null for each unset field to a message's JSON, as grpc-gateway does. json_format omits these fields."""
     if descriptor.full_name == "google.protobuf.Any" and document:
         descriptor = pool.FindMessageTypeByName(document["@type"].rpartition("/")[2])
-    for field in () if descriptor.full_name in JSON_TYPES else descriptor.fields:
-        value, inner = document.get(field.json_name), field.message_type
+    if descriptor.full_name in JSON_TYPES:
+        return
+    for field in descriptor.fields:
+        value = document.get(field.json_name)
+        inner = field.message_type
         if value is None and is_nullable(field):
             document[field.json_name] = None
         elif value is not None and inner:
             if is_map(field):
-                value, inner = value.values(), inner.fields[1].message_type
-            for item in (value if field.is_repeated else [value]) if inner else ():
-                _add_nulls(inner, item, pool)
+                value, inner = value.values(), inner.fields_by_name["value"].message_type
+            if inner:
+                items = value if field.is_repeated else [value]
+                for item in items:
+                    _add_nulls(inner, item, pool)

@@ -1,4 +1,8 @@
-"""Reads ``google.api.http`` annotations as `HttpRule` markers, and maps those to operations."""
+"""Reads ``google.api.http`` annotations as `HttpRule` markers, and maps those to operations.
+
+A variable of a rule can span several segments, as in ``/v1/{name=shelves/*/books/*}``, which the router does not
+support. So each wildcard becomes a path parameter of its own, and `path_fields` joins their values again.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from typing import Any, Final
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._core.tree import PydanticClass, Record, node_of
 from rpcfw._protocols.http.json_types import form_of, members_of
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.path import PathTemplate
 from rpcfw._protocols.http.parts.query import QueryParameters
@@ -45,7 +49,7 @@ class HttpRule(Route):
     def __repr__(self) -> str:
         return f"@rpcfw.grpc.HttpRule({self.verb!r}, {self.path!r})"
 
-    def _operation(self, method: MethodSpec, proto_json: bool) -> Operation:
+    def _operation(self, method: MethodSpec, proto_json: bool) -> HttpOperation:
         return _rule_operation(method, self, proto_json)
 
 
@@ -61,7 +65,8 @@ def bindings_of(method: Any) -> list[Any]:
 
 def rule_of(method: Any, binding: Any) -> HttpRule:
     """Return the route for one of a method's bindings, with the original field names. Raises InterfaceError."""
-    verb, request = binding.WhichOneof("pattern"), method.input_type
+    verb = binding.WhichOneof("pattern")
+    request = method.input_type
     if verb in (None, "custom"):
         raise InterfaceError("only get, put, post, delete and patch are supported")
     if request.file.package == "google.protobuf" and request.name != "Empty":
@@ -98,9 +103,11 @@ def _descriptor_at(message: Any, path: str) -> Any:
 @functools.lru_cache(maxsize=4096)
 def _variables(path: str) -> list[tuple[str, str, int]]:
     """Return the field and the pattern of each variable, and the number of wildcards before it."""
-    variables, count = [], 0
+    variables = []
+    count = 0
     for name, pattern in VARIABLE.findall(path):
-        variables += [(name, pattern or "*", count)] if name else []
+        if name:
+            variables.append((name, pattern or "*", count))
         count += len(_WILDCARD.findall(pattern or "*"))
     return variables
 
@@ -113,22 +120,27 @@ def path_fields(rule: HttpRule, values: Sequence[Any]) -> Iterator[tuple[str, An
         yield name, values[start] if pattern == "*" else _WILDCARD.sub("{}", pattern).format(*parts)
 
 
-def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Operation:
+def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> HttpOperation:
     """Return an operation whose parameters are the fields of the method's only parameter."""
     request = method.parameters[0] if len(method.parameters) == 1 else None
     is_dataclass = request is not None and _dataclass(request.type) is not None
     if request is None or not (is_dataclass or hasattr(node_of(request.type).inner, "DESCRIPTOR")):
         raise InterfaceError("it requires a single parameter that is a message")
     _check_bodies(rule, request.is_stream)
-    is_proto, in_path = proto_json or not is_dataclass, list[Parameter]()
+    is_proto = proto_json or not is_dataclass
+    in_path = list[Parameter]()
 
     def parameter(name: str, declared: Any, wildcard: str) -> str:
+        """Add a path parameter, and return its placeholder for the router's template."""
         name = name.replace(".", "_")
         in_path.append(Parameter(f"{name}_{len(in_path) + 1}" if wildcard else name, declared))
-        return f"{{{in_path[-1].name}{':path' * (wildcard == '**')}}}"
+        converter = ":path" if wildcard == "**" else ""
+        return "{" + in_path[-1].name + converter + "}"
 
     def expand(found: re.Match[str]) -> str:
-        name, pattern = found[1], found[2] or "*"
+        """Return the router's template for a variable or an unnamed wildcard."""
+        name = found[1]
+        pattern = found[2] or "*"
         if name is None:
             return parameter("segment", str, found[0])
         declared = str if is_proto else _field_at(request.type, name).type
@@ -138,7 +150,7 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Ope
 
     template = VARIABLE.sub(expand, rule.path)
     field = _field_at(method.result, rule.response_body) if rule.response_body and not is_proto else None
-    operation = Operation(
+    operation = HttpOperation(
         method,
         rule.verb,
         PathTemplate(template, in_path),
@@ -157,6 +169,7 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Ope
         in_body = (dataclasses.replace(request, default=request.type()),)
 
     def bind(values: tuple[Any, ...]) -> Any:
+        """Build the request message from the values of the body, the path and the query string, in that order."""
         message = values[0] if rule.body == "*" else request.type()
         if in_body and rule.body != "*":
             assign(message, in_body[0].name, values[0])

@@ -12,10 +12,10 @@ from rpcfw._core.custom_types.messages import JSON_TYPES
 from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._protocols.http.encodings import BINARY, EVENT_STREAM, JSON, NDJSON
 from rpcfw._protocols.http.failures.error_format import ErrorFormat
-from rpcfw._protocols.http.operation import Operation
+from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.schemas.json_schema import Json, Schemas, any_of, object_of
 from rpcfw._protocols.http.schemas.proto_schema import Define, field_schema, is_map, message_schema
-from rpcfw._protocols.http.transcoding.codec import Binding
+from rpcfw._protocols.http.transcoding.codec import RuleFields
 from rpcfw._protocols.http.transcoding.fields import FIELD_MASK, is_nullable
 from rpcfw._protocols.http.transcoding.rules import MAX_QUERY_DEPTH, SCALAR_FILES
 
@@ -28,7 +28,7 @@ def _placeholder(descriptor: Any) -> type:
     return type(descriptor.full_name, (), {})  # `Schemas` identifies and names definitions by class
 
 
-def proto_operation(operation: Operation, path: str, schemas: Schemas, hook: ErrorFormat | None) -> Json:
+def proto_operation(operation: HttpOperation, path: str, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     """Return the parameters, the request body and the responses of an operation."""
 
     def define(descriptor: Any, build: Callable[[], Json]) -> Json:
@@ -40,7 +40,7 @@ def proto_operation(operation: Operation, path: str, schemas: Schemas, hook: Err
 
         return schemas.define(_placeholder(descriptor), "serialization", with_nulls)
 
-    binding = Binding(operation)
+    binding = RuleFields(operation)
     typed = {name.replace(".", "_"): field_schema(at[-1], define) for name, at in binding.in_path.items()}
     parameters = [
         {"name": name, "in": "path", "required": True, "schema": typed.get(each.name, _TEXT)}
@@ -64,9 +64,11 @@ def proto_operation(operation: Operation, path: str, schemas: Schemas, hook: Err
         if hook
         else []
     )
-    error, events = any_of([*own, message_schema(status_pb2.Status.DESCRIPTOR, define)]), {}
+    error = any_of([*own, message_schema(status_pb2.Status.DESCRIPTOR, define)])
+    events = {}
     if operation.method.kind.streams_out:
-        line, events = object_of({"error": error}), {EVENT_STREAM: {"schema": _TEXT}}
+        line = object_of({"error": error})
+        events = {EVENT_STREAM: {"schema": _TEXT}}
         result, error = any_of([object_of({"result": result}), line]), any_of([line, error])
     described["responses"] = {
         str(operation.result.status): {
@@ -78,11 +80,12 @@ def proto_operation(operation: Operation, path: str, schemas: Schemas, hook: Err
     return described
 
 
-def _query(binding: Binding, parents: list[Any], define: Define) -> Iterator[Json]:
+def _query(binding: RuleFields, parents: list[Any], define: Define) -> Iterator[Json]:
+    """Yield a query parameter for each field below `parents` that is in neither the path nor the body."""
     for field in (parents[-1].message_type if parents else binding.request).fields:
         if binding.is_bound(fields := [*parents, field]):
             continue
-        inner = (field.message_type.fields[1] if is_map(field) else field).message_type
+        inner = (field.message_type.fields_by_name["value"] if is_map(field) else field).message_type
         described = {"name": ".".join(each.json_name for each in fields), "in": "query"}
         if inner is None or inner.file.name in SCALAR_FILES or inner.full_name == FIELD_MASK:
             style = {"style": "deepObject", "explode": True} if is_map(field) else {}
