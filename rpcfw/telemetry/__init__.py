@@ -47,6 +47,7 @@ _OPTIONAL = {
     "Statistics": ("rpcfw.telemetry.statistics", "msgspec", "pip install rpcfw"),
     "Tracing": ("rpcfw.telemetry.tracing", "opentelemetry", "pip install 'rpcfw[tracing]'"),
 }
+"""The module of each lazily imported class, the library that it needs, and the command that installs that library."""
 
 
 def __getattr__(name: str) -> Any:

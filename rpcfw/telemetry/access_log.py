@@ -86,7 +86,7 @@ class AccessLog(Observer):
         self._metadata = metadata
         rng = new_rng()
         self._random = rng.random
-        self._run = f"{rng.getrandbits(48):012x}"
+        self._id_prefix = f"{rng.getrandbits(48):012x}"
         self._numbers = itertools.count(1)
         self._caller: tuple[str, int, str, str | None] | None = None
 
@@ -113,9 +113,9 @@ class AccessLog(Observer):
         """Return the ID of a call. `JsonFormatter` adds this ID to records logged by the call's handler."""
         context = call.server_context
         if not isinstance(context, ServerContext):
-            return f"{self._run}-{next(self._numbers)}"
+            return f"{self._id_prefix}-{next(self._numbers)}"
         if not context.log_id:
-            context.log_id = f"{self._run}-{next(self._numbers)}"
+            context.log_id = f"{self._id_prefix}-{next(self._numbers)}"
         return context.log_id
 
     def begin(self, seen: ObservedCall) -> Any:
@@ -188,7 +188,8 @@ class AccessLog(Observer):
         if type(logger) is not logging.Logger or logging.getLogRecordFactory() is not logging.LogRecord:
             logger.log(level, _MESSAGE, *arguments, extra=fields)
             return
-        # `log` would search the stack, and check each field for a clash with the record's attributes.
+        # Build the record directly, which is faster. `Logger.log` would search the stack for the caller each time,
+        # and check each field for a clash with the record's attributes.
         path, line, function, _ = self._caller = self._caller or logger.findCaller()
         record = logger.makeRecord(logger.name, level, path, line, _MESSAGE, arguments, None, function)
         record.__dict__.update(fields)
@@ -285,6 +286,7 @@ def _trace_of(metadata: bytes) -> Mapping[str, str]:
     Args:
         metadata: The packed metadata of the call.
     """
+    # OpenTelemetry is optional. Unless the program has imported it, there can be no current span.
     trace = sys.modules.get("opentelemetry.trace")
     if trace is not None:
         span = trace.get_current_span().get_span_context()

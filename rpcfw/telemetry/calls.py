@@ -20,12 +20,13 @@ from rpcfw.telemetry.targets import service_of
 MAX_METHODS = 10_000
 """Safety limit on the number of methods tracked. Additional methods are counted as `OTHER`."""
 
-_TRAFFIC = (  # bytes are only counted on servers, to keep clients fast
+_TRAFFIC = (
     ("request", "By", "Total size of serialized arguments, including stream items."),
     ("reply", "By", "Total size of serialized results, including stream items."),
     ("items_sent", "", "Stream items sent."),
     ("items_received", "", "Stream items received."),
 )
+"""The name, unit and description of each value that `MethodCounts.traffic` returns, in the same order."""
 
 
 class MethodCounts(CallCounter):
@@ -39,7 +40,7 @@ class MethodCounts(CallCounter):
     """
 
     __slots__ = (
-        "_moving",
+        "_totals_lock",
         "failures",
         "items_received",
         "items_sent",
@@ -51,19 +52,20 @@ class MethodCounts(CallCounter):
 
     def __init__(self, buckets_s: Sequence[float]) -> None:
         super().__init__()
-        self.quick_limit_s = buckets_s[0]  # quick calls are added to the first bucket
+        # A successful call within this limit only increments `quick`. `all_successes` adds these to the first bucket.
+        self.quick_limit_s = buckets_s[0]
         self.method: MethodSpec | None = None
         self.successes = Distribution(buckets_s)
         self.failures: dict[tuple[Code, str], Distribution] = {}
         self.refused: dict[Code, int] = {}
         self.items_sent = self.items_received = 0
         self.streaming: set[ObservedCall] | None = None
-        self._moving = threading.Lock()
+        self._totals_lock = threading.Lock()
 
     def end_stream(self, seen: ObservedCall) -> None:
         """Add the counts of a finished streaming call to the method's totals."""
         assert self.streaming is not None
-        with self._moving:  # readers in other threads must never see a counter decrease
+        with self._totals_lock:  # readers in other threads must never see a counter decrease
             self.request_bytes += seen.request_bytes
             self.reply_bytes += seen.reply_bytes
             self.items_sent += seen.items_sent
@@ -109,7 +111,7 @@ class MethodCounts(CallCounter):
 
         The totals include streams that are still in progress.
         """
-        with self._moving:
+        with self._totals_lock:
             seen = (self, *(self.streaming or ()))
             return (
                 sum(each.request_bytes for each in seen),
@@ -184,7 +186,8 @@ class CallMetrics(Observer):
         if counts is None:
             self._on_first()
             if len(self.methods) >= MAX_METHODS:
-                path, method = OTHER, None
+                path = OTHER
+                method = None
             counts = self.methods.setdefault(path, self._counts_type(self.buckets_s))
         if counts.method is None and method is not None:  # a rejected request has only the path
             counts.method = method
@@ -195,7 +198,7 @@ class CallMetrics(Observer):
     def measure(self) -> Iterator[Measurement]:
         """Yield the current call counts, durations and traffic as `Measurement` objects. This method is thread-safe."""
         side = self.side.value
-        methods = [(self._about(path), counts) for path, counts in list(self.methods.items())]
+        methods = [(self._labels_of(path), counts) for path, counts in list(self.methods.items())]
         own = ["rpc.system.name", "rpc.method"]
         if self.side is Side.CLIENT:
             own += ["server.address", "server.port"]
@@ -205,7 +208,7 @@ class CallMetrics(Observer):
             "s",
             f"Duration of {'incoming' if self.side is Side.SERVER else 'outgoing'} calls.",
             (*own, "rpc.status_code", "error.type"),
-            [point for about, counts in methods for point in self._durations(about, counts)],
+            [point for labels, counts in methods for point in self._durations(labels, counts)],
         )
         yield Measurement(
             f"rpcfw.{side}.calls_in_progress",
@@ -213,13 +216,17 @@ class CallMetrics(Observer):
             "",
             "Calls in progress.",
             own,
-            [Point(about, counts.in_progress) for about, counts in methods],
+            [Point(labels, counts.in_progress) for labels, counts in methods],
         )
-        traffic = [(about, counts.streaming is not None, counts.traffic()) for about, counts in methods]
+        traffic = [(labels, counts.streaming is not None, counts.traffic()) for labels, counts in methods]
         for index, (name, unit, description) in enumerate(_TRAFFIC):
-            if unit and self.side is Side.CLIENT:
+            # Bytes are only counted on servers, to keep clients fast. Items only exist for streaming methods.
+            is_size = unit == "By"
+            if is_size and self.side is Side.CLIENT:
                 continue
-            points = [Point(about, known[index]) for about, streams, known in traffic if streams or unit]
+            points = [
+                Point(labels, totals[index]) for labels, is_stream, totals in traffic if is_stream or is_size
+            ]
             yield Measurement(f"rpcfw.{side}.{name}", MetricKind.COUNTER, unit, description, own, points)
         yield Measurement(
             f"rpcfw.{side}.refused_calls",
@@ -228,8 +235,8 @@ class CallMetrics(Observer):
             "Calls rejected before reaching a handler due to invalid arguments, limits, unknown methods or middleware.",
             (*own, "rpc.status_code"),
             [
-                Point({**about, "rpc.status_code": code.name}, number)
-                for about, counts in methods
+                Point({**labels, "rpc.status_code": code.name}, number)
+                for labels, counts in methods
                 for code, number in list(counts.refused.items())
             ],
         )
@@ -240,30 +247,30 @@ class CallMetrics(Observer):
             "Calls that failed with an exception declared by the method.",
             (*own, "error.type"),
             [
-                Point({**about, "error.type": declared}, outcome.count)
-                for about, counts in methods
+                Point({**labels, "error.type": declared}, outcome.count)
+                for labels, counts in methods
                 for (_, declared), outcome in list(counts.failures.items())
                 if declared
             ],
         )
 
-    def _about(self, path: str) -> Mapping[str, str | int]:
-        about: dict[str, str | int] = {"rpc.system.name": SYSTEM, "rpc.method": path}
+    def _labels_of(self, path: str) -> Mapping[str, str | int]:
+        labels: dict[str, str | int] = {"rpc.system.name": SYSTEM, "rpc.method": path}
         if self.side is Side.CLIENT:
-            about.update(self.target or service_of(path))
-        return about
+            labels.update(self.target or service_of(path))
+        return labels
 
-    def _durations(self, about: Mapping[str, str | int], counts: MethodCounts) -> Iterator[Point]:
+    def _durations(self, labels: Mapping[str, str | int], counts: MethodCounts) -> Iterator[Point]:
         successes = counts.all_successes()
         if successes.count:
-            yield Point({**about, "rpc.status_code": OK}, successes)
+            yield Point({**labels, "rpc.status_code": OK}, successes)
         # On a server, all declared errors have the same labels.
         merged: dict[tuple[Code, str], Distribution] = {}
         for (code, declared), outcome in list(counts.failures.items()):
-            labels = (code, error_type(code, self.side, declared))
-            merged.setdefault(labels, Distribution(outcome.bounds)).merge(outcome)
+            key = (code, error_type(code, self.side, declared))
+            merged.setdefault(key, Distribution(outcome.bounds)).merge(outcome)
         for (code, problem), outcome in merged.items():
-            attributes = {**about, "rpc.status_code": code.name}
+            attributes = {**labels, "rpc.status_code": code.name}
             if problem:
                 attributes["error.type"] = problem
             yield Point(attributes, outcome)

@@ -20,6 +20,7 @@ def json_line(fields: dict[str, Any]) -> str:
 
 
 def _escape(match: re.Match[str]) -> str:
+    """Return the JSON escape of a character. One above U+FFFF becomes two escapes, for its surrogate pair."""
     return "\\u" + match[0].encode("utf-16-be").hex(" ", 2).replace(" ", "\\u")
 
 

@@ -28,7 +28,7 @@ class Owners:
         if isinstance(owner, Server):
             self._servers.add(owner)
         else:
-            self._settle()
+            self._retire_collected()
             self._clients.append((weakref.ref(owner), owner.event_counts))
 
     def measure(self) -> Iterator[Measurement]:
@@ -39,19 +39,21 @@ class Owners:
             yield from _of_transactions(servers)
             yield from _of_raft(servers)
             yield _of_references("server", [server._references for server in servers])
-        self._settle()
-        clients = [client for known, _ in self._clients if (client := known()) is not None]
+        self._retire_collected()
+        clients = [client for reference, _ in self._clients if (client := reference()) is not None]
         if clients or self._past:
             yield from self._of_clients(clients)
             used = (client._callbacks.references for client in clients)
             yield _of_references("client", [each for each in used if each is not None])
 
-    def _settle(self) -> None:
+    def _retire_collected(self) -> None:
         """Preserve the event counts of garbage-collected clients, because counters must not decrease."""
-        for known, counts in self._clients:
-            if known() is None:
+        for reference, counts in self._clients:
+            if reference() is None:
                 _add(self._past, counts)
-        self._clients = [pair for pair in self._clients if pair[0]() is not None]
+        self._clients = [
+            (reference, counts) for reference, counts in self._clients if reference() is not None
+        ]
 
     def _of_clients(self, clients: list[Client]) -> Iterator[Measurement]:
         events = Counter(self._past)
@@ -127,12 +129,13 @@ def _of_references(side: str, references: list[References]) -> Measurement:
 
 
 def _of_transactions(servers: list[Server]) -> Iterator[Measurement]:
+    """Yield the gauges of the transaction middleware, which is recognized by its attributes."""
     points: dict[tuple[str, str, str], dict[str, float]] = {}
-    for wrap in (wrap for server in servers for wrap in server.middleware):
-        application = getattr(wrap, "transactions_name", None)
-        for name, unit, description, value in (
-            getattr(wrap, "gauges", ()) if isinstance(application, str) else ()
-        ):
+    for middleware in (middleware for server in servers for middleware in server.middleware):
+        application = getattr(middleware, "transactions_name", None)
+        if not isinstance(application, str):
+            continue
+        for name, unit, description, value in getattr(middleware, "gauges", ()):
             points.setdefault((name, unit, description), {})[str(application)] = value
     for (name, unit, description), values in points.items():
         labelled = [Point({"application": application}, value) for application, value in values.items()]
@@ -142,7 +145,9 @@ def _of_transactions(servers: list[Server]) -> Iterator[Measurement]:
 def _of_raft(servers: list[Server]) -> Iterator[Measurement]:
     points: dict[tuple[str, str], dict[str, float]] = {}
     for server in servers:
-        for monitor in () if server.health.ended else server._raft_monitors():
+        if server.health.ended:
+            continue
+        for monitor in server._raft_monitors():
             for name, description, value in monitor.gauges:
                 points.setdefault((name, description), {})[monitor.address] = value
     for (name, description), values in points.items():

@@ -74,7 +74,7 @@ class MetricsPage:
         if wanted:
             found = [chosen for metric in found if (chosen := _only(metric, wanted)) is not None]
         encode, kind = choose_encoder(request.headers.get("accept", ""))
-        text = await asyncio.to_thread(encode, _Found(found))
+        text = await asyncio.to_thread(encode, _FixedCollector(found))
         if not accepts_gzip(request.headers.get("accept-encoding", "")):
             return Page(text, headers=[("content-type", kind)])
         body = await asyncio.to_thread(compress, text)
@@ -94,7 +94,7 @@ def _only(metric: Metric, names: frozenset[str]) -> Metric | None:
     return chosen
 
 
-class _Found(Collector):
+class _FixedCollector(Collector):
     """Wraps a fixed list of metrics in the collector interface of `prometheus_client`."""
 
     def __init__(self, metrics: Sequence[Metric]) -> None:

@@ -104,7 +104,8 @@ def family_of(measurement: Measurement) -> Metric:
 
     For example, `rpc.server.call.duration` becomes `rpc_server_call_duration_seconds`.
     """
-    name, unit = name_of(measurement.name), _UNITS[measurement.unit]
+    name = name_of(measurement.name)
+    unit = _UNITS[measurement.unit]
     labels = [name_of(label) for label in measurement.labels]
     make: Any = _FAMILIES[measurement.kind]
     family: Metric = make(name, measurement.description, labels=labels, unit=unit)

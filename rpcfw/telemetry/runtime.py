@@ -32,8 +32,8 @@ class LoopLag:
 
     def _arm(self) -> None:
         self._due_at = self.loop.time() + INTERVAL_S
-        known: weakref.ref[LoopLag] = weakref.ref(self)
-        self.loop.call_at(self._due_at, _on_timer, known)
+        reference: weakref.ref[LoopLag] = weakref.ref(self)
+        self.loop.call_at(self._due_at, _on_timer, reference)
 
     def measure(self) -> None:
         """Measure the event loop lag (how late the timer fired), and schedule the next measurement."""
@@ -42,16 +42,16 @@ class LoopLag:
 
 
 def _on_timer(lag: weakref.ref[LoopLag]) -> None:
-    known = lag()
-    if known is not None:
-        known.measure()
+    meter = lag()
+    if meter is not None:
+        meter.measure()
 
 
 class PauseMeter:
     """Measures garbage collection pauses. Measuring begins with `start()` and ends when this object is freed."""
 
     def __init__(self) -> None:
-        self.pauses = [Distribution(PAUSES_S) for _ in gc.get_threshold()]
+        self.pauses = [Distribution(PAUSES_S) for _ in gc.get_threshold()]  # one for each generation
         self._began_at = 0.0
         self._started = False
 
@@ -60,10 +60,10 @@ class PauseMeter:
         if self._started:
             return
         self._started = True
-        known = weakref.ref(self)
+        reference = weakref.ref(self)
 
         def on_collection(phase: str, info: dict[str, Any]) -> None:
-            meter = known()
+            meter = reference()
             if meter is not None:
                 meter.on_collection(phase, info["generation"])
 

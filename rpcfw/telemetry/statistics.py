@@ -37,6 +37,7 @@ WRONG_TOKEN = "the token is missing or wrong"
 BOUNDS_S = tuple(0.00002 * 1.25**step for step in range(70))
 """The bounds of the duration histograms, from 20 microseconds to 97 seconds. Reports refer to them by index."""
 _HIDDEN = (OTHER, f"{STATISTICS}/", "rpcfw.Health/", "rpcfw.Reflection/")
+"""The prefixes of the method paths that reports omit."""
 _WORKER_TIMEOUT_S = 0.5
 _MIN_TOKEN_CHARS = 16
 _MAX_CAUSES = 20
@@ -56,6 +57,7 @@ class _Outcomes(CallMetrics, OutcomeCounter):
 
 
 _process = secrets.token_hex(8)
+"""Identifies this process in reports, together with its PID, which is not unique across hosts."""
 _outgoing = _Outcomes(Side.CLIENT)
 """Shared by all clients of the process, so that they need no reference to the server's `Statistics`."""
 
@@ -190,7 +192,8 @@ def _sampled_trace_id() -> str:
     if trace is None:
         return ""
     span = trace.get_current_span()
-    if getattr(span, "kind", None) is not trace.SpanKind.SERVER:  # such as a span around the server's start
+    # Any other span does not belong to the call. It may have been inherited from the code that started the server.
+    if getattr(span, "kind", None) is not trace.SpanKind.SERVER:
         return ""
     context = span.get_span_context()
     return f"{context.trace_id:032x}" if context.trace_flags.sampled else ""
@@ -204,6 +207,7 @@ class _Incoming(_Outcomes):
         self.reporter = reporter
 
     def refuse(self, refused: RefusedRequest) -> None:
+        """Count a rejected request. An unknown method of a known service is reported under that service."""
         name = refused.path.removeprefix("/").partition("/")[0]
         if not refused.known and name in self.reporter._versions:
             refused = dataclasses.replace(refused, path=f"{name}/(unknown)", known=True)
@@ -216,7 +220,9 @@ class StatisticsService:
 
     def __init__(self, token: Callable[[], str], instance: str, versions: dict[str, str]) -> None:
         self.incoming = _Incoming(self)
-        self._token, self._instance, self._versions = token, instance, versions
+        self._token = token
+        self._instance = instance
+        self._versions = versions
         self._socket: Path | None = None
         self._began = time.monotonic()
 
@@ -234,7 +240,8 @@ class StatisticsService:
         return msgspec.msgpack.encode(await self.read())
 
     def _report(self) -> Report:
-        now, process = asyncio.get_running_loop().time(), f"{_process}-{os.getpid()}"
+        now = asyncio.get_running_loop().time()
+        process = f"{_process}-{os.getpid()}"
         totals = _totals(self.incoming), _totals(_outgoing)
         return Report(self._instance, process, now, *totals, self._versions, time.monotonic() - self._began)
 
@@ -262,6 +269,7 @@ async def shared_with_workers(server: Server, folder: str) -> AsyncIterator[None
 
 
 async def _read_worker(path: Path) -> list[Report | None]:
+    """Return a list with a worker's report, with None if it does not respond, or with nothing if it has exited."""
     try:
         async with asyncio.timeout(_WORKER_TIMEOUT_S):
             reader, writer = await asyncio.open_unix_connection(path)
@@ -278,7 +286,8 @@ def _totals(metrics: CallMetrics) -> dict[str, Totals]:
     for path, counts in list(metrics.methods.items()):
         if path.startswith(_HIDDEN):
             continue
-        durations, codes = counts.all_successes(), dict[str, int]()
+        durations = counts.all_successes()
+        codes = dict[str, int]()
         for (code, declared), outcome in list(counts.failures.items()):
             durations.merge(outcome)
             if not declared and code is not Code.CANCELLED:

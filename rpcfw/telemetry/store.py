@@ -32,7 +32,8 @@ class MetricStore:
 
     def set_buckets(self, buckets_s: Iterable[float]) -> None:
         """Set the bounds of the duration histograms, or raise `ValueError` if different bounds are already in use."""
-        bounds, current = check_buckets(buckets_s), self._buckets_s or DURATIONS_S
+        bounds = check_buckets(buckets_s)
+        current = self._buckets_s or DURATIONS_S
         in_use = self._buckets_s is not None or any(counter.methods for counter in self._counters.values())
         if in_use and bounds != current:
             raise ValueError(

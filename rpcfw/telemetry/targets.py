@@ -17,6 +17,7 @@ def target_of(client: Client) -> Attributes | None:
     Returns `None` if the client uses a registry or several servers.
     """
     nodes = client.nodes
+    # Only a cluster has `Node` objects, and it may have just one at the moment.
     if len(nodes) != 1 or isinstance(nodes[0], Node):
         return None
     endpoint = nodes[0].endpoint

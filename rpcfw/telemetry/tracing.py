@@ -115,11 +115,12 @@ class Tracing(Observer):
         if seen.side is Side.SERVER:
             return self._start(seen, path, self._extract(seen), SpanKind.SERVER, {"rpc.method": path})
         span = None
-        if seen.number != 1:  # the first attempt uses the span of its call
-            about: dict[str, str | int] = {"rpc.method": path, **(self.target or service_of(path))}
+        # `number` is 0 for the whole call, and counts its attempts from 1. The first attempt uses the call's span.
+        if seen.number != 1:
+            attributes: dict[str, str | int] = {"rpc.method": path, **(self.target or service_of(path))}
             if seen.number:
-                path, about["rpcfw.attempt"] = f"{path} attempt", seen.number
-            span = self._start(seen, path, get_current(), SpanKind.CLIENT, about)
+                path, attributes["rpcfw.attempt"] = f"{path} attempt", seen.number
+            span = self._start(seen, path, get_current(), SpanKind.CLIENT, attributes)
         if seen.side is Side.ATTEMPT or Side.ATTEMPT not in self.sides:
             self._inject(seen)
         return span
@@ -145,14 +146,19 @@ class Tracing(Observer):
         span.end()
 
     def _record_error(self, seen: ObservedCall, span: Span, code: Code) -> None:
-        declared, error = declared_name(seen.call.method, seen.error), seen.error
+        declared = declared_name(seen.call.method, seen.error)
+        error = seen.error
         if declared:
             span.set_attribute("rpcfw.declared_error", declared)
         problem = error_type(code, seen.side, declared)
         if not problem:
             return
         span.set_attribute("error.type", problem)
-        message = error.message if isinstance(error, RpcError) else type(error).__name__ if error else None
+        message = None
+        if isinstance(error, RpcError):
+            message = error.message
+        elif error:
+            message = type(error).__name__
         span.set_status(Status(StatusCode.ERROR, message))
         if seen.side is Side.SERVER and isinstance(error, Exception) and not isinstance(error, RpcError):
             span.record_exception(error)
@@ -181,15 +187,15 @@ class Tracing(Observer):
         seen.call = msgspec.structs.replace(seen.call, metadata_bytes=pack_metadata(metadata | written))
 
     def _start(
-        self, seen: ObservedCall, name: str, context: Context, kind: SpanKind, about: Attributes
+        self, seen: ObservedCall, name: str, context: Context, kind: SpanKind, attributes: Attributes
     ) -> Span:
         """Start a span and set it as the current span."""
         span: Span
         if self._drops_trace(context):
             span = NonRecordingSpan(SpanContext(*self._new_ids(), False))
         else:
-            about = {"rpc.system.name": SYSTEM, **about, **peer_of(seen.peer)}
-            span = self._tracer.start_span(name, context, kind, about)
+            attributes = {"rpc.system.name": SYSTEM, **attributes, **peer_of(seen.peer)}
+            span = self._tracer.start_span(name, context, kind, attributes)
         # Each call has its own copy of the context variables, so there is nothing to detach.
         attach(trace.set_span_in_context(span, context))
         return span
@@ -227,7 +233,8 @@ class _QuickTracing(Tracing, Forwarder):
 
     def __init__(self, tracing: Tracing) -> None:
         vars(self).update(vars(tracing))
-        # The random number for the next new trace. It is only used up by a decision that takes effect.
+        # The random number that decides whether the next new trace is sampled. It is drawn in advance, so that the
+        # fast path and `begin` use the same one. Two draws for one call would distort `sample_ratio`.
         self._next_draw = self._rng.random()
         self._w3c = w3c_propagator(self._propagator)
         self._sampler: object = None
@@ -239,7 +246,7 @@ class _QuickTracing(Tracing, Forwarder):
             return (
                 call if call.server_context is not None and self.skips_served(call.metadata_bytes) else None
             )
-        except Exception:  # `begin` handles it, or fails again
+        except Exception:  # fall back to `begin`, which handles malformed metadata
             return None
 
     def skips_served(self, metadata: bytes) -> bool:
@@ -287,7 +294,8 @@ class _QuickTracing(Tracing, Forwarder):
     def resume(self, entry: bytes) -> None:
         """Make the span that a `traceparent` describes the current one."""
         own = str(unpack_metadata(entry)["traceparent"])
-        attach(trace.set_span_in_context(UnsampledSpan(own, int(own.split("-")[2], 16))))
+        span_id = int(own.split("-")[2], 16)  # the format is version-trace-span-flags
+        attach(trace.set_span_in_context(UnsampledSpan(own, span_id)))
 
     def begin(self, seen: ObservedCall) -> Any:
         """Start a span. If the sampler drops the span of an outgoing call, its first attempt needs no `begin`."""

@@ -28,10 +28,12 @@ INHERITED_FLAGS: int = getattr(TraceFlags, "RANDOM_TRACE_ID", 0)
 
 _TRACEPARENT_CHARS = 55
 _ENTRY_HEAD = pack_metadata({"traceparent": "0" * _TRACEPARENT_CHARS})[:-_TRACEPARENT_CHARS]
+"""The encoded metadata up to the value of `traceparent`. It is constant, because that value has a fixed length."""
 
 # OpenTelemetry has no API to list the members of its global propagator. They are only known to be W3C Trace Context
 # and Baggage if no other code has had a chance to change them.
 _is_default = "opentelemetry.propagate" not in sys.modules and not os.environ.get("OTEL_PROPAGATORS")
+# This is not an import statement, because it must run after the check above.
 global_propagator: Callable[[], TextMapPropagator] = importlib.import_module(
     "opentelemetry.propagate"
 ).get_global_textmap
@@ -73,7 +75,8 @@ def follows_parent(tracer: Any) -> bool:
     sdk = sys.modules.get("opentelemetry.sdk.trace")
     if sdk is None or type(tracer) is not sdk.Tracer:
         return False
-    sampling, sampler = sdk.sampling, tracer.sampler
+    sampling = sdk.sampling
+    sampler = tracer.sampler
     # The samplers inside any other `ParentBased` are private.
     is_known = type(sampler) is sampling.ParentBasedTraceIdRatio or any(
         sampler is each for each in (sampling.DEFAULT_ON, sampling.DEFAULT_OFF)

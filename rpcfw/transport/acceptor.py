@@ -93,7 +93,8 @@ class Acceptor:
         elif link is None:
             self._paused = self._loop.call_later(_PAUSE_S, self._resume)
         else:
-            with contextlib.suppress(OSError):  # asyncio does not recognize these sockets as TCP
+            # asyncio normally sets TCP_NODELAY, but does not recognize a socket from `sock_accept` on Windows as TCP.
+            with contextlib.suppress(OSError):
                 link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._start_opening(link)
             self._resume()

@@ -17,6 +17,7 @@ from rpcfw.transport.failure import connecting, unlistenable
 from rpcfw.transport.forks import close_on_fork
 
 _FLUSH_S = 1.0
+"""How long closing a socket waits for its queued datagrams on Windows."""
 MAX_DATAGRAM_BYTES = 65_507
 """The maximum UDP payload over IPv4: 65,535 bytes minus the IP and UDP headers (RFC 768, RFC 791).
 

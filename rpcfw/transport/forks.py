@@ -30,7 +30,8 @@ def close_on_fork(socket: _Socket | None, loop: asyncio.AbstractEventLoop | None
         loop: The event loop that uses the socket. If it is not running at the time of the fork, the child keeps the
             socket, so that a daemonized child can run the loop.
     """
-    if socket is None or sys.platform == "win32" or hasattr(loop, "network"):  # the last is a simulation
+    # Windows cannot fork. A loop with a `network` is simulated, and has no real sockets.
+    if socket is None or sys.platform == "win32" or hasattr(loop, "network"):
         return
     descriptor = socket.fileno()
     if identity := _identity(descriptor):

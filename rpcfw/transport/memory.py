@@ -127,7 +127,8 @@ class MemoryLink(asyncio.Transport):
 
     def join(self, peer: MemoryLink) -> None:
         """Connect this end of the link to its peer."""
-        self._peer, peer._peer = peer, self
+        self._peer = peer
+        peer._peer = self
 
     def open(self, receiver: ReceiverFactory) -> None:
         """Create the asyncio protocol that handles this connection, and call its `connection_made`."""

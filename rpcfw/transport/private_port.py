@@ -41,7 +41,8 @@ class PrivatePort:
         return None if accepting.cancelled() else accepting.result()
 
     async def _accept_with_secret(self) -> socket.socket:
-        loop, secret = asyncio.get_running_loop(), self.address.encode()
+        loop = asyncio.get_running_loop()
+        secret = self.address.encode()
         while True:
             connection, _ = await loop.sock_accept(self._listening)
             with contextlib.ExitStack() as opened, contextlib.suppress(OSError):

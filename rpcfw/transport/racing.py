@@ -32,7 +32,8 @@ async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
     if len(addresses) == 1:
         await attempt(addresses[0])
         return
-    waiting, running = deque(addresses), set[asyncio.Task[None]]()
+    waiting = deque(addresses)
+    running = set[asyncio.Task[None]]()
     errors: list[BaseException] = []
     failures: list[BaseException | None] = []
     try:

@@ -29,7 +29,7 @@ Address = tuple[int, tuple[Any, ...]]
 IPV6_ONLY = "ipv6only"
 """The label that makes an endpoint ``[::]`` listen on IPv6 only."""
 CAN_SHARE_PORTS = sys.platform != "win32"
-_NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+_ADDRESS_UNAVAILABLE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
 class TcpTransport:
@@ -100,7 +100,7 @@ class ServerSockets:
                 try:
                     server, port = await self._serve(family, address, port, receiver)
                 except OSError as error:
-                    if error.errno in _NOT_HERE and servers:
+                    if error.errno in _ADDRESS_UNAVAILABLE and servers:
                         continue  # "localhost" resolves to ::1 even on hosts without IPv6
                     raise
                 servers.append(server)
@@ -158,7 +158,7 @@ def tcp_socket(family: int, *, reuse_port: bool) -> socket.socket:
         )
     # Accepted sockets inherit the protocol, and asyncio disables Nagle's algorithm only for IPPROTO_TCP.
     made = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-    if sys.platform != "win32":  # there, SO_REUSEADDR would bind a port that another server is using
+    if sys.platform != "win32":  # on Windows, SO_REUSEADDR would bind a port that another server is using
         made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if reuse_port:
             made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)

@@ -81,7 +81,8 @@ class TlsTransport:
         except (OSError, ValueError) as error:
             message = f"cannot connect to {endpoint.address}: {_reason(error)}"
             raise RpcError(Code.FAILED_PRECONDITION, message, origin=Origin.LOCAL, executed=False) from error
-        # Registries on a network cannot set this label (rpcfw.registry.registration.public); DNS and local files can.
+        # The "hostname" label is safe to trust: it is removed from the endpoints of network registries, so it can
+        # only come from the program's own URL, a local file or DNS discovery.
         hostname = config.server_hostname or endpoint.labels.get("hostname") or endpoint.host
 
         async def dial(factory: ReceiverFactory) -> None:

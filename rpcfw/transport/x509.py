@@ -13,6 +13,7 @@ from pathlib import Path
 from rpcfw._core.text.pem_files import pem_text
 
 _BEGIN, _END = "-----BEGIN CERTIFICATE-----", "-----END CERTIFICATE-----"
+# The DER tags of a certificate's optional version field, and of a time with a two-digit year.
 _VERSION, _UTC_TIME = 0xA0, 0x17
 
 
@@ -24,9 +25,9 @@ def invalid_now(certificate: Path) -> str | None:
     now = datetime.datetime.now(datetime.UTC)
     try:
         _, validity, _ = _names_and_validity(certificate)
-        first, begun, validity = _element(validity)
-        second, ended, _ = _element(validity)
-        begins, ends = _time(first, begun), _time(second, ended)
+        start_tag, start, validity = _element(validity)
+        end_tag, end, _ = _element(validity)
+        begins, ends = _time(start_tag, start), _time(end_tag, end)
     except (OSError, ValueError, IndexError):
         return None
     if now >= ends:
@@ -53,7 +54,7 @@ def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
     text = pem_text(certificate.read_bytes())
     der = ssl.PEM_cert_to_DER_cert(text[text.index(_BEGIN) : text.index(_END) + len(_END)])
     _, whole, _ = _element(der)
-    _, rest, _ = _element(whole)
+    _, rest, _ = _element(whole)  # the signed part, TBSCertificate
     tag, _, after = _element(rest)
     if tag == _VERSION:
         rest = after
@@ -67,8 +68,9 @@ def _names_and_validity(certificate: Path) -> tuple[bytes, bytes, bytes]:
 
 def _element(data: bytes) -> tuple[int, bytes, bytes]:
     """Parse the first DER element and return its tag, its content and the remaining data."""
-    size, start = data[1], 2
-    if size >= 0x80:
+    size = data[1]
+    start = 2
+    if size >= 0x80:  # the long form, in which the low bits count the bytes that hold the size
         start += size - 0x80
         size = int.from_bytes(data[2:start], "big")
     return data[0], data[start : start + size], data[start + size :]

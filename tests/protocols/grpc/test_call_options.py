@@ -15,7 +15,7 @@ import rpcfw.blocking
 from rpcfw import Code
 from rpcfw._core.call import metadata_values
 from rpcfw._core.metadata import add_metadata, unpack_metadata
-from rpcfw._protocols.grpc.status import Status
+from rpcfw._protocols.grpc.status import GrpcStatus
 from rpcfw._protocols.http.headers import metadata_of
 from rpcfw.grpc import Grpc
 from rpcfw.transport import default_transports
@@ -188,5 +188,5 @@ async def test_an_infinite_timeout_replaces_that_of_the_method(scheme):
 
 
 def test_a_long_status_message_keeps_as_much_as_fits():
-    message = dict(Status(rpcfw.Code.ABORTED, "茶" * 250).trailers())["grpc-message"]
+    message = dict(GrpcStatus(rpcfw.Code.ABORTED, "茶" * 250).trailers())["grpc-message"]
     assert unquote(message) == "茶" * 227 + "..."
