@@ -18,7 +18,9 @@ from rpcfw.middleware.retry import Retry
 
 
 class _ClientOptions(OtherOptions):
-    server: Any = None  # it may use variables that only servers have
+    """rpcfw's options without validation of `[rpcfw.server]`, which may use variables that only servers have."""
+
+    server: Any = None
 
 
 @contextlib.asynccontextmanager
@@ -42,9 +44,12 @@ async def connect(
         ```
     """
     config = Config(_ClientOptions, *sources, section="rpcfw")
+    # An unreachable store is not fatal if the servers are known without it, so collect those errors.
     skipped = config._skipped = list[ConfigError]()
     table = (await config.reload()).client
-    servers = [servers] if isinstance(servers, str) else servers or table.servers
+    if isinstance(servers, str):
+        servers = [servers]
+    servers = servers or table.servers
     for error in skipped:
         if not servers:
             raise error
@@ -62,7 +67,8 @@ async def connect(
         configured["balancer"] = new_balancer(table.balancer)
     if table.retries is not None:
         configured["retry"] = Retry(table.retries + 1)
-    if sources or default_sources() or environment()[1]:
+    _, rule_variables = environment()
+    if sources or default_sources() or rule_variables:
         configured["rules"] = TrafficRules(*sources)
     async with client.connect(*servers, **configured | arguments) as opened:
         yield opened

@@ -1,4 +1,8 @@
-"""`Config`, which follows its sources and swaps validated snapshots atomically. Modelled on go-kratos' config."""
+"""`Config`, which follows its sources and swaps validated snapshots atomically. Modelled on go-kratos' config.
+
+A bad edit or an outage must not take a service down. A running process therefore keeps its last valid snapshot, and a
+starting process can fall back to a local copy of each source (see `copies.py`).
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,8 @@ from rpcfw.config.source import ConfigError, Folder, Source
 SOURCES_VARIABLE = "RPCFW_CONFIG"
 _RETRY_S = 1.0
 _log = get_logger("rpcfw.config")
+_Documents = dict[int, dict[str, Any]]
+"""The document of each source, by the source's index."""
 
 
 def default_sources() -> list[str]:
@@ -63,20 +69,24 @@ class Config(Generic[T]):
         self._settings, self._section, self._overrides = settings, section or "", overrides or {}
         self._given = sources or tuple(default_sources())
         self._sources = [_opened(given) for given in self._given]
-        self._reading = [asyncio.Lock() for _ in self._sources]
-        self._read: dict[int, dict[str, Any]] = {}
-        self._applied: dict[int, dict[str, Any]] = {}
+        self._read_locks = [asyncio.Lock() for _ in self._sources]
+        self._last_read: _Documents = {}
+        # The documents behind the snapshot. They lag behind `_last_read` while a source is invalid.
+        self._applied: _Documents = {}
         self._snapshot: ConfigSnapshot[T] | None = None
+        # The version that each server call read first, by the `id` of the call's context.
         self._pinned: dict[int, tuple[CallContext, T]] = {}
         self._prune_at = 0
+        # Each subscriber has a lock, which makes an async callback handle one version at a time.
         self._subscribers: dict[asyncio.Lock, Callable[[T], object]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._entering = asyncio.Lock()
-        self._users = 0
-        self._expects_following = bool(self._given) and serving() is None
+        self._users = 0  # the number of open `async with` blocks
+        self._warn_if_not_followed = bool(self._given) and serving() is None
         reader = f"{settings.__module__}.{settings.__qualname__} {self._section}"
         self._copies = {index: Copy(source, reader) for index, source in enumerate(self._sources)}
         self._own_files = Copy(OWN_FILES, reader)
+        # The raw data of each read, which becomes the source's local copy once it has passed validation.
         self._unsaved: dict[int, Checkpoint] = {}
         self._skipped: list[ConfigError] | None = None  # if set, unreadable stores are collected here
 
@@ -87,8 +97,10 @@ class Config(Generic[T]):
         context: Any = call and call.server_context
         if context is None or context.ended:
             return self.latest
-        # Not a context variable: the call's tasks and threads must share the version, whichever reads it first.
-        context = context.locate()[0] if hasattr(context, "locate") else context
+        if hasattr(context, "locate"):
+            context = context.locate()[0]  # the real context, in case a middleware has wrapped it
+        # A context variable would not work: the call's tasks and threads must share the version, whichever of them
+        # reads it first.
         pinned = self._pinned.get(id(context))
         if pinned is None:
             if len(self._pinned) > self._prune_at:
@@ -105,8 +117,8 @@ class Config(Generic[T]):
                 "in an @rpcfw.on_process_start method"
             )
             raise ConfigError(self._sources[0].name, "", reason)
-        if self._expects_following and not self._users and serving():
-            self._expects_following = False
+        if self._warn_if_not_followed and not self._users and serving():
+            self._warn_if_not_followed = False
             _log.warning("%s is not reloaded; pass lifespan=config to the server", self._settings.__name__)
         return self._loaded().value
 
@@ -123,14 +135,14 @@ class Config(Generic[T]):
 
         An async callback runs in the background, for one version at a time. Exceptions are logged.
         """
-        turn = asyncio.Lock()
-        self._subscribers[turn] = callback
-        return lambda: self._subscribers.pop(turn, None)
+        lock = asyncio.Lock()
+        self._subscribers[lock] = callback
+        return lambda: self._subscribers.pop(lock, None)
 
     async def reload(self) -> T:
         """Read all sources now and return the settings. On ConfigError, the previous settings stay in effect."""
         if self._snapshot is not None and not self._users:
-            self._expects_following = False  # the application reloads it
+            self._warn_if_not_followed = False  # the application reloads it
         await self._load(self._restore() if self._snapshot is None else {})
         return self.latest
 
@@ -159,6 +171,7 @@ class Config(Generic[T]):
                 self._prune()
 
     def _loaded(self) -> ConfigSnapshot[T]:
+        """Return the snapshot. If there is none yet, load it synchronously, which only works for files."""
         if self._snapshot is None:
             copies = self._restore()
             for index, source in enumerate(self._sources):
@@ -166,11 +179,11 @@ class Config(Generic[T]):
                     reason = "not loaded yet; use `async with config`, or pass lifespan=config to the server"
                     raise ConfigError(source.name, "", reason)
                 with self._falling_back(index, copies):
-                    self._read[index], self._unsaved[index] = source.read_now(), checkpoint_of(source)
+                    self._last_read[index], self._unsaved[index] = source.read_now(), checkpoint_of(source)
             return self._apply_or_fall_back(copies)
         return self._snapshot
 
-    async def _load(self, copies: dict[int, dict[str, Any]]) -> None:
+    async def _load(self, copies: _Documents) -> None:
         try:
             for index in range(len(self._sources)):
                 with self._falling_back(index, copies):
@@ -180,17 +193,19 @@ class Config(Generic[T]):
                 await self._close_sources()
         self._apply_or_fall_back(copies)
 
-    def _restore(self) -> dict[int, dict[str, Any]]:
-        return {
-            index: document
-            for index, copy in self._copies.items()
-            if (document := copy.restore(self._sources[index]))
-            is not None  # any new worker notices lost data
-            and (copy.is_cache or os.environ.get("RPCFW_WORKER_CRASHED"))
-        }
+    def _restore(self) -> _Documents:
+        """Return the local copies that this process may start from if a source is unreadable or invalid."""
+        copies: _Documents = {}
+        for index, copy in self._copies.items():
+            # Restore even a copy that is not returned, so that the source can detect that it has lost its data.
+            document = copy.restore(self._sources[index])
+            if document is not None and (copy.is_cache or _replaces_crashed_worker()):
+                copies[index] = document
+        return copies
 
     @contextlib.contextmanager
-    def _falling_back(self, index: int, copies: dict[int, dict[str, Any]]) -> Iterator[None]:
+    def _falling_back(self, index: int, copies: _Documents) -> Iterator[None]:
+        """Use a source's local copy if the block fails to read the source."""
         try:
             yield
         except ConfigError as error:
@@ -200,30 +215,35 @@ class Config(Generic[T]):
                 raise
             else:
                 self._skipped.append(error)
-            self._read[index] = copies.get(index, {})
+            self._last_read[index] = copies.get(index, {})
             self._unsaved.pop(index, None)
 
-    def _apply_or_fall_back(self, copies: dict[int, dict[str, Any]]) -> ConfigSnapshot[T]:
+    def _apply_or_fall_back(self, copies: _Documents) -> ConfigSnapshot[T]:
         try:
-            return self._apply(self._read)
+            return self._apply(self._last_read)
         except ConfigError as error:
-            for older in filter(None, [*({index: copies[index]} for index in copies), copies]):
+            if not copies:
+                raise
+            # Try to replace one source with its copy, and only then all of them.
+            single_copies = [{index: document} for index, document in copies.items()]
+            for older in [*single_copies, copies]:
                 with contextlib.suppress(ConfigError):
-                    snapshot = self._apply(self._read | older)
+                    snapshot = self._apply(self._last_read | older)
                     _log.warning("starting with the last good configuration: %s", error)
                     return snapshot
             raise
 
     async def _fetch(self, index: int) -> None:
-        async with self._reading[index]:  # a slow read must not overwrite a newer one
+        async with self._read_locks[index]:  # a slow read must not overwrite a newer one
             source = self._sources[index]
-            self._read[index], self._unsaved[index] = await source.read(), checkpoint_of(source)
+            self._last_read[index], self._unsaved[index] = await source.read(), checkpoint_of(source)
 
-    def _layers(self, documents: dict[int, dict[str, Any]]) -> list[Layer]:
+    def _layers(self, documents: _Documents) -> list[Layer]:
+        """Return the documents from lowest to highest precedence: files first, and then stores."""
         order = sorted(documents, key=lambda index: (not isinstance(self._sources[index], DiskSource), index))
         return [(self._sources[index].name, documents[index]) for index in order]
 
-    def _validated(self, documents: dict[int, dict[str, Any]], *, may_keep_files: bool) -> ConfigSnapshot[T]:
+    def _validated(self, documents: _Documents, *, may_keep_files: bool) -> ConfigSnapshot[T]:
         """Create a snapshot. With `may_keep_files`, an invalid `env_file` or `secrets_dir` keeps its last values."""
         own_files = self._snapshot.own_files if self._snapshot else self._own_files.restore(OWN_FILES)
         create = functools.partial(
@@ -239,14 +259,17 @@ class Config(Generic[T]):
                     return new
             raise
 
-    def _apply(self, documents: dict[int, dict[str, Any]], *, is_change: bool = False) -> ConfigSnapshot[T]:
-        is_replacement = self._snapshot is None and bool(os.environ.get("RPCFW_WORKER_CRASHED"))
+    def _apply(self, documents: _Documents, *, is_change: bool = False) -> ConfigSnapshot[T]:
+        """Validate the documents, put them into effect, save their local copies and notify the subscribers."""
+        is_replacement = self._snapshot is None and _replaces_crashed_worker()
         new = self._validated(documents, may_keep_files=is_change or is_replacement)
         if new.own_files:
             self._own_files.save({}, new.own_files)
-        old, self._snapshot, self._applied = self._snapshot, new, dict(documents)
+        old = self._snapshot
+        self._snapshot = new
+        self._applied = dict(documents)
         for index, copy in self._copies.items():
-            if index in self._unsaved and documents[index] is self._read[index]:
+            if index in self._unsaved and documents[index] is self._last_read[index]:
                 copy.save(self._unsaved.pop(index))
         self._prune()
         if old is not None and old.value != new.value:
@@ -255,12 +278,12 @@ class Config(Generic[T]):
         return new
 
     def _notify(self, value: T) -> None:
-        for turn, callback in list(self._subscribers.items()):
+        for lock, callback in list(self._subscribers.items()):
             try:
                 if inspect.iscoroutinefunction(callback):
-                    self._start(_in_turn(functools.partial(callback, value), turn))
+                    self._start(_run_subscriber(functools.partial(callback, value), lock))
                 elif inspect.isawaitable(result := callback(value)):
-                    self._start(_in_turn(functools.partial(asyncio.ensure_future, result), turn))
+                    self._start(_run_subscriber(functools.partial(asyncio.ensure_future, result), lock))
             except Exception:
                 _log.exception("a configuration subscriber failed")
 
@@ -281,12 +304,12 @@ class Config(Generic[T]):
         """Apply the changes of one source. Returns the error message if that fails."""
         try:
             await self._fetch(index)
-            if self._read[index] != self._applied[index]:
+            if self._last_read[index] != self._applied[index]:
                 before = self.latest
                 try:
-                    self._apply(self._read, is_change=True)
+                    self._apply(self._last_read, is_change=True)
                 except ConfigError:  # an invalid update of another source must not block this one
-                    self._apply_valid_files(index, self._read[index])
+                    self._apply_valid_files(index, self._last_read[index])
                 if self.latest != before:
                     _log.info("loaded %s from %s", self._settings.__name__, self._sources[index].name)
         except ConfigError as error:
@@ -302,14 +325,17 @@ class Config(Generic[T]):
                 changed = [
                     name for name in old.files | new.files if new.files.get(name) != old.files.get(name)
                 ]
-                # The error for a missing key or from a validator does not identify the file.
-                for name in sorted(changed, key=error.source.__ne__):
+                # Revert one file at a time, starting with the one that the error names. The others are tried too,
+                # because the error for a missing key or from a validator does not identify the file.
+                suspect = error.source
+                for name in sorted(changed, key=lambda name: name != suspect):
                     rest = new.reverted(name, old)
                     with contextlib.suppress(ConfigError):
                         self._apply(self._applied | {index: rest}, is_change=True)
                         self._copies[index].save(rest.checkpoint)
                         break
                 else:
+                    # More than one file is invalid. Revert the known one, and search for the next.
                     if error.source in changed:
                         self._apply_valid_files(index, new.reverted(error.source, old))
             raise
@@ -323,9 +349,11 @@ class Config(Generic[T]):
         task.add_done_callback(self._tasks.discard)
 
     def _prune(self) -> None:
+        """Forget the pinned versions of calls that have ended."""
         for key, (context, _) in self._pinned.copy().items():
             if context.ended:
                 self._pinned.pop(key, None)
+        # Wait until the dictionary has doubled, so that the average cost per call stays constant.
         self._prune_at = 2 * len(self._pinned) + 8
 
     async def _close_sources(self) -> None:
@@ -337,6 +365,11 @@ class Config(Generic[T]):
                 await source.close()
 
 
+def _replaces_crashed_worker() -> bool:
+    """Return whether `rpcfw run` started this process after a crash, so that it may use the last good settings."""
+    return bool(os.environ.get("RPCFW_WORKER_CRASHED"))
+
+
 def _opened(given: str | os.PathLike[str] | Source) -> Source:
     if isinstance(given, str | os.PathLike):
         return open_source(given)
@@ -345,9 +378,9 @@ def _opened(given: str | os.PathLike[str] | Source) -> Source:
     return given
 
 
-async def _in_turn(start: Callable[[], Awaitable[object]], turn: asyncio.Lock) -> None:
+async def _run_subscriber(start: Callable[[], Awaitable[object]], lock: asyncio.Lock) -> None:
     try:
-        async with turn:
+        async with lock:
             await start()
     except Exception:
         _log.exception("a configuration subscriber failed")

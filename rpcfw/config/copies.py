@@ -1,6 +1,9 @@
 """Local copies of the last good version of a source, for processes that start while it is down or invalid.
 
 Like the snapshots of Nacos and Apollo clients, but only a version that passed validation is saved.
+
+Built-in sources support this with two private methods. `_checkpoint()` returns the raw data of the last read.
+`_resume(checkpoint)` makes a source behave as if it had read that data, and returns the document.
 """
 
 from __future__ import annotations
@@ -30,21 +33,24 @@ class _Saved(msgspec.Struct):
     document: dict[str, Any] | None
 
 
-OWN_FILES: Any = types.SimpleNamespace(name="env_file and secrets_dir", _resume=dict)
-"""Stands for the files that a settings class reads itself. Their copy only has a document."""
+OWN_FILES: Any = types.SimpleNamespace(name="env_file and secrets_dir", _resume=lambda checkpoint: {})
+"""A stand-in source for the files that a settings class reads itself. Its copy has a document but no checkpoint."""
 
 
 def checkpoint_of(source: Source) -> Checkpoint:
     """Return the data behind a source's last document. A custom source has none."""
-    return getattr(source, "_checkpoint", dict)()
+    checkpoint = getattr(source, "_checkpoint", None)
+    return checkpoint() if checkpoint else {}
 
 
 def continue_from(old: Source, new: Source) -> None:
     """Give a reopened source the last data of its predecessor, so that it notices an emptied file or a lost key."""
     if new is not old and (checkpoint := checkpoint_of(old)):
-        with contextlib.suppress(ConfigError):
-            getattr(new, "_resume", dict)(checkpoint)
-        if hasattr(old, "_seen_at"):  # etcd's revision tells a deletion from a loss
+        if resume := getattr(new, "_resume", None):
+            with contextlib.suppress(ConfigError):
+                resume(checkpoint)
+        # An `EtcdSource` needs the revision at which it last saw its key, to distinguish a deletion from data loss.
+        if hasattr(old, "_seen_at"):
             vars(new)["_seen_at"] = vars(old).get("_seen_at", 0)
 
 
@@ -55,7 +61,8 @@ class Copy:
     """
 
     def __init__(self, source: Source, reader: str) -> None:
-        self.is_cache = bool(cache := getattr(source, "_cache_folder", None))
+        cache = getattr(source, "_cache_folder", None)
+        self.is_cache = bool(cache)
         folder = hasattr(source, "_resume") and (cache or os.environ.get("RPCFW_WORKER_COPIES"))
         digest = hashlib.sha256(ascii((source.name, reader)).encode()).hexdigest()[:24]
         self._path = Path(folder, f"{digest}.json") if folder else None
@@ -81,7 +88,7 @@ class Copy:
         """Replace the copy atomically. Pass `document` if only that part is valid. A failure is logged."""
         if self._path is None:
             return
-        data = msgspec.json.encode(_Saved(1, checkpoint, document), enc_hook=str)
+        data = msgspec.json.encode(_Saved(format=1, checkpoint=checkpoint, document=document), enc_hook=str)
         if data == self._written:
             return
         try:

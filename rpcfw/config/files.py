@@ -1,6 +1,10 @@
 """Configuration sources on disk: one file, or a folder such as a mounted Kubernetes ConfigMap or Secret.
 
 Both poll by path, which works with renames, swapped symbolic links and network file systems.
+
+A file that is being written in place may be empty or cut short and still parse, which would silently remove settings.
+Each version is therefore compared with the last accepted one. A suspicious version is rejected, or is only accepted
+after it has stayed unchanged for a while.
 """
 
 from __future__ import annotations
@@ -59,7 +63,8 @@ class DiskSource:
 
     def read_now(self) -> dict[str, Any]:
         """Return the document without waiting for a writer to finish. Raises ConfigError."""
-        return self._accept(self._usable(self._contents())[0])
+        usable, _ = self._usable(self._contents())
+        return self._accept(usable)
 
     async def read(self) -> dict[str, Any]:
         """Return the document, after waiting for a file that may be half-written. Raises ConfigError."""
@@ -102,14 +107,13 @@ class DiskSource:
                 for _ in range(_ATTEMPTS):
                     before = _read(path) if path.exists() else None
                     old = before.data if before else b""
-                    base = (
-                        old
-                        if old.strip() or self.name not in self._accepted
-                        else self._accepted[self.name].data
-                    )
-                    if before and base is old and self.name in self._accepted:
-                        # An edit must not make readers accept a truncated file.
-                        self._wait_s(self.name, before)
+                    base = old
+                    if self.name in self._accepted:
+                        if not old.strip():
+                            base = self._accepted[self.name].data
+                        if before and base is old:
+                            # This raises for a truncated file, which an edit must not make readers accept.
+                            self._settling_time_s(self.name, before)
                     document = change(parse_document(base, self.name, format))
                     data = dump_document(document, self.name, format, base)
                     if data == old or await asyncio.to_thread(
@@ -136,7 +140,7 @@ class DiskSource:
         return "empty" if self._path.is_file() and not _read_or_describe(self._path).data.strip() else ""
 
     def _size_of_lines(self) -> int:
-        """Return the size of a file that ends with a line break, and otherwise 0."""
+        """Return the size to pass to `_is_shorter` later, or 0 for JSON and for a file without a final line break."""
         data = _read_or_describe(self._path).data if self._path.is_file() else b""
         return len(data) if _ends_line(data) and format_of(self.name) != "json" else 0
 
@@ -145,12 +149,14 @@ class DiskSource:
         if not (size and self._path.is_file()):
             return False
         data, status, _ = _read_or_describe(self._path)
-        return len(data) < size and not _ends_line(data) and status.st_ctime_ns == status.st_mtime_ns
+        return len(data) < size and not _ends_line(data) and _was_written_in_place(status)
 
     def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
         return {name: (content.data, content.status.st_ino) for name, content in self._accepted.items()}
 
     def _resume(self, checkpoint: dict[str, tuple[bytes, int]]) -> dict[str, Any]:
+        """Accept the files of a checkpoint as if they had just been read, and return the document."""
+        # A checkpoint only has the inode number. All other fields are 0, which is how `_usable` recognizes them.
         statuses = {name: os.stat_result((0, inode, *[0] * 8)) for name, (_, inode) in checkpoint.items()}
         return self._accept({name: _Content(checkpoint[name][0], statuses[name]) for name in checkpoint})
 
@@ -202,18 +208,21 @@ class DiskSource:
         return files[self.name] if self.name in files else Folder(files, self._checkpoint())
 
     def _usable(self, contents: dict[str, _Content]) -> tuple[dict[str, _Content], float]:
-        """Return the files, with bad ones as before, and the time to wait. Raises if only bad files changed."""
+        """Return the files to use, and how long they must stay unchanged first.
+
+        An invalid file is replaced by its last accepted version. Raises ConfigError if no valid change remains.
+        """
         usable, wait_s, problems = dict(contents), 0.0, list[ConfigError]()
         for name, content in contents.items():
             try:
                 is_resumed = name in self._accepted and not self._accepted[name].status.st_ctime
-                # It changed while unwatched.
+                # A file may have changed long before this process started. That time counts towards the wait.
                 age_s = max(time.time() - content.status.st_ctime, 0) if is_resumed else 0
-                wait_s = max(wait_s, self._wait_s(name, content) - age_s)
+                wait_s = max(wait_s, self._settling_time_s(name, content) - age_s)
             except ConfigError as error:
                 problems.append(error)
                 del usable[name]
-                # A new file may replace one that was deleted with it.
+                # An invalid new file may be a renamed one, so keep the files that have disappeared.
                 kept = {name} if name in self._accepted else self._accepted.keys() - contents.keys()
                 usable |= {each: self._accepted[each] for each in kept}
         for problem in problems:
@@ -222,20 +231,17 @@ class DiskSource:
             _log.warning("ignoring this version of a file: %s", problem)
         return usable, wait_s
 
-    def _wait_s(self, name: str, new: _Content) -> float:
+    def _settling_time_s(self, name: str, new: _Content) -> float:
         """Return how long a file must stay unchanged. Raises ConfigError if it is invalid or truncated."""
         old, document = self._accepted.get(name), self._parse(name, new)
         if old is None or old.data == new.data:
             return 0
-        if not new.data.strip() and format_of(name):
-            raise ConfigError(name, "", "the file is empty; to remove all settings, leave a comment or {}")
-        if not format_of(name) and not _value_of(new.data) and _value_of(old.data):
-            raise ConfigError(name, "", "the file is empty; to remove its setting, delete the file")
+        _reject_emptied(name, old.data, new.data)
         if format_of(name) == "json":
             return 0  # truncated JSON never parses
         lost_keys = _keys(self._parse(name, old)) - _keys(document)
         is_cut = _ends_line(old.data) and not _ends_line(new.data)
-        if new.status.st_ino != old.status.st_ino or new.status.st_ctime_ns != new.status.st_mtime_ns:
+        if new.status.st_ino != old.status.st_ino or not _was_written_in_place(new.status):
             return SUSPECT_S if (is_cut and lost_keys) or not new.data else 0  # probably renamed into place
         if is_cut and format_of(name) and (lost_keys or old.data.startswith(new.data)):
             raise ConfigError(
@@ -244,7 +250,22 @@ class DiskSource:
         return SUSPECT_S if is_cut or lost_keys or not new.data else POLL_S
 
 
+def _reject_emptied(name: str, old: bytes, new: bytes) -> None:
+    """Raise ConfigError if a changed file is empty, which is also the first step of any write in place."""
+    if format_of(name):
+        if not new.strip():
+            raise ConfigError(name, "", "the file is empty; to remove all settings, leave a comment or {}")
+    elif not _value_of(new) and _value_of(old):
+        raise ConfigError(name, "", "the file is empty; to remove its setting, delete the file")
+
+
+def _was_written_in_place(status: os.stat_result) -> bool:
+    """Return whether a file's last change was a write, which sets both times. A rename only sets the ctime."""
+    return status.st_ctime_ns == status.st_mtime_ns
+
+
 def _value_of(data: bytes) -> FileValue:
+    """Return the contents of a file that holds one value, as text if possible."""
     with contextlib.suppress(TextError):
         text = secret_text_of(data)
         # Random bytes often pass as UTF-16 without a byte order mark.
@@ -255,6 +276,7 @@ def _value_of(data: bytes) -> FileValue:
 
 
 def _ends_line(data: bytes) -> bool:
+    # In little-endian UTF-16, a zero byte follows the line break.
     return data.rstrip(b"\0").endswith((b"\n", b"\r"))
 
 
@@ -323,11 +345,13 @@ def _replace(path: Path, data: bytes, before: _Content | None, permissions_of: P
             os.fsync(file.fileno())
         if sys.platform != "win32" and permissions_of.exists():
             status = permissions_of.stat()
+            # First set only the group (-1 keeps the owner), because changing the owner requires more privileges.
             for owner in (-1, status.st_uid):
                 with contextlib.suppress(PermissionError):
                     os.chown(draft, owner, status.st_gid)
             draft.chmod(stat.S_IMODE(status.st_mode))
-        os.utime(draft, ns=(time.time_ns(), time.time_ns()))  # unlike the ctime, which marks a rename
+        # Make the mtime differ from the ctime, so that readers do not take this for a write in place.
+        os.utime(draft, ns=(time.time_ns(), time.time_ns()))
         if (_read(path).data if path.exists() else None) != (before.data if before else None):
             return False
         replace_file(draft, path)

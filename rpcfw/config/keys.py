@@ -1,4 +1,8 @@
-"""Matches the keys of a document to the fields of a settings class, and finds the values that are secret."""
+"""Matches the keys of a document to the fields of a settings class, and finds the values that are secret.
+
+Sources spell one setting in different ways: `pool-size` or `POOL_SIZE`, an alias or the field's name, a nested table or
+a flat key such as "database.host". One source can only override another after both use the same spelling.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ import functools
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from decimal import Decimal
-from typing import Annotated, Any, get_type_hints
+from typing import Annotated, Any, NamedTuple, get_type_hints
 
 from pydantic import AliasChoices, AliasPath, RootModel, SecretBytes
 from pydantic.fields import FieldInfo
@@ -67,7 +71,11 @@ def is_secret(name: object, field: FieldInfo | None = None) -> bool:
 def select(
     document: dict[str, Any], section: list[str], source: str, typos: list[ConfigError] | None = None
 ) -> dict[str, Any]:
-    """Return the table at `section`, or an empty table. Adds anagrams to `typos`, and raises other errors."""
+    """Return the table at `section`, or an empty table. Raises ConfigError if it is repeated or is not a table.
+
+    If the table is missing, a similar name may be a typo. That is an error for rpcfw's own tables, and otherwise a
+    warning. A name with the same letters in another order is also added to `typos`, for the caller to raise.
+    """
     for depth, part in enumerate(section):
         document = _nested(document, [folded(part)], source, tuple(section[:depth]))
         found = [value for key, value in document.items() if folded(key) == folded(part)]
@@ -75,7 +83,7 @@ def select(
             raise ConfigError(source, part, "expected exactly one table with this name")
         others = [] if found else [folded(key).partition(".")[0] for key in document]
         is_own = section[0] == "rpcfw"
-        for near in difflib.get_close_matches(folded(part), others, 1, 0.8 if is_own else 0.75):
+        for near in difflib.get_close_matches(folded(part), others, n=1, cutoff=0.8 if is_own else 0.75):
             error = ConfigError(source, near, f"unknown key; did you mean {part}?")
             if is_own:
                 raise error
@@ -87,7 +95,10 @@ def select(
 
 
 def _nested(table: dict[str, Any], names: Collection[str], source: str, key: Key) -> dict[str, Any]:
-    """Return a copy in which flat keys such as "database.host" are moved into the tables called `names`."""
+    """Return a copy in which flat keys such as "database.host" are moved into the tables called `names`.
+
+    A flat key that is itself in `names` stays as it is.
+    """
     result = dict(table)
     spellings = {folded(written): written for written in table}
     for written in table:
@@ -97,11 +108,81 @@ def _nested(table: dict[str, Any], names: Collection[str], source: str, key: Key
         if folded(dotted((*key, written, ""))).startswith("rpcfw.rules."):  # service names contain dots
             raise ConfigError(source, dotted((*key, written)), "write traffic rules as nested tables")
         head = spellings.setdefault(folded(head), head)
-        old, new = result.get(head) or {}, {FlatKey(rest) if "." in rest else rest: result.pop(written)}
+        old = result.get(head) or {}
+        new = {FlatKey(rest) if "." in rest else rest: result.pop(written)}
+        # The order of a merge only matters if both tables set the same key to different values.
         if not isinstance(old, dict) or merged(old, new) != merged(new, old):
             raise ConfigError(source, dotted((*key, written)), "this key is set twice; remove one")
         result[head] = merged(old, new)
     return result
+
+
+class _KnownKey(NamedTuple):
+    """The spelling of a key that pydantic expects, and its field. The first part of an `AliasPath` has no field."""
+
+    name: str
+    field: FieldInfo | None
+
+
+class _ModelKeys:
+    """The keys that a pydantic model or dataclass accepts.
+
+    Attributes:
+        extra: The treatment of other keys, as in pydantic: "allow", "ignore" or "forbid".
+    """
+
+    def __init__(self, model: Any, *, is_strict: bool) -> None:
+        self._model = model
+        self._exact: dict[str, _KnownKey] = {}
+        for name, field in model.__pydantic_fields__.items():
+            for alias in getattr(field.validation_alias, "choices", [field.validation_alias]):
+                if isinstance(alias, AliasPath):
+                    first = str(alias.path[0])
+                    self._exact.setdefault(first, _KnownKey(first, None))
+            names = names_of(name, field)
+            self._exact |= dict.fromkeys(names, _KnownKey(names[0], field))
+        self._folded = {folded(name): known for name, known in self._exact.items()}
+
+        # A validator that receives the raw input may accept keys that the model does not declare.
+        validators = model.__pydantic_decorators__.model_validators.values()
+        self._validates_raw_input = any(validator.info.mode != "after" for validator in validators)
+        if self._validates_raw_input:
+            self.extra = "allow"
+        else:
+            default = "forbid" if is_strict else "ignore"
+            self.extra = getattr(model, "model_config", {}).get("extra") or default
+
+    def find(self, written: str) -> _KnownKey | None:
+        """Return the key that a spelling refers to, preferring an exact match."""
+        return self._exact.get(written) or self._folded.get(folded(written))
+
+    def closest(self, written: str, cutoff: float = 0.6) -> str | None:
+        """Return the folded form of the most similar known key, if any is similar enough."""
+        matches = difflib.get_close_matches(folded(written), self._folded, n=1, cutoff=cutoff)
+        return matches[0] if matches else None
+
+    def nesting_names(self, table: dict[str, Any]) -> set[str]:
+        """Return the `names` for `_nested`: the fields that are tables, and the dotted keys that must stay flat."""
+        names = {
+            name
+            for name, (_, field) in self._folded.items()
+            if "." in name or _is_table(field and field.annotation)
+        }
+        if self._validates_raw_input:
+            flat = [name for name in map(folded, table) if "." in name]
+            names |= {name for name in flat if not types_at(self._model, tuple(name.split(".")))}
+        return names
+
+    def advice(self, parent: Key, written: str, value: object) -> str:
+        """Suggest a fix for the unknown key `written` in the table at `parent`."""
+        near = self.closest(written)
+        # Without quotes, TOML reads [services.shop.Orders] as a table Orders inside the service shop.
+        is_table_in_service = parent[-2:-1] == ("services",) and isinstance(value, dict)
+        if is_table_in_service and (near is None or written[:1].isupper()):
+            return f'put a name with dots in quotes: "{parent[-1]}.{written}"'
+        if near is not None:
+            return f"did you mean {self._folded[near].name}?"
+        return f"expected one of {', '.join(self._exact)}"
 
 
 @dataclasses.dataclass
@@ -121,38 +202,54 @@ class KeyMatcher:
     is_strict: bool
 
     def match(self, value: Any, hint: Any, key: Key, *, hidden: bool = False) -> Any:
-        """Return `value`, of the type `hint`, with rewritten keys. Raises ConfigError for an unknown key."""
+        """Return `value`, of the type `hint`, with rewritten keys. Raises ConfigError for an unknown key.
+
+        `hidden` means that the value is a secret, or is part of one.
+        """
         value = None if isinstance(value, CommentedOut) else value
         is_typed_table = hint is not dict and class_of(hint) is dict
         if value is None and (is_typed_table or hasattr(hint, "__pydantic_fields__")):
             value = {}  # a YAML table whose entries are all commented out
-        declared, hint = hint, unwrapped(hint)
-        arguments, origin = arguments_of(hint), class_of(hint)
+        bare = unwrapped(hint)
         if isinstance(value, dict):
-            if hasattr(hint, "__pydantic_fields__") and not issubclass(origin, RootModel):
-                return self._match_model(value, hint, key, hidden)
-            is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
-            inner = arguments[-1] if is_mapping and arguments else None
-            fields = _field_types(declared)
-            match = dataclasses.replace(self, is_strict=self.is_strict and not fields).match
-            unset = {folded(name): name for name in fields if name not in value}
-            heads = {folded(name).partition(".")[0] for name in value if isinstance(name, FlatKey)}
-            if any(Any in self.types_at((*key, head)) for head in heads):
-                raise ConfigError(self.source, dotted(key), "a dotted key is ambiguous; use nested tables")
-            value = _nested(value, heads if _is_table(inner) else {*map(folded, fields)}, self.source, key)
-            names = [name if name in fields else unset.pop(folded(name), name) for name in value]
-            names = [str(name) if isinstance(name, FlatKey) else name for name in names]
-            return {
-                name: match(item, fields.get(name, inner), (*key, name), hidden=hidden or is_secret(name))
-                for name, item in zip(names, value.values(), strict=True)
-            }
+            if hasattr(bare, "__pydantic_fields__") and not issubclass(class_of(bare), RootModel):
+                return self._match_model(value, bare, key, hidden)
+            return self._match_table(value, hint, key, hidden)
         if isinstance(value, list):
-            inner = arguments[0] if len(arguments) == 1 or ... in arguments else None
-            return [self.match(item, inner, (*key, at), hidden=hidden) for at, item in enumerate(value)]
+            arguments = arguments_of(bare)
+            is_homogeneous = len(arguments) == 1 or ... in arguments  # list[T] or tuple[T, ...]
+            item_type = arguments[0] if is_homogeneous else None
+            return [self.match(item, item_type, (*key, at), hidden=hidden) for at, item in enumerate(value)]
+        return self._match_scalar(value, bare, key, hidden)
+
+    def _match_table(self, table: dict[str, Any], hint: Any, key: Key, hidden: bool) -> dict[str, Any]:
+        """Match a mapping, a dataclass, a TypedDict or a union. Unknown keys are left for pydantic to check."""
+        value_type = _mapping_value_type(unwrapped(hint))
+        fields = _field_types(hint)
+        matcher = dataclasses.replace(self, is_strict=self.is_strict and not fields)
+        unset = {folded(name): name for name in fields if name not in table}
+        heads = {folded(name).partition(".")[0] for name in table if isinstance(name, FlatKey)}
+        if any(Any in self.types_at((*key, head)) for head in heads):
+            raise ConfigError(self.source, dotted(key), "a dotted key is ambiguous; use nested tables")
+        subtables = heads if _is_table(value_type) else {*map(folded, fields)}
+        result: dict[str, Any] = {}
+        for written, value in _nested(table, subtables, self.source, key).items():
+            name = written if written in fields else unset.pop(folded(written), written)
+            if isinstance(name, FlatKey):
+                name = str(name)
+            is_hidden = hidden or is_secret(name)
+            result[name] = matcher.match(value, fields.get(name, value_type), (*key, name), hidden=is_hidden)
+        return result
+
+    def _match_scalar(self, value: Any, hint: Any, key: Key, hidden: bool) -> Any:
+        """Convert a parser's marker type to the value that the field expects, and record it if it is secret."""
         if isinstance(value, WrittenFloat):
-            kinds, exact = self.types_at(key), Decimal(value.text)
-            is_plain = float in kinds or Any in kinds or (int in kinds and exact == exact.to_integral_value())
-            value = exact if Decimal in kinds and not is_plain else float(value)
+            kinds = self.types_at(key)
+            exact = Decimal(value.text)
+            takes_float = (
+                float in kinds or Any in kinds or (int in kinds and exact == exact.to_integral_value())
+            )
+            value = exact if Decimal in kinds and not takes_float else float(value)
         if isinstance(value, BinaryValue):
             if hint not in (bytes, SecretBytes, None):
                 raise ConfigError(self.source, dotted(key), "not text; save it as UTF-8, or declare bytes")
@@ -162,46 +259,14 @@ class KeyMatcher:
         return str(value) if type(value) is FileValue else value
 
     def _match_model(self, table: dict[str, Any], model: Any, key: Key, hidden: bool) -> dict[str, Any]:
-        fields: dict[str, FieldInfo] = model.__pydantic_fields__
-        known: dict[str, tuple[str, FieldInfo | None]] = {}
-        for name, declared in fields.items():
-            for alias in getattr(declared.validation_alias, "choices", [declared.validation_alias]):
-                if isinstance(alias, AliasPath):
-                    known.setdefault(str(alias.path[0]), (str(alias.path[0]), None))
-            names = names_of(name, declared)
-            known |= dict.fromkeys(names, (names[0], declared))
-        loose = {folded(name): entry for name, entry in known.items()}
-        extra = getattr(model, "model_config", {}).get("extra") or ("forbid" if self.is_strict else "ignore")
-        tables = {
-            name for name, (_, field) in loose.items() if "." in name or _is_table(field and field.annotation)
-        }
-        if any(each.info.mode != "after" for each in model.__pydantic_decorators__.model_validators.values()):
-            extra = "allow"  # the validator may accept other keys, so undeclared ones stay flat
-            tables |= {
-                name
-                for name in map(folded, table)
-                if "." in name and not types_at(model, tuple(name.split(".")))
-            }
-        table = _nested(table, tables, self.source, key)
+        keys = _ModelKeys(model, is_strict=self.is_strict)
+        table = _nested(table, keys.nesting_names(table), self.source, key)
         result: dict[str, Any] = {}
         for written, value in table.items():
-            entry = known.get(written) or loose.get(folded(written))
-            if entry is None and (extra == "forbid" or str(written).startswith("_")):
-                if extra == "ignore":
-                    continue
-                near = difflib.get_close_matches(folded(written), loose, 1)
-                hint = f"did you mean {loose[near[0]][0]}?" if near else f"expected one of {', '.join(known)}"
-                if (
-                    key[-2:-1] == ("services",)
-                    and isinstance(value, dict)
-                    and (not near or written[:1].isupper())
-                ):
-                    hint = f'put a name with dots in quotes: "{key[-1]}.{written}"'
-                raise ConfigError(self.source, dotted((*key, written)), f"unknown key; {hint}")
-            if entry is None and self.is_strict and extra == "ignore":
-                for meant in difflib.get_close_matches(folded(written), loose, 1, 0.85):
-                    warn_once(self.source, dotted((*key, written)), f"ignored; did you mean {meant}?")
-            name, field = entry or (written, None)
+            known = keys.find(written)
+            if known is None and not self._keeps_unknown(keys, key, written, value):
+                continue
+            name, field = known or (written, None)
             is_hidden = hidden or is_secret(name, field) or is_secret(written)
             matched = self.match(value, field and field.annotation, (*key, name), hidden=is_hidden)
             is_empty = isinstance(value, CommentedOut) or (isinstance(matched, dict) and not matched)
@@ -211,6 +276,20 @@ class KeyMatcher:
                 raise ConfigError(self.source, dotted((*key, written)), f"{name} is set twice; remove one")
             result[name] = matched
         return result
+
+    def _keeps_unknown(self, keys: _ModelKeys, parent: Key, written: str, value: object) -> bool:
+        """Return whether to pass an unknown key on to the model. Raises ConfigError if the key is forbidden."""
+        shown = dotted((*parent, written))
+        # pydantic-settings would take a key such as _env_file as one of its own options.
+        is_reserved = str(written).startswith("_")
+        if keys.extra == "ignore":
+            if is_reserved:
+                return False
+            if self.is_strict and (meant := keys.closest(written, cutoff=0.85)):
+                warn_once(self.source, shown, f"ignored; did you mean {meant}?")
+        elif keys.extra == "forbid" or is_reserved:
+            raise ConfigError(self.source, shown, f"unknown key; {keys.advice(parent, written, value)}")
+        return True
 
 
 def types_at(hint: Any, key: Key) -> list[Any]:
@@ -229,10 +308,19 @@ def types_at(hint: Any, key: Key) -> list[Any]:
             name = key[0] if key[0] in fields else {folded(each): each for each in fields}.get(folded(key[0]))
             found += types_at(fields[str(name)], key[1:]) if name else []
         elif origin is tuple and isinstance(at := key[0], int):
-            found += types_at(dict(enumerate(arguments)).get(0 if ... in arguments else at, Any), key[1:])
+            position = 0 if ... in arguments else at
+            item_type = arguments[position] if 0 <= position < len(arguments) else Any
+            found += types_at(item_type, key[1:])
         elif origin is dict or (arguments and isinstance(origin, type)):
             found += types_at(arguments[-1] if arguments else Any, key[1:])
     return found
+
+
+def _mapping_value_type(hint: Any) -> Any:
+    """Return the `V` of `Mapping[K, V]`, or None for any other type."""
+    arguments, origin = arguments_of(hint), class_of(hint)
+    is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
+    return arguments[-1] if is_mapping and arguments else None
 
 
 def _is_table(hint: Any) -> bool:
@@ -262,6 +350,7 @@ def _field_types(hint: Any) -> dict[str, Any]:
             own = dict.fromkeys(getattr(member, "__annotations__", ()))
             with contextlib.suppress(NameError):
                 own = get_type_hints(member)
+        # If the members of a union disagree about a key's type, None marks it as unknown.
         found |= {name: kind if found.get(name, kind) == kind else None for name, kind in own.items()}
     return found
 

@@ -30,6 +30,8 @@ def open_source(location: str | os.PathLike[str]) -> Source:
         raise ConfigError("", "", "the configuration source is empty; pass a file, a folder or a URL")
     if not is_url:
         return DiskSource(text)
+    # Detect user:password@ with an unescaped /, ? or # in the password. A URL parser would end the host there, and
+    # error messages would then show the password. The lookahead excludes host:port.
     if re.search(r"://[^/?#@:\[]*:(?!\d+[/,])[^@]*[/?#].*@", text):
         raise ConfigError(f"{scheme}://...", "", "in the password, write / as %2F, ? as %3F and # as %23")
     name = without_password(text)
@@ -37,9 +39,8 @@ def open_source(location: str | os.PathLike[str]) -> Source:
         raise ConfigError(name, "", f"unknown scheme; use a path, or one of {', '.join(_STORES)}")
     module, kind = _STORES[scheme.lower()]
     try:
-        source: Source = getattr(importlib.import_module(f"rpcfw.config.stores.{module}"), kind).from_url(
-            text
-        )
+        source_class = getattr(importlib.import_module(f"rpcfw.config.stores.{module}"), kind)
+        source: Source = source_class.from_url(text)
     except ImportError as error:
         raise ConfigError(name, "", f"{error.name} is missing; run pip install 'rpcfw[{module}]'") from error
     return source

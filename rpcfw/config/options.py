@@ -55,25 +55,29 @@ def _expanded(value: Any) -> Any:
     """Replace ${NAME} and ${NAME:-default} with environment variables, except in the credentials of a URL."""
 
     def replace(found: re.Match[str]) -> str:
-        if found[1] is None:
+        name, default = found.groups()
+        if name is None:  # the match is a credential
             return found[0]
-        if (text := os.environ.get(found[1]) or found[2]) is None or (text == found[2] and ":?" in found[0]):
-            raise ValueError(f"the variable {found[1]} is not set; set it, or write ${{{found[1]}:-default}}")
+        text = os.environ.get(name) or default
+        # As in a shell, ${NAME:?message} requires the variable. The message is not a default.
+        if text is None or (text == default and ":?" in found[0]):
+            raise ValueError(f"the variable {name} is not set; set it, or write ${{{name}:-default}}")
         is_host = found.string.endswith("://", 0, found.start())
-        return (
-            f"[{text}]" if is_host and text.count(":") > 1 and re.fullmatch(r"[\da-fA-F:]+", text) else text
-        )
+        is_ipv6 = text.count(":") > 1 and re.fullmatch(r"[\da-fA-F:]+", text)
+        return f"[{text}]" if is_host and is_ipv6 else text
 
     if isinstance(value, dict):
         return {key: _expanded(item) for key, item in value.items()}
     if isinstance(value, list):
         return [_expanded(item) for item in value]
+    # The first two alternatives consume credentials, so that the third cannot match inside them.
     pattern = r"://[^/\s]*@|(?:password|token|secret)=[^&\s]*|\$\{(\w+)(?::-?([^${}]*))?\}"
     return re.sub(pattern, replace, value) if isinstance(value, str) else value
 
 
 def _endpoint(url: str) -> str:
-    Endpoint.parse(url := as_url(url))
+    url = as_url(url)
+    Endpoint.parse(url)  # raises ValueError if it is invalid
     return url
 
 
@@ -122,7 +126,7 @@ def _derive(target: Any) -> type[DerivedTable]:
         if dataclasses.is_dataclass(kind):
             annotation: Any = _derive(kind)
             default = annotation()
-        elif kind in _SCALARS and field.repr:
+        elif kind in _SCALARS and field.repr:  # deprecated fields have repr=False
             annotation, default = _SCALARS[kind], field.default
         else:
             continue
@@ -148,6 +152,7 @@ def _key(field: dataclasses.Field[Any]) -> tuple[Any, Any]:
     return _STRICTER.get(field.name, annotation), field.metadata["default"]
 
 
+# Type checkers cannot use classes that are created at run time, so they get static approximations.
 if TYPE_CHECKING:
 
     class _Server(ServerSettings, _Table): ...

@@ -52,6 +52,7 @@ def substitutes(model: Any, contents: Contents) -> Iterator[dict[str, list[Path]
         yield {}
         return
     with tempfile.TemporaryDirectory() as folder:  # only this user can read it
+        # A secret's file name selects its field, so it is kept. An env file gets a name that matches no field.
         copies = {
             path: Path(folder, path.name if path in secrets else f".{at}") for at, path in enumerate(changed)
         }

@@ -1,4 +1,9 @@
-"""Merges documents with the environment, validates the result, and records the source of each value."""
+"""Merges documents with the environment, validates the result, and records the source of each value.
+
+pydantic-settings merges its sources internally, so it cannot say where an invalid value came from, and its errors quote
+secrets. This module reads each source as a separate layer. From lowest to highest precedence, the default layers are
+`secrets_dir`, `env_file`, the documents, the environment and the command line.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +16,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import pydantic_settings as settings
 from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
+from pydantic.fields import FieldInfo
 from pydantic_core import to_jsonable_python
 from pydantic_settings.sources.utils import parse_env_vars
 
@@ -81,7 +87,7 @@ class ConfigSnapshot(Generic[T]):
         self._placeholders: list[tuple[str, Key]] = []
         self._variables: list[tuple[Layer, str, Variable]] = []
         self._typos: list[ConfigError] = []
-        self._hidden = {"secrets_dir"}  # the sources whose values are all secret
+        self._secret_sources = {"secrets_dir"}  # the sources whose values are all secret
         self.own_files = own_files or {}
         if rereads:
             self.own_files = last_good((each for _, each in _settings_classes(model)), self.own_files)
@@ -96,13 +102,22 @@ class ConfigSnapshot(Generic[T]):
         for name, values in above:
             self._add(name, self._respelled(values), is_strict=False)
         self._add("command line", overrides)
+        # A table with a similar name is only an error if nothing else configures the class.
         if self._typos and not self._layers:
             raise self._typos[0]
+        self._check_variables()
+        self._secrets.discard("")
+        self.value = self._validate()
+        self._warn_about_placeholders()
+
+    def _check_variables(self) -> None:
+        """Report the problems of variables from files, unless a higher layer overrides them."""
         for (name, values), variable, value in self._variables:
             if any(self._source_of(key) == name for key, _ in leaves(values)):
                 _check_variable(name, variable, value)
-        self._secrets.discard("")
-        self.value = self._validate()
+
+    def _warn_about_placeholders(self) -> None:
+        """Warn about each ${NAME} in a document that has been neither overridden nor expanded by a validator."""
         shown = dict(leaves(self._masked(self.value))) if self._placeholders else {}
         for name, key in self._placeholders:
             if self._source_of(key) == name and (shown.get(key) == _MASK or "${" in str(shown.get(key))):
@@ -115,7 +130,7 @@ class ConfigSnapshot(Generic[T]):
         return [
             Setting(
                 dotted((*self._section, *key)),
-                _MASK if source in self._hidden else value,
+                _MASK if source in self._secret_sources else value,
                 source or "default",
             )
             for key, value, source in found
@@ -128,61 +143,91 @@ class ConfigSnapshot(Generic[T]):
 
     def _add_nested_files(self) -> None:
         """Add the values of nested settings classes that would otherwise read a damaged file."""
-        for place, model in _settings_classes(self._model):
-            with substitutes(model, self.own_files if place else {}) as files:
+        for path, model in _settings_classes(self._model):
+            if not path:  # the top-level class
+                continue
+            with substitutes(model, self.own_files) as files:
                 below, above = self._sources_of_class(model, files) if files else ([], [])
             for name, values in below + above:
-                self._add(name, values and _below(place, values), is_strict=False)
+                if values:
+                    self._add(name, _nested_at(path, values), is_strict=False)
 
-    def _respelled(self, values: dict[str, Any], *place: str) -> dict[str, Any]:
+    def _respelled(self, values: dict[str, Any], *path: str) -> dict[str, Any]:
         """Give the keys of variables the letter case of the dictionary keys that they override."""
-        earlier = self._value_at(place) if place else {}
+        earlier = self._value_at(path) if path else {}
         names = {str(key).casefold(): key for key in earlier} if isinstance(earlier, dict) else {}
         keys = [key if not names or key in earlier else names.get(key, key) for key in values]
+        if len(set(keys)) != len(keys):  # two keys would collapse into one
+            keys = list(values)
         return {
-            key: self._respelled(value, *place, key) if isinstance(value, dict) else value
-            for key, value in zip(keys if len({*keys}) == len(keys) else values, values.values(), strict=True)
+            key: self._respelled(value, *path, key) if isinstance(value, dict) else value
+            for key, value in zip(keys, values.values(), strict=True)
         }
 
     def _types_at(self, key: Key) -> list[Any]:
         is_ours = [*map(folded, key[: len(self._section)])] == [*map(folded, self._section)]
         return types_at(self._model, key[len(self._section) :]) if is_ours else []
 
-    def _value_at(self, place: Sequence[str]) -> Any:
+    def _value_at(self, path: Sequence[str]) -> Any:
+        """Return the value that the layers so far set at a path, or None."""
         found: Any = functools.reduce(merged, (values for _, values in self._layers), dict[str, Any]())
-        for part in place:
+        for part in path:
             table = found if isinstance(found, dict) else {}
             found = table.get(part, {folded(name): item for name, item in table.items()}.get(part))
         return found
 
     def _add_document(self, name: str, document: dict[str, Any]) -> None:
         variables: dict[str, tuple[str, Variable]] = {}
-        for file, part in document.files.items() if isinstance(document, Folder) else [(name, document)]:
+        files = document.files if isinstance(document, Folder) else {name: document}
+        for file, part in files.items():
             own = {key: (file, value) for key, value in part.items() if isinstance(value, Variable)}
             variables |= own
             if self._add_tables(file, {key: value for key, value in part.items() if key not in own}):
-                for key, text in ((key, str(value)) for key, value in leaves(self._layers[-1][1])):
-                    if (_PLACEHOLDER.fullmatch if text in self._secrets else _PLACEHOLDER.search)(text):
-                        self._placeholders.append((file, key))
+                self._find_placeholders(self._layers[-1])
         for variable, (source, value) in variables.items():
             if self._add_variable(source, variable, value):
                 self._variables.append((self._layers[-1], variable, value))
 
+    def _find_placeholders(self, layer: Layer) -> None:
+        name, values = layer
+        for key, value in leaves(values):
+            text = str(value)
+            # A password may contain ${...} by chance, so a secret only counts if that is its whole value.
+            find = _PLACEHOLDER.fullmatch if text in self._secrets else _PLACEHOLDER.search
+            if find(text):
+                self._placeholders.append((name, key))
+
     def _add_variable(self, source: str, variable: str, value: Variable) -> bool:
         """Add a line of a .env file, or a file with one value. Returns whether it is meant for this class."""
-        is_file, key = isinstance(value, FileValue), folded(variable)
-        self._hidden.update([source] if is_file else [])
+        is_file = isinstance(value, FileValue)
+        if is_file:
+            self._secret_sources.add(source)
         prefix = folded(self._model.model_config.get("env_prefix", ""))
+
+        # First let pydantic-settings read it as an environment variable. A file's name may omit the prefix.
         for name in (variable, variable.replace("-", "_")):
-            if values := _as_variable(
-                self._model, source, [name, prefix + name] if is_file else [name], value
-            ):
-                self._secrets.update([str(value)] if is_file else [])
+            spellings = [name, prefix + name] if is_file else [name]
+            if values := _as_variable(self._model, source, spellings, value):
+                if is_file:
+                    self._secrets.add(str(value))
                 self._add(source, self._respelled(values))
                 return True
-        written = variable.casefold()
+
+        # Otherwise, read its name as a path in the document.
+        written = self._path_of_variable(variable, prefix, is_file=is_file)
+        path = written and self._respelled_path(source, written, is_file=is_file)
+        if not path or not value:
+            return False
+        if not self._add_tables(source, _nested_at(path, value if is_file else str(value))):
+            return False
+        _, added = self._layers[-1]
+        return any(name in self._model.model_fields for name in added)
+
+    def _path_of_variable(self, variable: str, prefix: str, *, is_file: bool) -> list[str] | None:
+        """Split a name such as SHOP_DATABASE__HOST into keys. Returns None if it is not meant as a setting."""
+        key, written = folded(variable), variable.casefold()
         if key.startswith("rpcfw_") and "__" not in key:
-            return False  # such as RPCFW_CORE
+            return None  # a variable such as RPCFW_CORE, which belongs to no table
         if key.startswith("rpcfw_"):
             path = ["rpcfw", written.removeprefix("rpcfw").lstrip("_-")]
         elif prefix and key.startswith(prefix):
@@ -190,47 +235,57 @@ class ConfigSnapshot(Generic[T]):
         elif is_file or not prefix:
             path = [written]
         else:
-            return False  # meant for another program
-        parts: list[str] = []
-        for part in re.split(r"\.|[-_]{2}", ".".join(path)):
-            kinds = self._types_at(tuple(parts))
-            earlier = self._value_at(parts[len(self._section) :]) if parts and kinds else None
+            return None  # meant for another program
+        return re.split(r"\.|[-_]{2}", ".".join(path))
+
+    def _respelled_path(self, source: str, written: list[str], *, is_file: bool) -> list[str] | None:
+        """Spell a variable's path as lower layers do, so that it overrides them. Returns None to ignore it."""
+        path: list[str] = []
+        for part in written:
+            kinds = self._types_at(tuple(path))
+            earlier = self._value_at(path[len(self._section) :]) if path and kinds else None
             is_text = all(kind in (str, bytes, SecretStr, SecretBytes) for kind in kinds)
-            if is_file and is_text and isinstance(earlier, str | bytes):  # such as deploy_key.pub
-                warn_once(source, "", f"ignored, because {parts[-1]} is not a table")
-                return False
-            taken = earlier if isinstance(earlier, dict) else {}
-            keeps_hyphens = any(map(_has_free_keys, kinds)) and folded(part) not in taken
-            part = part if keeps_hyphens else folded(part)
-            parts.append(
-                part if part in taken else {str(key).casefold(): str(key) for key in taken}.get(part, part)
-            )
-        if not value or not self._add_tables(source, _below(parts, value if is_file else str(value))):
-            return False
-        return any(name in self._model.model_fields for name in self._layers[-1][1])
+            # A file such as deploy_key.pub must not turn the value of deploy_key into a table.
+            if is_file and is_text and isinstance(earlier, str | bytes):
+                warn_once(source, "", f"ignored, because {path[-1]} is not a table")
+                return None
+            existing = earlier if isinstance(earlier, dict) else {}
+            keeps_hyphens = any(map(_has_free_keys, kinds)) and folded(part) not in existing
+            name = part if keeps_hyphens else folded(part)
+            if name not in existing:
+                by_lowercase = {str(key).casefold(): str(key) for key in existing}
+                name = by_lowercase.get(name, name)
+            path.append(name)
+        return path
 
     def _add_tables(self, name: str, document: dict[str, Any]) -> bool:
+        """Add this class's section of a document as a layer. Returns False if the section is empty."""
         if not self._section:
             document = {key: value for key, value in document.items() if folded(key).split(".")[0] != "rpcfw"}
-        self._add(name, values := select(document, self._section, name, self._typos))
+        values = select(document, self._section, name, self._typos)
+        self._add(name, values)
         return bool(values)
 
     def _add_nested_environment(self) -> None:
         """Add the variables of nested settings classes, which would otherwise rank below the documents."""
         classes = list(_settings_classes(self._model))
         prefixes = [folded(model.model_config.get("env_prefix", "")) for _, model in classes]
-        for (place, model), prefix in zip(classes, prefixes, strict=True):
-            table = self._value_at(place)
-            for name, values in (
-                self._sources_of_class(model, {})[1] if place and isinstance(table, dict) else ()
-            ):
+        for (path, model), prefix in zip(classes, prefixes, strict=True):
+            table = self._value_at(path)
+            if not path or not isinstance(table, dict):
+                continue
+            _, above = self._sources_of_class(model, {})
+            for name, values in above:
                 links = {key for key, item in values.items() if _SERVICE_LINK.match(f"{folded(key)}={item}")}
+                # Without a unique prefix, a variable such as HOST may be meant for something else.
                 own = _qualified(model, prefix) - links if prefix and prefixes.count(prefix) == 1 else ()
                 self._add(
-                    name, _below(place, {key: values[key] for key in values if key in own}), is_strict=False
+                    name,
+                    _nested_at(path, {key: values[key] for key in values if key in own}),
+                    is_strict=False,
                 )
                 for field in (values.keys() - own - links) & table.keys():
-                    warn_once(name, dotted((*place, field)), "ignored; use an env_prefix for this table only")
+                    warn_once(name, dotted((*path, field)), "ignored; use an env_prefix for this table only")
 
     def _sources_of_class(
         self, model: type[BaseModel], files: dict[str, Any]
@@ -255,6 +310,7 @@ class ConfigSnapshot(Generic[T]):
         names: dict[object, str] = {environment: "environment", dotenv: "env_file", secrets: "secrets_dir"}
         named = [(names.get(source, type(source).__name__), source) for source in sources]
         layers = [(name, _evaluate(name, source)) for name, source in named]
+        # pydantic-settings lists the highest precedence first, whereas layers start with the lowest.
         split = sources.index(environment if environment in sources else arguments) + 1
         return layers[split:][::-1], layers[:split][::-1]
 
@@ -273,7 +329,9 @@ class ConfigSnapshot(Generic[T]):
             elif first["type"] == "string_type" and isinstance(given, int | float):
                 reason += "; put the value in quotes"
             elif first["type"].startswith(_QUOTED_ERRORS) and isinstance(given, str | int | float):
-                reason += "" if str(given) in self._secrets or len(str(given)) > 80 else f", got {given!r}"
+                may_quote = str(given) not in self._secrets and len(str(given)) <= 80
+                if may_quote:
+                    reason += f", got {given!r}"
         except Exception as error:  # pydantic passes on most exceptions from validators
             reason = f"{type(error).__name__}: {error}"
         for secret in sorted(self._secrets, key=len, reverse=True):
@@ -288,7 +346,10 @@ class ConfigSnapshot(Generic[T]):
         )
 
     def _source_of(self, key: Key) -> str:
-        for name, values in reversed(self._layers if key else []):
+        """Return the name of the highest layer that sets a key, or an empty string."""
+        if not key:
+            return ""
+        for name, values in reversed(self._layers):
             found: Any = values
             for part in key:
                 if not isinstance(found, dict):
@@ -301,14 +362,14 @@ class ConfigSnapshot(Generic[T]):
         return ""
 
     def _masked(self, value: Any, hidden: bool = False) -> Any:
+        """Convert a value to JSON types, and mask its secrets. `hidden` means that all of it is secret."""
         if isinstance(value, BaseModel):
-            fields = type(value).model_fields
-            return {
-                (names_of(name, fields[name]) or [name])[0] if name in fields else name: self._masked(
-                    item, hidden or is_secret(name, fields.get(name))
-                )
-                for name, item in value
-            }
+            masked = {}
+            for name, item in value:
+                field = type(value).model_fields.get(name)
+                key = _preferred_key(name, field) if field else name
+                masked[key] = self._masked(item, hidden or is_secret(name, field))
+            return masked
         if dataclasses.is_dataclass(value):
             value = {
                 field.name: getattr(value, field.name) for field in dataclasses.fields(value) if field.repr
@@ -319,6 +380,9 @@ class ConfigSnapshot(Generic[T]):
             return {str(name): self._masked(item, hidden or is_secret(name)) for name, item in value.items()}
         if isinstance(value, list | tuple | set | frozenset):
             return [self._masked(item, hidden) for item in value]
+        return self._masked_scalar(value, hidden)
+
+    def _masked_scalar(self, value: object, hidden: bool) -> object:
         if value is None or isinstance(value, bool):
             return value
         plain = to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="strings", serialize_unknown=True)
@@ -340,17 +404,24 @@ class _ExactEnvironment(settings.EnvSettingsSource):
         return value if decoded is value else json.loads(value, parse_float=parse_float)
 
 
-def _below(path: Sequence[str], value: Any) -> Any:
-    return {path[0]: _below(path[1:], value)} if path else value
+def _nested_at(path: Sequence[str], value: Any) -> Any:
+    return {path[0]: _nested_at(path[1:], value)} if path else value
 
 
 def _settings_classes(model: Any, *parents: type) -> Iterator[tuple[list[str], type[settings.BaseSettings]]]:
     """Yield the key and class of each pydantic-settings class in a model, starting with the model itself."""
     if hasattr(model, "settings_customise_sources"):
         yield [], model
-    for name, field in getattr(model, "__pydantic_fields__", {}).items() if model not in parents else ():
-        for place, inner in _settings_classes(unwrapped(field.annotation), model, *parents):
-            yield [(names_of(name, field) or [name])[0], *place], inner
+    if model in parents:  # a recursive model
+        return
+    for name, field in getattr(model, "__pydantic_fields__", {}).items():
+        for path, inner in _settings_classes(unwrapped(field.annotation), model, *parents):
+            yield [_preferred_key(name, field), *path], inner
+
+
+def _preferred_key(name: str, field: FieldInfo) -> str:
+    names = names_of(name, field)
+    return names[0] if names else name
 
 
 def _qualified(model: type[BaseModel], prefix: str) -> set[str]:
@@ -382,6 +453,8 @@ def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> d
 def _check_variable(source: str, name: str, value: Variable) -> None:
     if value.is_incomplete:
         reason = "a variable in ${...} is not set; set it, write ${NAME:-default}, or use single quotes"
+        # A partly expanded secret or rpcfw option is an error. A name such as CACHE_KEY does not count as a secret
+        # here.
         if value and (
             is_secret(re.sub(r"(?<!api)_keys?$", "", folded(name))) or folded(name).startswith("rpcfw_")
         ):

@@ -94,7 +94,10 @@ class Folder(dict[str, Any]):
         self.files, self.checkpoint = files, checkpoint
 
     def reverted(self, name: str, previous: Folder) -> Folder:
-        """Return a copy in which one file is as in `previous`. If it is new, the files that it may replace stay."""
+        """Return a copy in which the file `name` is as in `previous`.
+
+        If that file was added or deleted, it may be half of a rename, so all deleted files are restored too.
+        """
         versions = {each: previous if each == name else self for each in self.files}
         if name not in previous.files.keys() & self.files.keys():
             versions = {each: versions.get(each, previous) for each in sorted({*versions, *previous.files})}
@@ -139,6 +142,7 @@ def dump_document(document: dict[str, Any], name: str, format: str, previous: by
     old, text = parse_document(previous, name, format), secret_text_of(previous)
     if format == "env":
         raise ConfigError(name, "", ".env files cannot be updated; use TOML, YAML or JSON")
+    # Numbers pass through the writer as strings with this prefix (see `_marked`), and are unquoted afterwards.
     mark = f"n{uuid.uuid4().hex}"
     try:
         if format == "json":
@@ -182,20 +186,26 @@ def _edited_toml(text: str, old: dict[str, Any], new: dict[str, Any]) -> str:
     def inline(value: Any) -> Any:
         if not isinstance(value, dict):
             return value
-        (table := tomlkit.inline_table()).update({key: inline(item) for key, item in value.items()})
+        table = tomlkit.inline_table()
+        table.update({key: inline(item) for key, item in value.items()})
         return table
 
     with contextlib.suppress(ValueError):
-        _edit(table := tomlkit.parse(text), old, new, lambda value: value)
-        if _parse_toml(edited := tomlkit.dumps(table)) == new:
+        table = tomlkit.parse(text)
+        _edit(table, old, new, lambda value: value)
+        edited = tomlkit.dumps(table)
+        if _parse_toml(edited) == new:
             return edited
-    _edit(table := tomlkit.parse(text), old, new, inline)  # a dotted key cannot hold an ordinary table
+    # A dotted key cannot hold an ordinary table, so try again with inline tables.
+    table = tomlkit.parse(text)
+    _edit(table, old, new, inline)
     return tomlkit.dumps(table)
 
 
 def _edit(
     table: MutableMapping[str, Any], old: dict[str, Any], new: dict[str, Any], item: Callable[[Any], Any]
 ) -> None:
+    """Apply the differences between `old` and `new` to a tomlkit table. `item` converts each new value."""
     for key in old.keys() - new.keys():
         del table[key]
     for key, value in new.items():
@@ -208,8 +218,10 @@ def _edit(
 def _check_depth(value: Any, left: int) -> None:
     if not left:
         raise RecursionError
-    for item in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
-        _check_depth(item, left - 1)
+    if isinstance(value, dict | list):
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
+            _check_depth(item, left - 1)
 
 
 def _parse_toml(text: str) -> Any:
@@ -220,6 +232,7 @@ def _parse_toml(text: str) -> Any:
         hint = hint_at(text.split("\n")[int(place[1]) - 1], int(place[2]) - 1) if place else ""
         if re.search("hex value|Unescaped", str(error)):
             raise TextError(f"{error}; put a value with backslashes in single quotes") from None
+        # Keep only the hints about wrong characters and Markdown fences. The others are specific to JSON.
         raise TextError(f"{error}{hint if 'replace' in hint or 'fences' in hint else ''}") from None
 
 
@@ -227,17 +240,20 @@ def _parse_env(text: str) -> Any:
     variables: dict[str, str] = {}
     for binding in parse_stream(io.StringIO(text)):
         original = binding.original.string
+        # python-dotenv counts the blank lines before a binding as part of it.
         line = binding.original.line + original[: -len(original.lstrip())].count("\n")
         if binding.error or (binding.key is not None and binding.value is None):
             raise TextError("expected NAME=value, with matching quotes", line)
         if binding.key is not None and binding.value is not None:
-            value, known = "", ChainMap[str, Any](variables, os.environ)
+            value = ""
+            known = ChainMap[str, Any](variables, os.environ)
             parts: list[Any] = list(parse_variables(binding.value))
-            is_unset = any(getattr(part, "default", "") is None and part.name not in known for part in parts)
+            # A part is literal text, which has no `default` attribute, or a ${NAME} with an optional default.
+            required = [part.name for part in parts if getattr(part, "default", "") is None]
+            is_unset = any(name not in known for name in required)
             written = original.partition("=")[2].lstrip()
             if written.startswith("'") and is_unset:  # an unset variable stays as it is written
-                names = [part.name for part in parts if getattr(part, "default", "") is None]
-                known.maps.append({name: f"${{{name}}}" for name in names})
+                known.maps.append({name: f"${{{name}}}" for name in required})
                 is_unset = False
             for part in parts:
                 value += part.resolve(known)

@@ -15,8 +15,10 @@ from rpcfw.config.values import CommentedOut, parse_float
 
 _MAX_EXPANDED_SIZE = 8_000_000
 _NODE_SIZE = 40
+"""The amount that each node adds to the expanded size, besides its length."""
 _TAG = "tag:yaml.org,2002:"
 _COMMENTED_ENTRY = re.compile(r" *(?:#.*)?\n(?: *\n)*( *)#+ ?( *)")
+"""Matches up to a comment on the next non-blank line. The groups are the indentation before and after its #."""
 
 
 def parse(text: str) -> Any:
@@ -26,6 +28,7 @@ def parse(text: str) -> Any:
     except yaml.MarkedYAMLError as error:
         problem = re.sub(r"""(alias|handle) ['"].*""", r"\1; put the value in quotes", error.problem or "")
         problem = problem.replace(r"'\t' that cannot start any token", "TAB; indent with spaces")
+        # Pasted text often contains a Markdown fence or a non-breaking space.
         if suspect := re.search(r"^```|(?<=:)\xa0|\xa0(?=:)|^ *\xa0", text, re.MULTILINE):
             problem += hint_at(suspect[0].lstrip(" ") + ".", 0)
         raise TextError(problem, error.problem_mark.line + 1 if error.problem_mark else 0) from None
@@ -39,6 +42,7 @@ def dump(document: dict[str, Any], previous: str) -> str:
     """Serialize a document. Raises TextError if that would lose comments or anchors in the `previous` text."""
     end = 0
     for token in yaml.scan(previous, yaml.SafeLoader):
+        # The scanner drops comments, so look for them between the tokens.
         skipped = previous[end : token.start_mark.index]
         if getattr(token, "style", None) in ("|", ">"):  # a comment may follow the indicator
             skipped += previous[token.start_mark.index :].partition("\n")[0]
@@ -81,6 +85,7 @@ class _Converter:
             line, value = key.start_mark.line + 1, self.convert(value_node)
             if not isinstance(key, yaml.ScalarNode):
                 raise TextError("a key must be a string; put a value that starts with { in quotes", line)
+            # A key without a value, followed by a more deeply indented comment, is a table that was commented out.
             comment = not value_node.value and _COMMENTED_ENTRY.match(self._text, value_node.end_mark.index)
             if value is None and comment and len(comment[1] + comment[2]) > key.start_mark.column:
                 value = CommentedOut()

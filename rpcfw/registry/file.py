@@ -16,6 +16,7 @@ import os
 import stat
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager
+from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from rpcfw._core.text.logs import get_logger
@@ -30,8 +31,12 @@ from rpcfw.registry.static import named
 
 log = get_logger("rpcfw.registry")
 
-_State = tuple[int, bytes]
-"""The file's inode number and content hash. Size and timestamps are not used, because some tools preserve them."""
+
+class _FileVersion(NamedTuple):
+    """Identifies a file's contents. Size and timestamps are not used, because some tools preserve them."""
+
+    inode: int
+    digest: bytes
 
 
 class FileRegistry:
@@ -63,8 +68,8 @@ class FileRegistry:
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._task: asyncio.Task[None] | None = None
         self._listing: Listing | None = None
-        self._seen: _State | None = None
-        self._taken: _State | None = None
+        self._seen: _FileVersion | None = None
+        self._parsed: _FileVersion | None = None
         self._fault = ""
         self.problem = ""
 
@@ -110,7 +115,7 @@ class FileRegistry:
             RpcError: `UNAVAILABLE` if the file cannot be loaded, or `UNIMPLEMENTED` if it has a `"*"` entry.
         """
         if self._task is None or self._listing is None:
-            self._taken = None
+            self._parsed = None
             await self._read_file()
         if self._listing is None:
             raise RpcError(Code.UNAVAILABLE, self.problem)
@@ -139,7 +144,7 @@ class FileRegistry:
             self._task = None
 
     async def _follow(self) -> None:
-        self._taken = None  # the file may have changed since the last watch
+        self._parsed = None  # the file may have changed since the last watch
         published = None
         while True:
             await self._read_file()
@@ -155,7 +160,7 @@ class FileRegistry:
         try:
             # Use a thread, because a network file system or a large file can be slow.
             found = await loop.run_in_executor(
-                None, _check_file, self._path, self._taken, self._seen, self._listing
+                None, _check_file, self._path, self._parsed, self._seen, self._listing
             )
         except FileNotFoundError:
             self._set_problem(f"{self._path} does not exist")
@@ -165,7 +170,7 @@ class FileRegistry:
             return
         self._seen = found.state
         if found.read:
-            self._taken = found.state
+            self._parsed = found.state
             self._listing = found.listing or self._listing
             self._fault = found.fault
         self._set_problem(self._fault)
@@ -183,14 +188,19 @@ class FileRegistry:
 class _FileCheck:
     """The result of checking the registry file for changes. `fault` holds the parse error message, if any."""
 
-    state: _State
+    state: _FileVersion
     read: bool = False
     listing: Listing | None = None
     fault: str = ""
 
 
-def _check_file(path: str, taken: _State | None, seen: _State | None, previous: Listing | None) -> _FileCheck:
-    """Read and parse the registry file, unless it is unchanged or still being written. May raise `OSError`."""
+def _check_file(
+    path: str, parsed: _FileVersion | None, seen: _FileVersion | None, previous: Listing | None
+) -> _FileCheck:
+    """Read and parse the registry file, unless it is unchanged or still being written. May raise `OSError`.
+
+    `parsed` is the version that was parsed last, and `seen` is the version at the previous check.
+    """
     if not stat.S_ISREG(os.stat(path).st_mode):
         raise OSError(errno.EINVAL, "not a regular file")
     with open(path, "rb") as file:
@@ -202,10 +212,11 @@ def _check_file(path: str, taken: _State | None, seen: _State | None, previous: 
         after.st_mtime_ns,
         after.st_ctime_ns,
     ):
-        return _FileCheck((after.st_ino, b""))
-    state = (after.st_ino, hashlib.blake2b(data, digest_size=16).digest())
-    put_in_place = taken is None or state[0] != taken[0]
-    if state == taken or not (put_in_place or state == seen):
+        return _FileCheck(_FileVersion(after.st_ino, digest=b""))  # the file changed while it was being read
+    state = _FileVersion(after.st_ino, hashlib.blake2b(data, digest_size=16).digest())
+    # A file that was renamed into place is complete. One that is edited in place must be the same in two checks.
+    is_new_file = parsed is None or state.inode != parsed.inode
+    if state == parsed or not (is_new_file or state == seen):
         return _FileCheck(state)
     try:
         return _FileCheck(state, read=True, listing=_parse(path, data, previous))

@@ -51,11 +51,11 @@ class LeaseStore(Protocol):
 class _Block:
     """The state of an `async with register()` block.
 
-    `known` is a future that completes once the registration has been stored.
+    `stored` is a future that completes once the registration has been stored.
     """
 
     registration: Registration
-    known: asyncio.Future[None]
+    stored: asyncio.Future[None]
 
 
 class LeaseKeeper:
@@ -88,7 +88,8 @@ class LeaseKeeper:
         self._rng = rng
         self._backoff = store_backoff(rng)
         self._held: dict[str, list[_Block]] = {}
-        self._differing: OrderedDict[str, Registration] = OrderedDict()
+        """The open `register()` blocks of each key. The store should have the registration of the last one."""
+        self._pending: OrderedDict[str, Registration] = OrderedDict()
         """The registrations that still have to be written to or deleted from the store, by key."""
         self._leaving: dict[str, list[asyncio.Future[None]]] = {}
         self._task: asyncio.Task[None] | None = None
@@ -115,7 +116,7 @@ class LeaseKeeper:
         self._mark_changed(registration)
         try:
             async with asyncio.timeout(self._timeout_s):
-                await block.known
+                await block.stored
         except TimeoutError:
             self._drop(block)
             raise RpcError(Code.UNAVAILABLE, self._why_not_registered(registration), executed=False) from None
@@ -148,7 +149,7 @@ class LeaseKeeper:
             await end_all([task])
         for key in [*self._leaving]:
             self._removed(key)
-        self._differing.clear()
+        self._pending.clear()
         self._report("")
 
     # ------------------------------------------------------------------------------------ the desired state
@@ -167,14 +168,14 @@ class LeaseKeeper:
         stack.remove(block)
         if not stack:
             del self._held[key]
-        if not block.known.done():
-            block.known.cancel()
+        if not block.stored.done():
+            block.stored.cancel()
         if was_desired:
             self._mark_changed(block.registration)
         return was_desired
 
     def _mark_changed(self, registration: Registration) -> None:
-        self._differing[registration.key] = registration
+        self._pending[registration.key] = registration
         self._changed.set()
         if self._task is None or self._task.done():
             self._renew_at = asyncio.get_running_loop().time() + self._lease_s / RENEWALS_PER_LEASE
@@ -201,7 +202,7 @@ class LeaseKeeper:
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        while self._held or self._differing:
+        while self._held or self._pending:
             self._changed.clear()
             try:
                 await self._reconcile()
@@ -214,7 +215,7 @@ class LeaseKeeper:
             else:
                 self._set_problem("")
                 self._backoff.reset()
-                if self._held or self._differing:
+                if self._held or self._pending:
                     await wait_until(self._changed, self._renew_at)
                 else:
                     with contextlib.suppress(StoreUnavailable):
@@ -228,16 +229,17 @@ class LeaseKeeper:
         """Renew the leases if they are due, then write new registrations to the store and delete withdrawn ones."""
         now = asyncio.get_running_loop().time()
         if self._renewal_requested:
-            self._renewal_requested, self._renew_at = False, now
+            self._renewal_requested = False
+            self._renew_at = now
         if now >= self._renew_at and self._held:
             desired = {key: stack[-1].registration for key, stack in self._held.items()}
-            kept = [registration for key, registration in desired.items() if key not in self._differing]
+            kept = [registration for key, registration in desired.items() if key not in self._pending]
             if kept:
                 for key in await self._store.renew(kept):
-                    self._differing.setdefault(key, desired[key])
+                    self._pending.setdefault(key, desired[key])
             self._renew_at = now + self._lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
-        while self._differing:
-            key, last = next(iter(self._differing.items()))
+        while self._pending:
+            key, last = next(iter(self._pending.items()))
             block = self._desired(key)
             if block is not None:
                 await self._store.put(block.registration)
@@ -245,10 +247,10 @@ class LeaseKeeper:
                 await self._store.remove(last)
             if self._desired(key) is not block:
                 continue  # the registration changed during the request, so send it again
-            self._differing.pop(key, None)
+            self._pending.pop(key, None)
             for waiting in self._held.get(key, ()):
-                if not waiting.known.done():
-                    waiting.known.set_result(None)
+                if not waiting.stored.done():
+                    waiting.stored.set_result(None)
             self._removed(key)
 
     def _set_problem(self, problem: str) -> None:

@@ -52,21 +52,21 @@ class Listing:
     """
 
     def __init__(self, services: Mapping[str, object], previous: Listing | None = None) -> None:
-        self._of: dict[str, tuple[str, dict[str, Endpoint]]] = {}
+        self._services: dict[str, tuple[str, dict[str, Endpoint]]] = {}
         """The version of each service, and its endpoints by their URL."""
         self._registrations: _Registrations = (
             previous._registrations if previous else weakref.WeakValueDictionary()
         )
         for name, written in services.items():
             service = name.strip()
-            if service in self._of:
+            if service in self._services:
                 raise ListingError(service, "this service is listed twice; remove one of the entries")
             version = ""
             urls = written
             if isinstance(written, Mapping):
                 version, urls = _table(service, written)
             _, parsed = previous._entry(service) if previous else ("", {})
-            self._of[service] = version, _endpoints(service, urls, parsed)
+            self._services[service] = version, _endpoints(service, urls, parsed)
 
     def registrations(self, service: str) -> frozenset[Registration]:
         """Return the registrations of a service. The result is empty if the service is not listed."""
@@ -82,16 +82,16 @@ class Listing:
         return frozenset(found)
 
     def _entry(self, service: str) -> tuple[str, dict[str, Endpoint]]:
-        return self._of.get(service) or self._of.get(ANY) or ("", {})
+        return self._services.get(service) or self._services.get(ANY) or ("", {})
 
     def services(self) -> frozenset[str]:
         """Return the names of the services that have endpoints, excluding the `"*"` wildcard."""
-        return frozenset(service for service, (_, endpoints) in self._of.items() if endpoints) - {ANY}
+        return frozenset(service for service, (_, endpoints) in self._services.items() if endpoints) - {ANY}
 
     @property
     def names_all(self) -> bool:
         """Whether the result of `services()` is complete. It is incomplete if there is a `"*"` wildcard entry."""
-        return ANY not in self._of
+        return ANY not in self._services
 
 
 def _table(service: str, table: Mapping[str, Any]) -> tuple[str, object]:

@@ -105,6 +105,7 @@ def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
     parts = [name]
     while isinstance(value, Mapping) and value:
         key = next(iter(value))
+        # A key such as "endpoints", even if misspelled, belongs to the service's table rather than to its name.
         if difflib.get_close_matches(key.lower(), ENTRY_MEMBERS, n=1):
             break
         parts.append(key)

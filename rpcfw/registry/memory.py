@@ -58,7 +58,8 @@ class MemoryStore:
             entry.cancel_timer()
         if forget:
             self._entries.clear()
-            self._by_service.clear()  # views that were published keep their content
+            # Only the outer dictionary is cleared. Watchers hold views of the inner ones, and keep them in an outage.
+            self._by_service.clear()
         for registry in self._registries.values():
             registry.problem = self._stopped
 
@@ -235,7 +236,8 @@ class MemoryRegistry:
         try:
             yield
         finally:
-            if self._held.get(registration.key, (None, None))[1] is owner:
+            _, current_owner = self._held.get(registration.key, (None, None))
+            if current_owner is owner:
                 del self._held[registration.key]
             self.store.drop(registration, owner)
             if not self._held:

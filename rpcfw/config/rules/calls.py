@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -29,6 +29,14 @@ _CHECK_S = 2.0
 """The interval at which a client looks for rules that match nothing."""
 _NO_RULES = TargetRules()
 _NOT_ROUTING: dict[str, None] = dict.fromkeys(METHOD_RULES)
+"""An update that clears the rules that do not affect the choice of a node."""
+
+
+class _CompiledRouting(NamedTuple):
+    """A service's `Routing`, and the rules that it was built from."""
+
+    rules: TargetRules
+    routing: Routing
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -42,8 +50,9 @@ class _MethodRules:
     def attempts(self, call: Call) -> int | None:
         if self.retries is None:
             return None
-        note(call, f"{self.retries[1]} retries: {self.retries[0]}")
-        return self.retries[0] + 1
+        retries, target = self.retries
+        note(call, f"{target} retries: {retries}")
+        return retries + 1
 
 
 class Subscription:
@@ -60,7 +69,7 @@ class Subscription:
         self._random = new_rng().random
         self._version: Rules | None = None
         self._targets: dict[str, _MethodRules | None] = {}
-        self._routings: dict[str, tuple[TargetRules, Routing]] = {}
+        self._routings: dict[str, _CompiledRouting] = {}
         self._balancers: dict[tuple[str, str], Balancer] = {}
         self.view: ClientView | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -81,7 +90,7 @@ class Subscription:
         await self.wait()
         if self._follower is not None and self._follower.rules is not self._version:
             self._compile(self._follower.rules)
-        return self._routings[service][1] if service in self._routings else None
+        return self._routings[service].routing if service in self._routings else None
 
     async def close(self) -> None:
         """Stop following the rules."""
@@ -111,6 +120,7 @@ class Subscription:
             self._compile(version)
         if self._timer is None and version.services:
             loop = asyncio.get_running_loop()
+            # An empty context keeps the timer from retaining this call. A simulated loop provides its own.
             self._timer = loop.call_later(
                 _CHECK_S, self.report, context=getattr(loop, "own_context", contextvars.Context)()
             )
@@ -122,6 +132,7 @@ class Subscription:
         ruled = self._attach(call, rules, sets_timeout=sets_timeout)
         if rules.routing is not None and self.view and self.view.sole:
             handler = functools.partial(_send_to_sole, handler, rules.routing, self.view)
+        # The rule is not the cause of a timeout if the deadline was inherited from the call being served.
         if rules.timeout and sets_timeout and ruled.deadline != getattr(serving(), "deadline", None):
             return _name_timeout(handler, ruled, f"{rules.timeout[1]} timeout_s")
         return handler(ruled)
@@ -133,11 +144,10 @@ class Subscription:
         self._timer.cancel()
         self._timer = None
         if self.view and self._version:
-            found = unmatched(
-                self._version,
-                *self.view.survey({path.rpartition("/")[0] for path in self._targets}),
-                is_complete=False,
-            )
+            services = {path.rpartition("/")[0] for path in self._targets}
+            instances, methods = self.view.survey(services)
+            found = unmatched(self._version, instances, methods, is_complete=False)
+            # The text after the semicolon lists the current alternatives. A change there is not a new problem.
             log_unmatched(
                 {
                     rule: reason
@@ -184,28 +194,33 @@ class Subscription:
 
     def _compile(self, version: Rules) -> None:
         """Switch to a new version of the rules, keeping the routers and balancers whose rules did not change."""
-        tables, routings, balancers = version.services, self._routings, self._balancers
-        self._version, self._targets, self._routings, self._balancers = version, {}, {}, {}
-        for service, table in tables.items():
+        routings, self._routings = self._routings, {}
+        balancers, self._balancers = self._balancers, {}
+        self._version = version
+        self._targets = {}
+        for service, table in version.services.items():
             balancer = None
             if table.balancer is not None:
                 key = (service, table.balancer)
                 balancer = self._balancers[key] = balancers.get(key) or new_balancer(table.balancer)
                 if isinstance(balancer, ClockAware):
                     balancer.use_clock(asyncio.get_running_loop().time)
-            rules, known = table.model_copy(update=_NOT_ROUTING), routings.get(service)
-            if known is None or known[0] != rules:
-                known = rules, Routing(service, rules, balancer, known and known[1])
-            if not known[1].is_empty:
+            rules = table.model_copy(update=_NOT_ROUTING)
+            known = routings.get(service)
+            if known is None or known.rules != rules:
+                earlier = known.routing if known else None
+                known = _CompiledRouting(rules, Routing(service, rules, balancer, earlier))
+            if not known.routing.is_empty:
                 self._routings[service] = known
 
     def _rules_of(self, service: str, method: str, version: Rules) -> _MethodRules | None:
         timeout = retries = None
+        # Go from the service to the most specific name of the method, so that the most specific rule wins.
         for name in reversed(selectors(service, method)):
             table = version.services.get(name, _NO_RULES)
             timeout = timeout if table.timeout_s is None else (table.timeout_s, name)
             retries = retries if table.retries is None else (table.retries, name)
-        routing = self._routings[service][1] if service in self._routings else None
+        routing = self._routings[service].routing if service in self._routings else None
         return _MethodRules(timeout, retries, routing) if timeout or retries or routing else None
 
 
@@ -236,16 +251,20 @@ async def _wait_for_rules(follower: Follower, call: Call) -> Call:
 
 
 async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, call: Any) -> Any:
+    """Enforce the routing rules for a client with a single server, which has no cluster to apply them."""
     if call.route.pinned is None and not call.route.every:
         if routing.forces_versions and getattr(view.sole, "connections", None) == ():
             await view.sole._connected_in_time(call)  # the handshake has the version
         servers = [view.sole_registration(call.method.service)]
+        # If the server's version is unknown, rules that select by version are only checked if a rule is forced.
         if servers[0].version or routing.is_forced or not routing.uses_versions:
             routing.check_sole(servers, call)
     return await handler(call)
 
 
 async def _name_timeout(handler: Handler, call: Call, rule: str) -> Any:
+    """Send a call, and add the rule's name to the error if the call's own deadline expires."""
+
     def name(error: BaseException | None) -> None:
         if (
             isinstance(error, RpcError)

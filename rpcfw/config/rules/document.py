@@ -20,6 +20,7 @@ KEYED = ("weight", "disabled", "route")
 MISPLACED = "rpcfw.services: unknown table; did you mean rpcfw.rules.services?"
 UNPREFIXED = "rules: not read as traffic rules; did you mean rpcfw.rules.services?"
 _TYPICAL_TARGET = re.compile(r"/?(\w+\.)*[A-Z]\w*([./]\w+)?")
+"""Matches names such as `shop.Orders` and `shop.Orders/place`."""
 
 
 def is_misplaced(document: dict[str, Any], name: str) -> bool:
@@ -89,7 +90,9 @@ def by_key(services: dict[str, Any]) -> dict[RuleKey, Any]:
     """Return the rules of a `services` table by target, kind and key."""
     found: dict[RuleKey, Any] = {}
     for target, table in sorted(services.items()):
-        for kind, value in table.items() if isinstance(table, dict) else ():
+        if not isinstance(table, dict):
+            continue
+        for kind, value in table.items():
             values = sorted(value.items()) if kind in KEYED and isinstance(value, dict) else [(None, value)]
             found |= {(target, folded(kind), key): each for key, each in values}
     return found

@@ -15,7 +15,7 @@ from rpcfw._core.text.addresses import as_url
 from rpcfw._core.text.method_names import snake_case, spellings
 from rpcfw.config.keys import folded, select
 from rpcfw.config.rules.document import KEYED, by_key, normalized, stored_rules, validated
-from rpcfw.config.rules.history import log, read_history, read_retained, update_recorded
+from rpcfw.config.rules.history import log, read_history, read_retained, reconcile_history, update_recorded
 from rpcfw.config.rules.matching import RuleKey
 from rpcfw.config.rules.model import FORMAT, Rules, TargetRules, address_of
 from rpcfw.config.source import ConfigError, Source, merged
@@ -68,17 +68,20 @@ async def set_rule(  # noqa: PLR0913  # four of them are the rule
     if value is None:
         raise ConfigError(source.name, kind, "the value is missing; use unset to remove a rule")
     key = as_url(key) if key and kind != "route" else key
-    normalized((target, kind, key), value, source)
-    if isinstance(value, dict) and "addresses" in value:  # rpcfw 0.4 rejects host:port
+    normalized((target, kind, key), value, source)  # raises if the rule is invalid
+    # Store full URLs, because processes that still run rpcfw 0.4 reject host:port.
+    if isinstance(value, dict) and "addresses" in value:
         value = value | {"addresses": [*map(as_url, value["addresses"])]}
-    return (await _edit(source, Rule(target, kind, key, value), author, expected))[0]
+    stored, _ = await _edit(source, Rule(target, kind, key, value), author, expected)
+    return stored
 
 
 async def unset_rule(
     source: Source, target: str, kind: str, key: str | None = None, *, author: str = "", expected: Any = ...
 ) -> bool:
     """Remove one rule, even an invalid one, and return whether it existed. Raises the errors of `set_rule`."""
-    return (await _edit(source, Rule(target, kind, key, None), author, expected))[1]
+    _, existed = await _edit(source, Rule(target, kind, key, None), author, expected)
+    return existed
 
 
 async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
@@ -87,7 +90,8 @@ async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
     change = next((each for each in history if each.id == id), None)
     if change is None:
         raise ConfigError(source.name, "", f"there is no change {id}; run rpcfw rules history to list them")
-    for later in history:  # an equal value may be another operator's decision
+    # Comparing values is not enough, because another operator may have deliberately set the same value since.
+    for later in history:
         if (
             later.id > id
             and later.rule == change.rule
@@ -97,8 +101,9 @@ async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
                 source.name, "", f"{later.author} has changed this rule since, in change {later.id}"
             )
     if change.previous is not None and not _is_amendment(change.kind, change.previous):
-        normalized(change.rule, change.previous, source)
-    await _edit(source, rule := Rule(*change.rule, change.previous), author, change.value)
+        normalized(change.rule, change.previous, source)  # raises if the rule is invalid
+    rule = Rule(*change.rule, change.previous)
+    await _edit(source, rule, author, expected=change.value)
     return rule
 
 
@@ -122,7 +127,7 @@ async def restore_rules(source: Source, *, empty: bool = False) -> dict[RuleKey,
 
     await source.update(create)
     with contextlib.suppress(ConfigError):
-        await read_history(source)  # records the discarded rules, so that undo can bring them back
+        await reconcile_history(source)  # records the discarded rules, so that undo can bring them back
     return stored_rules(restored, source)
 
 
@@ -136,27 +141,32 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
 
     def change(document: dict[str, Any]) -> tuple[dict[str, Any], RuleKey]:
         nonlocal existed, problem, stored
+        # Do not edit a document whose format this version does not know.
         format = select(document, list(_SECTION), source.name).get("format", FORMAT)
         validated({"rpcfw": {"rules": {"format": format}}}, source)
-        section = _table(changed := copy.deepcopy(document), _SECTION, source)
+        changed = copy.deepcopy(document)
+        section = _table(changed, _SECTION, source)
         section.setdefault("format", FORMAT)
         services = _table(section, ["services"], source)
-        own = _stored_target(services, target)
-        services.setdefault(own, {})  # unlike other keys, a target is case-sensitive
-        path = ["services", own] if key is None else ["services", own, kind]
+        stored_target = _stored_target(services, target)
+        services.setdefault(stored_target, {})  # unlike other keys, a target is case-sensitive
+        path = ["services", stored_target] if key is None else ["services", stored_target, kind]
         table = _table(section, path, source)
         names = _stored_names(table, kind, key)
         existed = names[0] in table
-        before = stored_rules(document, source, own)
-        stored = next(
-            (each for name in names if (each := (own, kind, name)) in before),
-            (own, folded(kind), key and names[-1]),
-        )
+        before = stored_rules(document, source, stored_target)
+        existing = [name for name in names if (stored_target, kind, name) in before]
+        if existing:
+            stored = stored_target, kind, existing[0]
+        else:
+            standard_name = names[-1]
+            stored = stored_target, folded(kind), key and standard_name
         if expected is not ... and before.get(stored) != expected:
             now = json.dumps(before[stored]) if stored in before else "not set"
             raise StaleRule(
                 source.name, "", f"{kind} of {target} has changed and is now {now}; check it first"
             )
+        # There is nothing to remove if the rule is absent. Without a key, a whole table of rules is not removed.
         if value is None and (
             not existed or (key is None and kind in KEYED and isinstance(table[names[0]], dict))
         ):
@@ -164,9 +174,9 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
             return document, stored
         _replace(table, names, rule)
         _remove_empty_tables(section, path, source)
-        if (problem := _problem(changed, source)) and not (
-            _problem(document, source) or _is_amendment(kind, value)
-        ):
+        # An edit must not make a valid document invalid, but a document that is already invalid can be edited.
+        problem = _problem(changed, source)
+        if problem and not _problem(document, source) and not _is_amendment(kind, value):
             raise problem
         return changed, stored
 
@@ -180,7 +190,8 @@ def _replace(table: dict[str, Any], spellings: list[str], rule: Rule) -> None:
     """Store a rule under its first spelling, and remove the others."""
     obsolete = set(spellings)
     if rule.value is not None:
-        name = spellings[0] if rule.kind == "route" else as_url(spellings[0])  # rpcfw 0.4 rejects host:port
+        # Store a full URL, because processes that still run rpcfw 0.4 reject host:port.
+        name = spellings[0] if rule.kind == "route" else as_url(spellings[0])
         table[name] = rule.value
         obsolete.discard(name)
     for name in obsolete:
@@ -229,11 +240,12 @@ def _stored_target(targets: dict[str, Any], target: str) -> str:
     """Return the existing key for the same method as `target`, because a method has several spellings."""
 
     def others(name: str) -> set[str]:
+        # Split a name such as shop.Orders/place or shop.Orders.Place into the service and the method.
         found = re.fullmatch(r"/?((?:.*\.)?[A-Z]\w*)[/.](\w+)", name)
         return spellings(found[1], found[2]) | spellings(found[1], snake_case(found[2])) if found else set()
 
     same = (stored for stored in targets if stored in others(target) or target in others(stored))
-    # Older readers reject the slash.
+    # A new key is stored without a leading slash, which older releases reject.
     return target if target in targets else next(same, target.removeprefix("/"))
 
 
@@ -241,8 +253,11 @@ def _stored_names(names: Iterable[str], kind: str, key: str | None) -> list[str]
     """Return all existing spellings of a rule's name or address, followed by the standard one."""
 
     def standard(text: str) -> str:
-        with contextlib.suppress(ValueError):
-            return folded(text) if key is None else text if kind == "route" else address_of(text)
+        if key is None:
+            return folded(text)
+        if kind != "route":
+            with contextlib.suppress(ValueError):
+                return address_of(text)
         return text
 
     wanted = standard(kind if key is None else key)

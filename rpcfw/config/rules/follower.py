@@ -35,7 +35,7 @@ def first_document(source: Source) -> dict[str, Any]:
     if document is None and isinstance(source, DiskSource):
         document = source.read_now()
         if not isinstance(document, Folder):  # one file's error must not disable the others
-            split(source.name, document)
+            split(source.name, document)  # raises if the rules table is malformed
     return document or {}
 
 
@@ -67,6 +67,7 @@ class Follower:
         self._sources = sources
         for source, (earlier, _) in zip(sources, initial, strict=True):
             continue_from(earlier, source)
+        # The last valid rules of each source. `_layers` has the documents as they were read, which may be invalid.
         self._good = [
             Copy(source, "rules").restore(source) or first
             for source, (_, first) in zip(sources, initial, strict=True)
@@ -83,7 +84,8 @@ class Follower:
         self.users = 0
         self._on_end = on_end
         self._ready: asyncio.Future[None] = loop.create_future()
-        context = getattr(loop, "own_context", contextvars.Context)()  # do not keep the first call's context
+        # An empty context keeps the task from retaining the call that started it. A simulated loop provides its own.
+        context = getattr(loop, "own_context", contextvars.Context)()
         self._timer = loop.call_later(FIRST_READ_S, self._time_out, context=context)
         self._task = loop.create_task(self._run(sources, given), name="rpcfw rules", context=context)
         self._task.add_done_callback(self._ended)
@@ -130,8 +132,10 @@ class Follower:
     async def _read(self, index: int, source: Source, copy: Copy, reported: str) -> str:
         """Apply the rules of one source. Returns the error message if it cannot be read."""
         try:
-            layer = source.name, await source.read()
-            if layer != self._layers[index] or isinstance(layer[1], Folder):  # folders compare as merged
+            document = await source.read()
+            layer = source.name, document
+            # Folders compare by their merged contents, which can be equal although the files have changed.
+            if layer != self._layers[index] or isinstance(document, Folder):
                 self._layers[index] = layer
                 self._combine()
             copy.save(checkpoint_of(source), self._good[index])
@@ -153,6 +157,7 @@ class Follower:
             if problem not in self._problems:
                 logger.warning("invalid traffic rule; keeping the previous version, if any: %s", problem)
         self._good, self._problems = combined.documents, combined.problems
+        # Update the caller's list for the next follower. The environment is last in `_good`, and has no source.
         self._initial[:] = zip(self._sources, self._good, strict=False)
         if combined.rules != self.rules:
             self.rules = combined.rules

@@ -80,15 +80,17 @@ class Retained(msgspec.Struct):
 
 
 class _History(msgspec.Struct):
+    """The stored history document."""
+
     format: int = FORMAT
     last_id: int = 0
-    announced: Change | None = None
-    changes: list[Change] = []
-    rules: list[tuple[RuleKey, Any]] | None = None
-    size: int = 0  # of a file that ended with a line break after the last edit
+    announced: Change | None = None  # the change that a writer is about to make
+    changes: list[Change] = []  # newest first
+    rules: list[tuple[RuleKey, Any]] | None = None  # the last known rules
+    size: int = 0  # the size of the rules file after the last edit, to detect truncation; 0 if unknown
     retained: Retained | msgspec.UnsetType = msgspec.UNSET
 
-    def notice(self, rules: dict[RuleKey, Any]) -> None:
+    def record_differences(self, rules: dict[RuleKey, Any]) -> None:
         """Record the differences from the last known rules."""
         known = rules if self.rules is None else dict(self.rules)
         for rule in known | rules:
@@ -101,7 +103,10 @@ class _History(msgspec.Struct):
         self.retained = msgspec.UNSET
 
     def confirm(self, own: Change) -> None:
-        """Record a change, unless another process has noticed it since the change with the number `own.id`."""
+        """Record this writer's change, unless another process has already recorded it.
+
+        `own.id` is the last ID at the time of the announcement, so only later entries can be the same change.
+        """
         if self.announced and (self.announced.time, self.announced.author) == (own.time, own.author):
             self.announced = None
         for change in self.changes:
@@ -117,7 +122,7 @@ class _History(msgspec.Struct):
     def _add(self, change: Change) -> None:
         self.last_id += 1
         self.changes = [msgspec.structs.replace(change, id=self.last_id), *self.changes[: MAX_CHANGES - 1]]
-        while self.changes[1:] and len(msgspec.json.encode(self.changes)) > MAX_BYTES:
+        while len(self.changes) > 1 and len(msgspec.json.encode(self.changes)) > MAX_BYTES:
             self.changes.pop()
 
 
@@ -127,37 +132,48 @@ class _Abort(Exception):
 
 async def read_history(source: Source) -> list[Change]:
     """Return the changes, newest first. Folders and custom sources have none. Raises ConfigError."""
-    if (place := _place(source)) is None:
-        return []
-    history = _parse(stored := await peek(place), place)
+    return (await reconcile_history(source)).changes
+
+
+async def reconcile_history(source: Source) -> _History:
+    """Bring the stored history up to date with the source, and return it. Raises ConfigError.
+
+    This records the changes that were made by hand, and removes the retained rules of a source that is back.
+    """
+    if (history_source := _history_source(source)) is None:
+        return _History()
+    stored = await peek(history_source)
+    history = _parse(stored, history_source)
     if stored:
         with contextlib.suppress(ConfigError):  # the source may be broken, or this user may only read
-            if not await _damage(source, place, document := await source.read()):
-                history.notice(stored_rules(document, source))
+            document = await source.read()
+            if not await _damage(source, history_source, document):
+                history.record_differences(stored_rules(document, source))
             is_back = "retained" in stored and not history.retained
-            if (is_back or history.last_id != stored.get("last_id")) and not await _swap(
-                place, stored, history
-            ):
-                history = _parse(await peek(place), place)
-    return history.changes
+            has_changed = is_back or history.last_id != stored.get("last_id")
+            if has_changed and not await _compare_and_swap(history_source, stored, history):
+                history = _parse(await peek(history_source), history_source)
+    return history
 
 
 async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     """Apply an edit and record it. If only the history fails, log a warning."""
-    own = Change(0, 0, author, "", "", None, None, None)
+    own = Change(id=0, time=0, author=author, target="", kind="", key=None, previous=None, value=None)
 
     def change(document: dict[str, Any]) -> dict[str, Any]:
+        """Return the edited document, and describe the edit in `own`."""
         changed, (own.target, own.kind, own.key) = edit(document)
         own.previous, own.value = (
             stored_rules(each, source, own.target).get(own.rule) for each in (document, changed)
         )
         return changed
 
-    if (place := _place(source)) is None:
+    if (history_source := _history_source(source)) is None:
         return await source.update(change)
 
     def confirm(stored: dict[str, Any]) -> dict[str, Any]:
-        (history := _parse(stored, place)).confirm(own)
+        history = _parse(stored, history_source)
+        history.confirm(own)
         history.size = source._size_of_lines() if isinstance(source, DiskSource) else 0
         return _dump(history)
 
@@ -165,35 +181,39 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     retained = None if document else await read_retained(source)
     if change(document) == document and not retained:
         return None
-    if damage := await _damage(source, place, document):
+    if damage := await _damage(source, history_source, document):
         if retained:
             damage = f"{damage.partition(';')[0]}; {retained.advice}"
         raise ConfigError(source.name, "", f"processes keep its rules, because the {damage}")
     is_announced = False
-    async with _optional(place, source):
+    async with _best_effort(history_source, source):
         while not is_announced:
-            history = _parse(stored := await peek(place), place)
+            stored = await peek(history_source)
+            history = _parse(stored, history_source)
             if history.announced and abs(time.time() - history.announced.time) < _LEASE_S:
                 await asyncio.sleep(0.02)
                 continue
-            change(document := await peek(source))
-            history.notice(stored_rules(document, source))
-            own.id, own.time, history.announced = history.last_id, time.time(), own
-            is_announced = await _swap(place, stored, history)
+            document = await peek(source)
+            change(document)  # a dry run, which updates `own` for the announcement
+            history.record_differences(stored_rules(document, source))
+            own.id = history.last_id
+            own.time = time.time()
+            history.announced = own
+            is_announced = await _compare_and_swap(history_source, stored, history)
     await source.update(change)
     if is_announced:
-        async with _optional(place, source):
-            await place.update(confirm)
+        async with _best_effort(history_source, source):
+            await history_source.update(confirm)
     return None
 
 
 async def record_retained(source: Source, retained: Retained) -> None:
     """Record the rules of a lost source, unless another process has read them later. Raises ConfigError."""
-    if (place := _place(source)) is None:
+    if (history_source := _history_source(source)) is None:
         return
 
     def record(stored: dict[str, Any]) -> dict[str, Any]:
-        history = _parse(stored, place)
+        history = _parse(stored, history_source)
         if history.retained and history.retained.read_at >= retained.read_at:
             raise _Abort
         history.retained = retained
@@ -201,14 +221,14 @@ async def record_retained(source: Source, retained: Retained) -> None:
         return _dump(history)
 
     with contextlib.suppress(_Abort):
-        await place.update(record)
+        await history_source.update(record)
 
 
 async def read_retained(source: Source) -> Retained | None:
     """Return the recorded rules of a source that is still lost. Raises ConfigError if the store is unavailable."""
-    if (place := _place(source)) and await _is_missing(source):
+    if (history_source := _history_source(source)) and await _is_missing(source):
         with contextlib.suppress(ConfigError):
-            return _parse(await peek(place), place).retained or None
+            return _parse(await peek(history_source), history_source).retained or None
     return None
 
 
@@ -234,17 +254,17 @@ async def peek(source: Source) -> dict[str, Any]:
     return found
 
 
-async def _damage(source: Source, place: Source, document: dict[str, Any]) -> str:
+async def _damage(source: Source, history_source: Source, document: dict[str, Any]) -> str:
     """Describe the damage if a source is known to be lost, emptied or cut. Its readers ignore such a version.
 
     `document` is the result of reading the source. It is not empty if this process has retained a lost version.
     """
     if isinstance(source, StoreSource):
-        if not document and await _is_retained(source, place):
+        if not document and await _is_retained(source, history_source):
             return "key has disappeared; write it again, or set it to an empty string"
     elif isinstance(source, DiskSource):
         with contextlib.suppress(ConfigError):
-            history = _parse(await peek(place), place)
+            history = _parse(await peek(history_source), history_source)
             if state := source._absence():
                 fix = "restore it, or clear it with a comment or {}"
                 return f"file is {state}; {fix}" if history.rules and not document else ""
@@ -253,52 +273,56 @@ async def _damage(source: Source, place: Source, document: dict[str, Any]) -> st
     return ""
 
 
-async def _is_retained(source: StoreSource, place: Source) -> bool:
+async def _is_retained(source: StoreSource, history_source: Source) -> bool:
     """Return whether a key is missing, and its history or a local copy shows that readers keep its rules."""
     with contextlib.suppress(ConfigError, StoreUnavailable):
         if await source._get() is not None:
             return False
-        if Copy(source, "rules").restore(copy.copy(source)):  # an edit must not start from a stale copy
+        # Restore into a clone of the source, because otherwise an edit would start from the stale local copy.
+        if Copy(source, "rules").restore(copy.copy(source)):
             return True
-        history = _parse(await peek(place), place)
+        history = _parse(await peek(history_source), history_source)
         return bool(history.retained or (source._can_evict and history.rules))
     return False
 
 
-async def _swap(place: Source, expected: dict[str, Any], history: _History) -> bool:
+async def _compare_and_swap(history_source: Source, expected: dict[str, Any], history: _History) -> bool:
     def replace(stored: dict[str, Any]) -> dict[str, Any]:
         if stored != expected:
             raise _Abort
         return _dump(history)
 
     with contextlib.suppress(_Abort):
-        await place.update(replace)
+        await history_source.update(replace)
         return True
     return False
 
 
 @contextlib.asynccontextmanager
-async def _optional(place: Source, source: Source) -> AsyncIterator[None]:
+async def _best_effort(history_source: Source, source: Source) -> AsyncIterator[None]:
+    """Log a timeout or an error of the history instead of raising it. Errors of `source` itself are raised."""
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             yield
     except (ConfigError, TimeoutError) as error:
         if isinstance(error, ConfigError) and error.source == source.name:
             raise
-        log.warning("cannot record the change in the history: %s", str(error) or f"{place.name}: timed out")
+        log.warning(
+            "cannot record the change in the history: %s", str(error) or f"{history_source.name}: timed out"
+        )
 
 
-def _place(source: Source) -> Source | None:
+def _history_source(source: Source) -> Source | None:
     return source.sibling("history") if isinstance(source, DiskSource | StoreSource) else None
 
 
-def _parse(stored: dict[str, Any], place: Source) -> _History:
+def _parse(stored: dict[str, Any], history_source: Source) -> _History:
     if stored and stored.get("format") != FORMAT:
-        raise ConfigError(place.name, "", f"unknown format {stored.get('format')}; upgrade rpcfw")
+        raise ConfigError(history_source.name, "", f"unknown format {stored.get('format')}; upgrade rpcfw")
     try:
         return msgspec.convert(stored, _History)
     except msgspec.ValidationError as error:
-        raise ConfigError(place.name, "", f"{error}; delete it to start a new history") from None
+        raise ConfigError(history_source.name, "", f"{error}; delete it to start a new history") from None
 
 
 def _dump(history: _History) -> dict[str, Any]:

@@ -1,11 +1,17 @@
-"""Combines the traffic rules of several sources. Each rule is validated, replaced and rejected on its own."""
+"""Combines the traffic rules of several sources. Each rule is validated, replaced and rejected on its own.
+
+A typo in one rule must neither disable the others nor remove the rule that it was meant to change. Documents are
+therefore split into single rules, identified by target, kind and key, and an invalid rule keeps its previous version. A
+layer is the name and the document of one source.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import difflib
 import os
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -65,54 +71,114 @@ def environment() -> Layer:
 
 def combine(layers: Sequence[Layer], previous: Sequence[dict[str, Any]] = ()) -> Combined:
     """Let later rules replace earlier ones. An invalid rule keeps its version in the layer's `previous` document."""
-    values: dict[RuleKey, Any] = {}
-    incomplete: dict[RuleKey, tuple[Any, str]] = {}  # a later source may complete these
-    result = Combined(Rules(), {}, [], [])
+    combiner = _Combiner()
+    documents: list[dict[str, Any]] = []
     for index, (name, document) in enumerate(layers):
-        before = split(name, previous[index]) if index < len(previous) else {}
-        owners, files = getattr(previous[index], "owners", {}) if before else {}, _valid_files(document)
+        last_good = previous[index] if index < len(previous) else None
+        documents.append(combiner.add_layer(name, document, last_good))
+    return Combined(combiner.rules(), combiner.origins, combiner.problems, documents)
+
+
+class _Rejected(NamedTuple):
+    """The value of an invalid rule, and its error message. A later layer may supply its missing fields."""
+
+    value: Any
+    problem: str
+
+
+class _Combiner:
+    """Collects the rules in effect, from the lowest layer to the highest."""
+
+    def __init__(self) -> None:
+        self.origins: dict[RuleKey, str] = {}
+        self.problems: list[str] = []
+        self._values: dict[RuleKey, Any] = {}
+        self._rejected: dict[RuleKey, _Rejected] = {}
+
+    def rules(self) -> Rules:
+        """Return the combined rules of the layers so far."""
+        return Rules.model_validate(_document(self._values)["rpcfw"]["rules"]) if self._values else Rules()
+
+    def add_layer(self, name: str, document: dict[str, Any], last_good: dict[str, Any] | None) -> _Accepted:
+        """Apply a layer, and return its accepted rules, which are the `last_good` of its next version."""
+        before = {} if last_good is None else split(name, last_good)
+        owners = getattr(last_good, "owners", {}) if before else {}
+        files = _valid_files(document)
         try:
-            written = split(name, document, unknown := list[str]())
-            result.problems.extend(unknown)
-            if unknown:  # a rule may have moved to a misspelled table
-                stray, is_folder = _stray_text(document), isinstance(document, Folder)
-                written = {
-                    rule: value
-                    for rule, value in before.items()
-                    if all(part in stray for part in rule[0].split("."))
-                    or (is_folder and owners.get(rule) not in files)
-                } | written
+            table_problems: list[str] = []
+            written = split(name, document, table_problems)
+            self.problems.extend(table_problems)
+            if table_problems:
+                written = _possibly_misplaced(before, document, owners, files) | written
         except ConfigError as error:
-            result.problems.append(str(error))
+            self.problems.append(str(error))
             written = before
-        pending, accepted = list(written.items()), {}
-        for rule, value in pending:
-            try:
-                earlier, problem = (values[rule], "") if rule in values else incomplete.get(rule, (None, ""))
-                half = incomplete.get(rule, (None, ""))
-                if (
-                    isinstance(half[0], dict)
-                    and isinstance(value, dict)
-                    and not _is_valid(name, rule, value)
-                    and _is_valid(name, rule, merged(half[0], value))
-                ):
-                    earlier, problem = incomplete.pop(rule)
-                values[rule] = _checked(name, rule, value, earlier)
-                if problem and not _is_valid(name, rule, value):
-                    result.problems.remove(problem)
-                    value = values[rule]
-                accepted[rule], result.origins[rule] = value, name
-            except ConfigError as error:
-                result.problems.append(str(error))
-                incomplete[rule] = value, str(error)
-                kept = [old for old in before if old == rule or (old not in written and _means(rule, old))]
-                pending += [(old, before.pop(old)) for old in kept]
-        result.documents.append(good := _Accepted(_document(accepted)))
+        accepted = self._add_rules(name, written, before)
+        good = _Accepted(_document(accepted))
         good.owners = {rule: owners.get(rule) for rule in accepted}
         good.owners.update((rule, file) for file, rules in files.items() for rule in rules)
-    return result._replace(
-        rules=Rules.model_validate(_document(values)["rpcfw"]["rules"]) if values else Rules()
-    )
+        return good
+
+    def _add_rules(
+        self, name: str, written: dict[RuleKey, Any], before: dict[RuleKey, Any]
+    ) -> dict[RuleKey, Any]:
+        """Apply and return the valid rules. For an invalid one, take its previous version out of `before`."""
+        accepted: dict[RuleKey, Any] = {}
+        pending = deque(written.items())
+        while pending:
+            rule, value = pending.popleft()
+            try:
+                accepted[rule] = self._add_rule(name, rule, value)
+            except ConfigError as error:
+                self.problems.append(str(error))
+                self._rejected[rule] = _Rejected(value, str(error))
+                kept = [
+                    old for old in before if old == rule or (old not in written and _is_typo_of(rule, old))
+                ]
+                pending.extend((old, before.pop(old)) for old in kept)
+        return accepted
+
+    def _add_rule(self, name: str, rule: RuleKey, value: Any) -> Any:
+        """Apply one rule, and return the value to remember for its layer. Raises ConfigError if it is invalid."""
+        # Find the earlier value that this one amends if it is incomplete.
+        rejected = self._rejected.get(rule)
+        if rejected and _completes(name, rule, value, rejected.value):
+            del self._rejected[rule]
+        elif rule in self._values:
+            rejected = None
+        earlier = rejected.value if rejected else self._values.get(rule)
+
+        self._values[rule] = _checked(name, rule, value, earlier)
+        self.origins[rule] = name
+        if rejected and not _is_valid(name, rule, value):
+            # Two incomplete values have formed a valid rule, so the first is no longer an error.
+            self.problems.remove(rejected.problem)
+            return self._values[rule]
+        return value
+
+
+def _completes(name: str, rule: RuleKey, value: Any, earlier: Any) -> bool:
+    """Return whether a value is invalid alone, but valid when it is merged into an earlier one."""
+    if not (isinstance(earlier, dict) and isinstance(value, dict)):
+        return False
+    return not _is_valid(name, rule, value) and _is_valid(name, rule, merged(earlier, value))
+
+
+def _possibly_misplaced(
+    before: dict[RuleKey, Any],
+    document: dict[str, Any],
+    owners: dict[RuleKey, str | None],
+    valid_files: Collection[str],
+) -> dict[RuleKey, Any]:
+    """Return the previous rules that may now be in a misspelled table or an invalid file, rather than deleted."""
+    stray = _stray_text(document)
+    kept: dict[RuleKey, Any] = {}
+    for rule, value in before.items():
+        target, _, _ = rule
+        is_mentioned = all(part in stray for part in target.split("."))
+        if is_mentioned or (isinstance(document, Folder) and owners.get(rule) not in valid_files):
+            kept[rule] = value
+    return kept
 
 
 def explain(layers: Sequence[Layer]) -> list[Setting]:
@@ -135,6 +201,7 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
     if problems is not None and is_misplaced(document, name):
         problems.append(f"{name}: {MISPLACED}")
     section = ConfigSnapshot(_Unchecked, "rpcfw", [(name, _without_comments(document))], {}).value.rules
+    # These two snapshots are only created for their errors: an unsupported format, and unknown keys.
     ConfigSnapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": {"format": section.format}}})], {})
     try:
         ConfigSnapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": section.model_extra}})], {})
@@ -167,19 +234,27 @@ def _split_folder(folder: Folder, problems: list[str] | None) -> dict[RuleKey, A
 def _split_services(services: dict[str, Any]) -> dict[RuleKey, Any]:
     found: dict[RuleKey, Any] = {}
     for target, table in services.items():
-        for written, value in table.items() if isinstance(table, dict) else [("", table)]:
+        # A target that is not a table gets the kind "", so that it is reported like any other invalid rule.
+        entries = table if isinstance(table, dict) else {"": table}
+        for written, value in entries.items():
             kind = folded(written) if folded(written) in TargetRules.model_fields else written
             if value is None and kind in ("", *KEYED):
                 continue  # a YAML table whose entries are all commented out
-            for key, each in value.items() if kind in KEYED and isinstance(value, dict) else [(None, value)]:
-                found[target, kind, _address(key) if key and kind != "route" else key] = each
+            if kind in KEYED and isinstance(value, dict):
+                for key, each in value.items():
+                    is_address = key and kind != "route"
+                    found[target, kind, _address(key) if is_address else key] = each
+            else:
+                found[target, kind, None] = value
     return found
 
 
 def _valid_files(document: dict[str, Any]) -> dict[str, dict[RuleKey, Any]]:
     """Return the rules of each file of a folder whose tables can be read."""
     found: dict[str, dict[RuleKey, Any]] = {}
-    for file, part in document.files.items() if isinstance(document, Folder) else ():
+    if not isinstance(document, Folder):
+        return found
+    for file, part in document.files.items():
         with contextlib.suppress(ConfigError):
             found[file] = split(file, part, [])
     return found
@@ -210,7 +285,9 @@ def _address(key: str) -> str:
 
 
 def _checked(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
-    with contextlib.suppress(ValueError, KeyError):  # a ConfigSnapshot of each rule would be ten times slower
+    """Return the validated value of one rule from the source `name`. Raises ConfigError if it is invalid."""
+    # Try pydantic alone first. `ConfigSnapshot` accepts more spellings and explains errors, but is ten times slower.
+    with contextlib.suppress(ValueError, KeyError):
         return by_key(
             Rules(**_document({rule: value})["rpcfw"]["rules"]).model_dump(exclude_unset=True)["services"]
         )[rule]
@@ -234,14 +311,17 @@ def _is_valid(name: str, rule: RuleKey, value: Any) -> bool:
     return False
 
 
-def _means(invalid: RuleKey, old: RuleKey) -> bool:
+def _is_typo_of(invalid: RuleKey, old: RuleKey) -> bool:
     """Return whether an invalid entry is a misspelling of a rule, or takes the place of its table."""
     target, kind, key = invalid
-    if target != old[0] and (target.strip().partition("/")[0], kind, key) == old:
+    old_target, old_kind, _ = old
+    if target == old_target:
+        return key is None and (not kind or bool(difflib.get_close_matches(kind, [old_kind])))
+    service = target.strip().partition("/")[0]
+    if (service, kind, key) == old:
         return True
-    if target != old[0]:
-        return f"{old[0]}.".startswith(f"{target}.{kind}.")  # a name without its quotes
-    return key is None and (not kind or bool(difflib.get_close_matches(kind, [old[1]])))
+    # Without quotes, TOML reads shop.Orders as the target shop and the kind Orders.
+    return f"{old_target}.".startswith(f"{target}.{kind}.")
 
 
 def _document(rules: dict[RuleKey, Any]) -> dict[str, Any]:

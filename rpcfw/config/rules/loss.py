@@ -1,4 +1,8 @@
-"""Records the rules that this process keeps from a lost source, so that an edit on any machine cannot discard them."""
+"""Records the rules that this process keeps from a lost source, so that an edit on any machine cannot discard them.
+
+A source is lost if its file or key has disappeared, for example after Redis restarted without persistence. Running
+processes keep the last rules, but an edit would start from an empty document and replace them all.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Any
 
 from rpcfw.config.files import DiskSource
 from rpcfw.config.rules.document import described, has_settings, stored_rules
-from rpcfw.config.rules.history import Retained, log, read_history, record_retained
+from rpcfw.config.rules.history import Retained, log, reconcile_history, record_retained
 from rpcfw.config.source import ConfigError, Source
 from rpcfw.config.stores.store import StoreSource
 
@@ -62,7 +66,7 @@ class LossRecorder:
                     await record_retained(self._source, self._retained)
                 else:
                     # This removes the record, which a later restore would mistake for the current rules.
-                    await read_history(self._source)
+                    await reconcile_history(self._source)
             except Exception as error:  # no failure here may stop this process from following the rules
                 if not self._has_warned:
                     log.warning("cannot record the retained rules, so an edit may discard them: %s", error)

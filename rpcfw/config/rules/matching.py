@@ -26,7 +26,7 @@ def selects(selector: Selector, instance: Any) -> bool:
 
 def is_named(service: str, method: str, names: Sequence[str]) -> bool:
     """Return whether a list has a short or full name of a method."""
-    known = selectors(service, method)[:-1]
+    known = selectors(service, method)[:-1]  # the last selector is the service itself
     return method in names or any(name in known or f"{service}/{name}" in known for name in names)
 
 
@@ -48,32 +48,31 @@ def unmatched(
     found: dict[RuleKey, str] = {}
     for target, table in rules.services.items():
         if target in instances:
-            problems = (
-                _problems(target, table, instances[target], methods.get(target)) if instances[target] else ()
-            )
-            found |= {(target, kind, key): reason for kind, key, reason in problems if reason}
+            if instances[target]:
+                problems = _problems(target, table, instances[target], methods.get(target))
+                found |= {(target, kind, key): reason for kind, key, reason in problems if reason}
             continue
         reason = _target_problem(target, instances, methods, is_complete)
         for kind, value in table.model_dump(exclude_defaults=True).items():
-            own = reason
+            problem = reason
             if (
                 kind not in METHOD_RULES
                 and not reason
                 and (is_complete or target.rpartition(".")[0] in methods)
             ):
-                own = f"there is no service {target}, and {kind} does not apply to a method"
-            if own:
-                found |= {
-                    (target, kind, key): own
-                    for key in (value if kind in ("weight", "disabled", "route") else [None])
-                }
+                problem = f"there is no service {target}, and {kind} does not apply to a method"
+            if problem:
+                keys = value if kind in ("weight", "disabled", "route") else [None]
+                found |= {(target, kind, key): problem for key in keys}
     return found
 
 
 def _target_problem(
     target: str, services: Collection[str], methods: Mapping[str, Collection[str]], is_complete: bool
 ) -> str:
+    """Explain why a target that is not a known service matches nothing. Return "" if it may match a method."""
     name = target.removeprefix("/")
+    # These are the services of which the target could be a method, in any spelling.
     owners = [
         each for each in services if name.startswith((f"{each}/", f"{each}.", f"{each.replace('.', '_')}_"))
     ]
@@ -83,19 +82,22 @@ def _target_problem(
         return ""
     if owners and (is_complete or re.sub(r"[./]\w+$", "", name) in owners):
         return f"{max(owners)} has no such method; it has {_listed(methods[max(owners)])}"
-    name, by_case = (
-        re.sub(r"/\w+$|\.[a-z]\w*$", "", name) if name != name.lower() else name.partition("/")[0],
-        {each.lower(): each for each in services},
-    )
-    by_case |= {each.rpartition(".")[2].lower(): each for each in services}
-    if near := difflib.get_close_matches(name.lower(), by_case, 1, 1 - 1.5 / max(len(name), 8)):
-        return f"no service {name} is known; did you mean {by_case[near[0]]}?"
-    return f"there is no service {name}; the services are {_listed(services)}" * is_complete
+
+    # Remove the method from the name. After a dot, only the letter case distinguishes a method from a service.
+    has_capitals = name != name.lower()
+    name = re.sub(r"/\w+$|\.[a-z]\w*$", "", name) if has_capitals else name.partition("/")[0]
+    by_lowercase = {each.lower(): each for each in services}
+    by_lowercase |= {each.rpartition(".")[2].lower(): each for each in services}
+    cutoff = 1 - 1.5 / max(len(name), 8)  # allows about one wrong character
+    if near := difflib.get_close_matches(name.lower(), by_lowercase, n=1, cutoff=cutoff):
+        return f"no service {name} is known; did you mean {by_lowercase[near[0]]}?"
+    return f"there is no service {name}; the services are {_listed(services)}" if is_complete else ""
 
 
 def _problems(
     service: str, table: TargetRules, instances: Sequence[Any], methods: Collection[str] | None
 ) -> Iterator[tuple[str, str | None, str]]:
+    """Yield the kind, the key and the problem of each routing rule. The problem is empty if the rule matches."""
     addresses = {each.endpoint.address for each in instances}
     for kind, keys in (
         ("weight", table.weight),
@@ -146,13 +148,15 @@ def version_of(instance: Any) -> str:
 
 
 def _missing(what: str, value: str, known: Collection[str]) -> str:
-    return (
-        ""
-        if value in known
-        else f"no instance has the {what} {value}" + f"; they have {_listed(known)}" * bool(known)
-    )
+    """Return a message if `value` is not among the `known` ones, and otherwise an empty string."""
+    if value in known:
+        return ""
+    problem = f"no instance has the {what} {value}"
+    return f"{problem}; they have {_listed(known)}" if known else problem
 
 
 def _listed(names: Iterable[str]) -> str:
     ordered = sorted(names)
-    return ", ".join(ordered[:8]) + ", ..." * (len(ordered) > 8) or "none"
+    if len(ordered) > 8:
+        ordered[8:] = ["..."]
+    return ", ".join(ordered) or "none"

@@ -3,6 +3,9 @@
 As with Dubbo's condition routers, the rules are filters, and a filter that leaves no node is skipped unless it is
 forced. They filter all reachable nodes, so ejection and circuit breakers only choose among the permitted ones. As in
 Istio, a canary's percentage does not depend on the number of its nodes.
+
+A canary at 0% is "rolled back": its nodes are excluded, and the other, "stable" nodes take all calls. The exception is
+a "preview", a route or tag that has only ever selected canary nodes, and is therefore meant to reach them.
 """
 
 from __future__ import annotations
@@ -85,28 +88,17 @@ class Routing:
         self._weights = {address: weight for address, weight in rules.weight.items() if weight}
         self._weighted: _WeightRule | None = None
         self._reported: set[str] = set()
-        self._enabled: list[_Filter] = []
-        if disabled := {address for address, is_disabled in rules.disabled.items() if is_disabled}:
-            self._enabled.append(self._filter("disabled", lambda node: node.endpoint.address not in disabled))
-        if drained := rules.weight.keys() - self._weights.keys():
-            self._enabled.append(self._filter("weight 0", lambda node: node.endpoint.address not in drained))
+        self._enabled = self._enabled_filters()
         # The order must not depend on the document, because stores and merges may reorder keys.
         routes = sorted(rules.route.items(), key=lambda item: (-_conditions(item[1]), item[0]))
         self._routes = [(route, self._selecting(f"route {name}", route)) for name, route in routes]
+
+        # Each of the next four lists has one filter, or none if its rule is not set.
         self._tag: list[_Filter] = []
         self._untagged: list[_Filter] = []
         if (tag := rules.by_tag) is not None:
             self._untagged.append(self._filter("by_tag", lambda node: not node.endpoint.labels.get(tag)))
-            groups = Derived(
-                lambda nodes: grouped((node.endpoint.labels.get(tag), node) for node in _serving(nodes))
-            )
-            self._tag.append(
-                _Filter(
-                    f"{service} by_tag",
-                    lambda nodes, call: groups.of(nodes).get(_text(call.metadata[tag]), ()),
-                    bool(rules.force),
-                )
-            )
+            self._tag.append(self._tag_filter(tag))
         self._canary: list[_Filter] = []
         self._stable: list[_Filter] = []
         if (canary := rules.canary) is not None:
@@ -117,23 +109,51 @@ class Routing:
             )
         self._rolled_back = self._stable if canary and not canary.percent else []
         self._exclusions = self._enabled + self._rolled_back
-        self._mixed: set[tuple[str, str]] = set()  # the routes and tags that have selected a stable node
-        if (
-            earlier
-            and canary
-            and (old := earlier._rules).canary
-            and _selector(old.canary) == _selector(canary)
-        ):
-            same = {f"{service} route {name}" for name, route in routes if old.route.get(name) == route}
-            same.update(rule.name for rule in self._tag if old.by_tag == rules.by_tag)
-            self._mixed = {each for each in earlier._mixed if each[0] in same}
+        # The filter name and the tag of each route or tag that has selected a stable node, and so is not a preview.
+        self._mixed: set[tuple[str, str]] = self._inherited_mixed(earlier)
+
+        selectors = [each for each in (canary, *rules.route.values()) if each]
+        versioned = [each for each in selectors if each.version]
         self.forces_canary = any(rule.is_forced for rule in self._canary)
-        self.is_forced = any(each and each.force for each in (rules, canary, *rules.route.values()))
-        versioned = [each for each in (canary, *rules.route.values()) if each and each.version]
-        self.uses_versions, self.forces_versions = (
-            bool(versioned),
-            any(each.force or rules.force for each in versioned),
+        self.is_forced = bool(rules.force) or any(each.force for each in selectors)
+        self.uses_versions = bool(versioned)
+        self.forces_versions = any(each.force or rules.force for each in versioned)
+
+    def _enabled_filters(self) -> list[_Filter]:
+        """Return the filters that remove disabled nodes, and nodes that a rule gives the weight 0."""
+        filters: list[_Filter] = []
+        if disabled := {address for address, is_disabled in self._rules.disabled.items() if is_disabled}:
+            filters.append(self._filter("disabled", lambda node: node.endpoint.address not in disabled))
+        if drained := self._rules.weight.keys() - self._weights.keys():
+            filters.append(self._filter("weight 0", lambda node: node.endpoint.address not in drained))
+        return filters
+
+    def _tag_filter(self, tag: str) -> _Filter:
+        """Return a filter for the nodes whose label `tag` equals the call's metadata entry of that name."""
+        groups = Derived(
+            lambda nodes: grouped((node.endpoint.labels.get(tag), node) for node in _serving(nodes))
         )
+        return _Filter(
+            f"{self._service} by_tag",
+            lambda nodes, call: groups.of(nodes).get(_text(call.metadata[tag]), ()),
+            is_forced=bool(self._rules.force),
+        )
+
+    def _inherited_mixed(self, earlier: Routing | None) -> set[tuple[str, str]]:
+        """Return the entries of `earlier._mixed` whose route or tag, and whose canary nodes, have not changed."""
+        if earlier is None:
+            return set()
+        old, new = earlier._rules, self._rules
+        if not (old.canary and new.canary and _selector(old.canary) == _selector(new.canary)):
+            return set()
+        unchanged = {
+            f"{self._service} route {name}"
+            for name, route in new.route.items()
+            if old.route.get(name) == route
+        }
+        if old.by_tag == new.by_tag:
+            unchanged.update(rule.name for rule in self._tag)
+        return {(name, tag) for name, tag in earlier._mixed if name in unchanged}
 
     @property
     def is_empty(self) -> bool:
@@ -145,21 +165,23 @@ class Routing:
     def permitted(
         self, nodes: Sequence[Node], known: Sequence[Node], call: RuledCall
     ) -> tuple[Sequence[Node], int, bool]:
-        """See `CallRouting.permitted`."""
+        """Return the permitted nodes, a penalty for the rules that leave none, and whether one of those is forced."""
         plan = self._plan(nodes, known, call, lambda *_: True)
+        # A tag that no known node has is not held against these nodes.
         counted = [rule for rule in plan.ignored if rule not in self._tag or rule.apply(known, call)]
+        # Ignoring an exclusion costs more than ignoring every route and the tag and canary filters together.
         penalty = sum(len(self._routes) + 4 if rule in self._exclusions else 1 for rule in counted)
         return plan.nodes, penalty, any(rule.is_forced for rule in plan.ignored)
 
     def can_move(self, nodes: Sequence[Any], known: Sequence[Node], call: RuledCall) -> bool:
-        """See `CallRouting.can_move`."""
+        """Return whether the call may go to one of `nodes` that has not stalled."""
         return any(
             not cast("Any", node).peer.stalled
-            for node in self._plan(nodes, known, call, lambda rule, *_: not self._yields(rule)).nodes
+            for node in self._plan(nodes, known, call, lambda rule, *_: not self._allows_failover(rule)).nodes
         )
 
     def excludes(self, node: Node, *, always: bool = False) -> bool:
-        """See `CallRouting.excludes`."""
+        """Return whether a node is disabled, drained or rolled back. `always` omits nodes that a preview may reach."""
         rules, address = self._rules, node.endpoint.address
         is_rolled_back = rules.canary and not rules.canary.percent and selects(rules.canary, node)
         if always and (self._routes or self._tag):
@@ -172,7 +194,7 @@ class Routing:
             self._ignore(rule, call)
 
     def choose(self, candidates: Candidates, call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
-        """Return the node for a call. See `CallRouting.choose`."""
+        """Return the node for a call. If `pick` rejects all permitted nodes, retry without the last optional rule."""
         if self._balancer is not None:
             balancer = self._balancer
             note(call, f"{self._service} balancer: {self._rules.balancer}")
@@ -182,7 +204,7 @@ class Routing:
         dropped: list[_Filter] = []
 
         def is_usable(rule: _Filter, left: Sequence[Node], nodes: Sequence[Node]) -> bool:
-            if rule in dropped or (self._yields(rule) and candidates.is_failing(left, nodes, call)):
+            if rule in dropped or (self._allows_failover(rule) and candidates.is_failing(left, nodes, call)):
                 return False
             return (
                 rule.is_forced
@@ -204,8 +226,9 @@ class Routing:
             except RpcError as error:  # the client's routers or circuit breakers exclude all of the nodes
                 if not narrowed:
                     raise
+                # An error with `retry_after_s` comes from open circuit breakers, to which most rules do not give way.
                 if (rule := narrowed[-1]).is_forced or (
-                    "retry_after_s" in error.details and not self._yields(rule)
+                    "retry_after_s" in error.details and not self._allows_failover(rule)
                 ):
                     raise blame(error, rule.name) from None
                 dropped.append(rule)
@@ -220,15 +243,17 @@ class Routing:
             )
         return node
 
-    def _yields(self, rule: _Filter) -> bool:
-        """Return whether a rule gives way to failures. Only a canary's share does, which stable instances take."""
+    def _allows_failover(self, rule: _Filter) -> bool:
+        """Return whether a rule is skipped while its nodes fail. That only applies to a canary that is not forced."""
         return rule in self._canary and not rule.is_forced
 
     def _plan(
         self, nodes: Sequence[Node], known: Sequence[Node], call: RuledCall, is_usable: Callable[..., bool]
     ) -> _Plan:
         """Apply the exclusions, and then the first route, tag or share of the canary that leaves a usable node."""
-        plan, pending = _Plan(nodes), [*self._rolled_back]
+        plan = _Plan(nodes)
+        # The filter of a rolled-back canary is postponed, because it does not apply to a preview.
+        pending = [*self._rolled_back]
 
         def apply(rule: _Filter) -> bool:
             if (left := plan.nodes and rule.apply(plan.nodes, call)) and is_usable(rule, left, plan.nodes):
@@ -280,6 +305,7 @@ class Routing:
             return False
         if canary.version and not all(map(version_of, rule.apply(known, call))):
             return False  # a node that has not connected yet may be stable
+        # If the rollback is forced, a route must name the canary explicitly: by address, label or version.
         if route is None or route.addresses or not self._stable[0].is_forced:
             return True
         return bool(
@@ -306,6 +332,7 @@ class Routing:
         )
 
     def _ignore(self, rule: _Filter, call: Call) -> None:
+        """Record that a rule was skipped because it leaves no node. Raises RpcError if the rule is forced."""
         if rule.is_forced:
             raise blame(
                 unavailable(f"no permitted instance is reachable for {call.method.path}", {"waited_s": 0.0}),
@@ -330,6 +357,7 @@ class _View:
     @property
     def weight(self) -> float:
         registered = self.node.endpoint.weight
+        # Keep the factor by which a node's weight is reduced while it warms up.
         warmth = self.node.weight / registered if registered else 1.0
         return self.endpoint.weight * warmth
 

@@ -90,6 +90,7 @@ class TrafficRules:
         return limit
 
     def _add_services(self, specs: Sequence[ServiceSpec]) -> None:
+        """Record the served methods, to detect rate limits that match none. `Server` calls this."""
         for spec in specs:
             self._methods.setdefault(spec.name, set()).update(each.name for each in spec.methods.values())
 
@@ -117,9 +118,12 @@ class TrafficRules:
 
 
 class _NamedLimit(RateLimit):
+    """A rate limit whose errors name the rule that set it."""
+
     def __init__(self, target: str, rule: RateLimitRule) -> None:
         super().__init__(rule.rate_per_s, rule.burst, key=per_caller if rule.per_caller else None)
         self._name = f"{target} rate_limit"
+        self.rule = rule
 
     def _rejection(self, call: Call, reason: str, wait_s: float) -> RpcError:
         return blame(super()._rejection(call, reason, wait_s), self._name)
@@ -130,23 +134,24 @@ class _Limits:
 
     def __init__(self) -> None:
         self._version: Rules | None = None
-        self._limiters: dict[str, tuple[RateLimitRule, RateLimit]] = {}
+        self._limiters: dict[str, _NamedLimit] = {}
         self._by_path: dict[str, RateLimit | None] = {}
 
     def of(self, call: Call, version: Rules) -> RateLimit | None:
         """Return the limiter of the call's method, or otherwise that of its service."""
         if version is not self._version:
-            before, self._version, self._limiters = self._limiters, version, {}
+            self._version = version
+            before, self._limiters = self._limiters, {}
             self._by_path = {}
             for target, table in version.services.items():
                 if (rule := table.rate_limit) is None:
                     continue
                 known = before.get(target)
-                if known is None or known[0] != rule:
-                    known = rule, _NamedLimit(target, rule)
+                if known is None or known.rule != rule:
+                    known = _NamedLimit(target, rule)
                 self._limiters[target] = known
         method = call.method
         if method.path not in self._by_path:
             found = map(self._limiters.get, selectors(method.service, method.name))
-            self._by_path[method.path] = next((each[1] for each in found if each), None)
+            self._by_path[method.path] = next((each for each in found if each is not None), None)
         return self._by_path[method.path]

@@ -7,10 +7,10 @@ import contextlib
 from typing import Any, Self
 
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw.config.stores.store import UNKNOWN_OUTCOME, Stored, StoreSource, key_of, parsing
+from rpcfw.config.stores.store import UNKNOWN_OUTCOME, StoredValue, StoreSource, key_of, parsing
 from rpcfw.registry.etcd import open_gateway
 from rpcfw.registry.etcd.errors import EtcdRefusal
-from rpcfw.registry.etcd.gateway import Gateway, RangeResponse, TxnResponse, base64_of
+from rpcfw.registry.etcd.gateway import EtcdGateway, RangeResponse, TxnResponse, base64_of
 from rpcfw.registry.remote import StoreUnavailable, store_backoff
 from rpcfw.registry.store_connection import TLS_OPTIONS
 
@@ -21,10 +21,10 @@ _WATCH_S = 60.0
 class EtcdSource(StoreSource):
     """The document at a URL such as `etcd://host:2379/shop/config.json`, whose key is `shop/config.json`."""
 
-    def __init__(self, url: str, key: str, gateway: Gateway) -> None:
+    def __init__(self, url: str, key: str, gateway: EtcdGateway) -> None:
         super().__init__(url, key)
         self._gateway = gateway
-        self._seen_at = 0
+        self._seen_at = 0  # etcd's revision when the key was last seen
 
     @property
     def _target(self) -> dict[str, str]:
@@ -36,11 +36,11 @@ class EtcdSource(StoreSource):
         with parsing(url, frozenset(TLS_OPTIONS)) as (parts, options, timeout_s):
             return cls(url, key_of(parts.path), open_gateway(url, parts.netloc, options, timeout_s))
 
-    async def _get(self) -> Stored | None:
+    async def _get(self) -> StoredValue | None:
         found = await self._gateway.ask("kv/range", self._target, RangeResponse)
         if found.kvs:
             self._seen_at = found.header.revision
-        return next((Stored(entry.value, entry.mod_revision) for entry in found.kvs), None)
+        return next((StoredValue(entry.value, entry.mod_revision) for entry in found.kvs), None)
 
     async def _put(self, data: bytes, version: Any) -> bool:
         request = {
@@ -48,7 +48,8 @@ class EtcdSource(StoreSource):
             "success": [{"request_put": {**self._target, "value": base64_of(data)}}],
         }
         try:
-            # A second member would report the first one's write as a conflict.
+            # Do not retry on another etcd member. If the first attempt was applied, the retry would look like a
+            # conflict.
             return (await self._gateway.ask("kv/txn", request, TxnResponse, once=True)).succeeded
         except EtcdRefusal:
             raise

@@ -10,7 +10,15 @@ import re
 from typing import Any, Self
 
 from rpcfw._core.runtime.rng import new_rng
-from rpcfw.config.stores.store import MAX_BYTES, POLL_S, UNKNOWN_OUTCOME, Stored, StoreSource, key_of, parsing
+from rpcfw.config.stores.store import (
+    MAX_BYTES,
+    POLL_S,
+    UNKNOWN_OUTCOME,
+    StoredValue,
+    StoreSource,
+    key_of,
+    parsing,
+)
 from rpcfw.registry.redis import CONNECTION_OPTIONS, client_url
 from rpcfw.registry.redis.store import RedisServer
 from rpcfw.registry.remote import StoreUnavailable
@@ -43,9 +51,9 @@ class RedisSource(StoreSource):
             address = client_url(url, parts._replace(path=database), options)
             return cls(url, key, RedisServer(address, prefix=key, timeout_s=timeout_s, keys=key))
 
-    async def _get(self) -> Stored | None:
+    async def _get(self) -> StoredValue | None:
         found = await self._server.run(_GET, (self._key,), str(MAX_BYTES + 1))
-        return Stored(*found) if found else None
+        return StoredValue(*found) if found else None
 
     async def _version(self) -> object:
         return await self._server.run(_READ + "return version", (self._key,)) or None

@@ -2,6 +2,9 @@
 
 A store's notifications only trigger a check of the key, and the key is also checked periodically. A lost notification
 therefore delays a change but never hides it, whether the cause is a restart, a compaction or an expired session.
+
+A key that is deleted on purpose removes its settings. A key that is "lost", because the store lost its data, is an
+error instead, so that readers keep the last version.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ UNKNOWN_OUTCOME = "the update was interrupted and may have been applied; check b
 _MAX_CONFLICTS = 30
 
 
-class Stored(NamedTuple):
+class StoredValue(NamedTuple):
     """The value of a key, and a version that changes with it."""
 
     data: bytes
@@ -74,9 +77,10 @@ class StoreSource(abc.ABC):
         self._cache_folder = cache and os.path.abspath(os.path.expanduser(cache))
         if cache == "" or os.path.isfile(self._cache_folder or ""):
             raise ValueError(f"cache must be a folder, such as /var/cache/shop, got {cache!r}")
-        self._last: Stored | None = None
+        self._last: StoredValue | None = None
         self._had_outage = False  # since the key was last seen
-        self._checked: object = None
+        self._checked: object = None  # the last result of `_version`
+        # Counts the reads that failed or did not return the checked version. Each makes `changes` yield again.
         self._stale_reads = 0
         self._was_read = self._was_lost = False
         self._is_closed = False
@@ -90,6 +94,7 @@ class StoreSource(abc.ABC):
             self._stale_reads += 1
             self._had_outage = True
             raise ConfigError(self.name, "", str(error)) from error
+        # Depending on the store, `_version` returns either the whole `StoredValue` or only its version.
         if self._checked not in (stored, stored and stored.version):
             self._stale_reads += 1  # otherwise, a rollback to the checked version would go unnoticed
         if self._was_lost and stored and self._last and stored.data != self._last.data:
@@ -105,7 +110,9 @@ class StoreSource(abc.ABC):
             if self._last:
                 state = "was deleted, so its settings no longer apply"
             log.warning("%s: the key %r %s", self.name, self._key, state)
-        self._last, self._was_read, self._had_outage = stored, True, False
+        self._last = stored
+        self._was_read = True
+        self._had_outage = False
         return self._parse(stored)
 
     async def update(self, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
@@ -120,7 +127,8 @@ class StoreSource(abc.ABC):
                 data = dump_document(change(self._parse(base)), self.name, self._format, previous)
                 self._check_size(len(data))
                 if await self._put(data, None if stored is None else stored.version):
-                    self._last = self._last and Stored(data, None)
+                    if self._last:
+                        self._last = StoredValue(data, None)
                     return
                 await asyncio.sleep(backoff.next_s())
         except StoreUnavailable as error:
@@ -144,7 +152,9 @@ class StoreSource(abc.ABC):
                     state: object = (self._checked, self._stale_reads)
                     wait_s = self._check_s
                 except StoreUnavailable:
-                    state, wait_s, self._had_outage = StoreUnavailable, POLL_S, True
+                    state = "unavailable"
+                    wait_s = POLL_S
+                    self._had_outage = True
                 stale_reads = self._stale_reads
                 if state != seen and not self._is_closed:
                     seen = state
@@ -174,10 +184,12 @@ class StoreSource(abc.ABC):
             notified.set()
 
     def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
+        """Return the last data, for a local copy. The 0 takes the place of a file's inode number."""
         return {self._key: (self._last.data, 0)} if self._last else {}
 
     def _resume(self, checkpoint: dict[str, tuple[bytes, int]]) -> dict[str, Any]:
-        stored = Stored(checkpoint[self._key][0], None) if self._key in checkpoint else None
+        """Continue from a local copy, and return its document. The time since it was saved counts as an outage."""
+        stored = StoredValue(checkpoint[self._key][0], None) if self._key in checkpoint else None
         if not self._was_read:
             self._last, self._had_outage = stored, True
         return self._parse(stored)
@@ -186,7 +198,7 @@ class StoreSource(abc.ABC):
         """Return whether the missing key was deleted on purpose, rather than lost with the store's data."""
         return not (self._had_outage or self._can_evict)
 
-    def _parse(self, stored: Stored | None) -> dict[str, Any]:
+    def _parse(self, stored: StoredValue | None) -> dict[str, Any]:
         if stored is None:
             return {}
         self._check_size(len(stored.data))
@@ -207,7 +219,7 @@ class StoreSource(abc.ABC):
         return await self._get()  # versions alone may repeat after the store has lost its data
 
     @abc.abstractmethod
-    async def _get(self) -> Stored | None:
+    async def _get(self) -> StoredValue | None:
         """Return the key's value, or `None` if it does not exist."""
 
     @abc.abstractmethod

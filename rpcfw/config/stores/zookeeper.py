@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Self
 
-from rpcfw.config.stores.store import Stored, StoreSource, key_of, parsing
+from rpcfw.config.stores.store import StoredValue, StoreSource, key_of, parsing
 from rpcfw.registry.remote import LEASE_S, seconds
 from rpcfw.registry.store_connection import TLS_OPTIONS, tls_context
 from rpcfw.registry.zookeeper import hosts_and_login
-from rpcfw.registry.zookeeper.session import Ensemble, Session
+from rpcfw.registry.zookeeper.session import Ensemble, ZooKeeperSession
 
 
 class ZooKeeperSource(StoreSource):
@@ -16,7 +16,7 @@ class ZooKeeperSource(StoreSource):
 
     def __init__(self, url: str, path: str, ensemble: Ensemble) -> None:
         super().__init__(url, path)
-        self._session = Session(ensemble, self._on_state, self._notify)
+        self._session = ZooKeeperSession(ensemble, self._on_state, self._notify)
 
     @classmethod
     def from_url(cls, url: str) -> Self:
@@ -31,13 +31,14 @@ class ZooKeeperSource(StoreSource):
             return cls(url, path, Ensemble(hosts, lease_s, timeout_s, tls, login))
 
     def _on_state(self) -> None:
+        """Treat any change of the session's state as an outage, and make the followers read the key again."""
         self._had_outage = True
         self._stale_reads += 1
         self._notify()
 
-    async def _get(self) -> Stored | None:
+    async def _get(self) -> StoredValue | None:
         node = await self._session.watched_data(self._key)  # every read renews the watch
-        return None if node is None else Stored(*node)
+        return None if node is None else StoredValue(*node)
 
     async def _put(self, data: bytes, version: Any) -> bool:
         return await self._session.replace(self._key, data, version)

@@ -34,7 +34,7 @@ log = get_logger("rpcfw.registry")
 SERVICE = "{service}"
 """Placeholder for the service name, which is lowercased and has non-alphanumeric characters replaced by hyphens."""
 _FIRST_RETRY_S, _MAX_RETRY_S = 1.0, 30.0
-_SPREAD = 0.1
+_MAX_JITTER = 0.1
 _EARLY_BACKOFF = 1.25
 """Backoff factor for `resolve_now()` lookups with an unchanged result. Kept small, as the result may be cached."""
 
@@ -109,7 +109,7 @@ class DnsRegistry:
             raise ValueError(f"timeout_s must be a positive number, got {timeout_s:g}")
         options = DnsOptions(
             scheme=query.pop("scheme", "tcp"),
-            weight=_whole(query.pop("weight", "100")),
+            weight=_parse_weight(query.pop("weight", "100")),
             family=query.pop("family", "auto"),
             min_ttl_s=_number(query, "min_ttl_s", 5.0),
             max_ttl_s=_number(query, "max_ttl_s", 300.0),
@@ -187,12 +187,16 @@ class DnsRegistry:
 
     async def _follow(self, followed: _Followed) -> None:
         rng = self._rng or new_rng()
-        loop, min_ttl_s = asyncio.get_running_loop(), self._options.min_ttl_s
+        loop = asyncio.get_running_loop()
+        min_ttl_s = self._options.min_ttl_s
+        # This is the minimum delay before a lookup that `resolve_now` requests.
         early = Backoff(min(_FIRST_RETRY_S, min_ttl_s), min_ttl_s, _EARLY_BACKOFF)
         first_delay_s = early.next_s()
-        failures, task = 0, asyncio.current_task()
+        failures = 0
+        task = asyncio.current_task()
         while True:
-            was_requested, before = followed.requested.is_set(), followed.endpoints
+            was_requested = followed.requested.is_set()
+            before = followed.endpoints
             followed.requested.clear()
             try:
                 found = await followed.finder.find()
@@ -215,7 +219,7 @@ class DnsRegistry:
                 raise asyncio.CancelledError
             if not was_requested or followed.endpoints != before:
                 early.reset()
-            jitter = 1.0 + _SPREAD * rng.random()  # spread out the queries of different clients
+            jitter = 1.0 + _MAX_JITTER * rng.random()  # spread out the queries of different clients
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(loop.time() + pause_s * jitter):
                     await asyncio.sleep(early.next_s() * jitter)
@@ -264,7 +268,7 @@ def _number(query: dict[str, str], name: str, default: float) -> float:
         raise ValueError(f"{name} must be a number, got {text!r}") from None
 
 
-def _whole(weight: str) -> int:
+def _parse_weight(weight: str) -> int:
     if not weight.isascii() or not weight.isdigit():
         raise ValueError(f"weight must be a non-negative integer, got {weight!r}")
     return int(weight)

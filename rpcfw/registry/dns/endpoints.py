@@ -133,7 +133,16 @@ class Finder:
         resolved = [target for target in answer.records if not self._needs_lookup(target.host)]
         unresolved = [target for target in answer.records if self._needs_lookup(target.host)]
         targets = sorted([*resolved, *_bounded(self.name, unresolved)])
-        names = sorted({target.host for target in targets})
+        failures = await self._update_hosts(sorted({target.host for target in targets}))
+        endpoints = self._weighted(targets)
+        if failures:
+            return Found(endpoints, 0.0, str(failures[0]))
+        ttl_s = min([answer.ttl_s or 0.0, *(host.ttl_s for host in self._hosts.values())])
+        missing = [name for name, host in self._hosts.items() if not host.exists]
+        return Found(endpoints, ttl_s, _missing(missing[0]) if missing else "")
+
+    async def _update_hosts(self, names: Sequence[str]) -> list[LookupFailed]:
+        """Resolve the hosts into `_hosts`, and return the failures. Raises `LookupFailed` if all lookups fail."""
         gate = asyncio.Semaphore(_MAX_CONCURRENT_LOOKUPS)
         answers = await asyncio.gather(*(self._resolve_host(name, gate) for name in names))
         failures = [host for host in answers if isinstance(host, LookupFailed)]
@@ -143,12 +152,7 @@ class Finder:
             name: self._hosts.get(name, _Host()) if isinstance(host, LookupFailed) else host
             for name, host in zip(names, answers, strict=True)
         }
-        endpoints = self._weighted(targets)
-        if failures:
-            return Found(endpoints, 0.0, str(failures[0]))
-        ttl_s = min([answer.ttl_s or 0.0, *(host.ttl_s for host in self._hosts.values())])
-        missing = [name for name, host in self._hosts.items() if not host.exists]
-        return Found(endpoints, ttl_s, _missing(missing[0]) if missing else "")
+        return failures
 
     def _needs_lookup(self, host: str) -> bool:
         """Return whether the latest SRV response lacks addresses that are needed for a host."""
@@ -157,6 +161,7 @@ class Finder:
         return any((host, kind) not in self._additional for kind in kinds)
 
     def _weighted(self, targets: Sequence[SrvRecord]) -> tuple[Ranked, ...]:
+        # An SRV name has the form _service._protocol.domain.
         domain = self.name.split(".", 2)[-1]
         endpoints: dict[str, Ranked] = {}
         for priority, group in itertools.groupby(targets, lambda target: target.priority):

@@ -35,7 +35,7 @@ from rpcfw.registry.snapshots import SnapshotHub
 from rpcfw.registry.store_connection import TLS_OPTIONS, address_with_port, tls_context
 
 if TYPE_CHECKING:
-    from rpcfw.registry.etcd.gateway import Gateway
+    from rpcfw.registry.etcd.gateway import EtcdGateway
 
 MAX_KEYS = 20_000
 """Maximum number of keys that `EtcdRegistry.services` reads in one request."""
@@ -177,7 +177,7 @@ class EtcdRegistry:
         self._problems.report(service, "")
 
 
-def open_gateway(url: str, netloc: str, options: dict[str, str], timeout_s: float) -> Gateway:
+def open_gateway(url: str, netloc: str, options: dict[str, str], timeout_s: float) -> EtcdGateway:
     """Create a connection from the parts of an `etcd://` URL, or raise `ValueError` if they are invalid."""
     urls, tls, login = _connection(url, netloc, options)
     return _gateway(urls, timeout_s, tls, login)
@@ -199,16 +199,16 @@ def _connection(
 
 def _gateway(
     urls: Sequence[str], timeout_s: float, tls: ssl.SSLContext | None, login: tuple[str, str] | None
-) -> Gateway:
+) -> EtcdGateway:
     try:
-        from rpcfw.registry.etcd.gateway import EtcdLogin, Gateway
+        from rpcfw.registry.etcd.gateway import EtcdGateway, EtcdLogin
     except ModuleNotFoundError as error:
         raise ImportError(
             f"the etcd registry requires {error.name}; install it with: pip install 'rpcfw[etcd]'"
         ) from error
     # Leave time to try at least two members within the overall timeout.
     timeout_s /= min(2, len(urls))
-    return Gateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
+    return EtcdGateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
 
 
 def _login(url: str, user: str) -> tuple[str, str] | None:

@@ -43,10 +43,10 @@ class EtcdRefusal(StoreUnavailable):
     The `code` attribute is the gRPC status code.
     """
 
-    def __init__(self, message: str, code: int, *, of_token: bool = False) -> None:
+    def __init__(self, message: str, code: int, *, needs_new_token: bool = False) -> None:
         super().__init__(message)
         self.code = code
-        self.of_token = of_token
+        self.needs_new_token = needs_new_token
         """Whether a retry with a new authentication token may succeed. Uses the same criteria as etcd's client."""
 
 
@@ -70,8 +70,8 @@ def refusal(url: str, status: int, body: bytes) -> StoreUnavailable:
     code = error.code or error.grpc_code
     if code in _FAILOVER_CODES or (not code and status >= 500):
         return StoreUnavailable(text)
-    of_token = code == UNAUTHENTICATED or _NO_USER in error.message or _OLD_TOKEN in error.message
-    return EtcdRefusal(text, code, of_token=of_token)
+    needs_new_token = code == UNAUTHENTICATED or _NO_USER in error.message or _OLD_TOKEN in error.message
+    return EtcdRefusal(text, code, needs_new_token=needs_new_token)
 
 
 def fix(reason: str) -> str:

@@ -119,7 +119,7 @@ class EtcdLogin:
     def __init__(self, user: str, password: str) -> None:
         self._body = {"name": user, "password": password}
         self._token: str | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def token(self, ask: Callable[[dict[str, str]], Awaitable[AuthenticateResponse]]) -> str:
         """Return the etcd authentication token, or an empty string if authentication is disabled.
@@ -127,7 +127,7 @@ class EtcdLogin:
         If no token is cached, the `ask` callback is used to send an authentication request. Concurrent callers share
         one request, because each request uses about 0.1 seconds of CPU time on the etcd server.
         """
-        async with self._turn:
+        async with self._lock:
             if self._token is None:
                 try:
                     self._token = (await ask(self._body)).token
@@ -162,7 +162,7 @@ def _headers(token: str) -> dict[str, str]:
     return {"Authorization": token} if token else {}
 
 
-class Gateway:
+class EtcdGateway:
     """A connection to etcd that opens on first use and fails over between members.
 
     Args:
@@ -211,7 +211,7 @@ class Gateway:
         try:
             return await self._ask(url, path, body, answer, token)
         except EtcdRefusal as refused:
-            if self._login is None or not refused.of_token:
+            if self._login is None or not refused.needs_new_token:
                 raise
             self._login.forget(token)
         return await self._ask(url, path, body, answer, await self._token(url))
@@ -243,7 +243,7 @@ class Gateway:
             return msgspec.json.decode(data, type=answer, strict=False)
 
     @contextlib.asynccontextmanager
-    async def watch(self, create: dict[str, Any]) -> AsyncIterator[Stream]:
+    async def watch(self, create: dict[str, Any]) -> AsyncIterator[WatchStream]:
         """Open a watch on the current etcd member, and fail over to the next member if the block raises an error."""
         url = self._urls[self._current]
         endless = aiohttp.ClientTimeout(total=None, sock_connect=self._timeout_s)
@@ -263,7 +263,7 @@ class Gateway:
                 async with response:
                     if response.status != 200:
                         raise refusal(url, response.status, await response.content.read(4096))
-                    yield Stream(url, response.content)
+                    yield WatchStream(url, response.content)
         except StoreUnavailable as error:
             if self._login is not None and isinstance(error, EtcdRefusal):
                 self._login.forget(token)  # etcd does not say whether the token was the reason
@@ -296,7 +296,7 @@ class Gateway:
         return self._session
 
 
-class Stream:
+class WatchStream:
     """The stream of messages that etcd sends for one watch."""
 
     def __init__(self, url: str, content: aiohttp.StreamReader) -> None:

@@ -20,7 +20,9 @@ def key_of(prefix: str, registration: Registration) -> str:
 
 def range_of(folder: str) -> dict[str, str]:
     """Return the `key` and `range_end` fields that select all keys with the prefix `folder`."""
-    return {"key": base64_of(folder), "range_end": base64_of(folder[:-1] + chr(ord(folder[-1]) + 1))}
+    # The end is exclusive. Incrementing the last character gives the first key without the prefix.
+    end = folder[:-1] + chr(ord(folder[-1]) + 1)
+    return {"key": base64_of(folder), "range_end": base64_of(end)}
 
 
 def service_of(prefix: str, key: bytes) -> str:

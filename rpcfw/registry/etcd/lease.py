@@ -11,7 +11,13 @@ from math import ceil
 from typing import Any
 
 from rpcfw.registry.etcd.errors import NOT_FOUND, EtcdRefusal
-from rpcfw.registry.etcd.gateway import Gateway, KeepAliveResponse, LeaseGrantResponse, TxnResponse, base64_of
+from rpcfw.registry.etcd.gateway import (
+    EtcdGateway,
+    KeepAliveResponse,
+    LeaseGrantResponse,
+    TxnResponse,
+    base64_of,
+)
 from rpcfw.registry.etcd.keys import key_of
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import bytes_of
@@ -23,7 +29,7 @@ _OPERATIONS = 100
 class EtcdLeaseStore:
     """Stores registrations in etcd under a shared lease. The lease is created on first use."""
 
-    def __init__(self, gateway: Gateway, prefix: str, lease_s: float) -> None:
+    def __init__(self, gateway: EtcdGateway, prefix: str, lease_s: float) -> None:
         self._gateway = gateway
         self._prefix = prefix
         self._ttl_s = max(1, ceil(lease_s))

@@ -20,12 +20,12 @@ import msgspec
 from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.etcd.errors import EtcdRefusal, fix
 from rpcfw.registry.etcd.gateway import (
-    Gateway,
+    EtcdGateway,
     KeyValue,
     RangeResponse,
     ResponseHeader,
-    Stream,
     WatchResponse,
+    WatchStream,
 )
 from rpcfw.registry.etcd.keys import folder_of, range_of
 from rpcfw.registry.registration import Registration
@@ -64,7 +64,7 @@ class EtcdFollower:
 
     def __init__(
         self,
-        gateway: Gateway,
+        gateway: EtcdGateway,
         prefix: str,
         service: str,
         *,
@@ -87,7 +87,7 @@ class EtcdFollower:
         self._published_at = -math.inf
         self._publish_at = math.inf
         """When to publish the pending changes, or infinity if there are none."""
-        self._fault = ""
+        self._logged_problem = ""
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
         """Watch the service's keys in etcd until the task is cancelled.
@@ -99,7 +99,7 @@ class EtcdFollower:
         while True:
             try:
                 if self._to_read:
-                    self._take_over(await self._range())
+                    self._replace_all(await self._range())
                     self._check_at = loop.time() + CHECK_S
                 else:
                     self._check_at = loop.time() + rng.uniform(0.0, _CHECK_AFTER_BREAK_S)
@@ -119,13 +119,13 @@ class EtcdFollower:
                 await asyncio.sleep(backoff.next_s())
             except Exception as error:  # a bug here must not end the watch
                 problem = f"unexpected error while watching {self._service} in etcd: {error!r}; please report this bug"
-                if problem != self._fault:
-                    self._fault = problem
+                if problem != self._logged_problem:
+                    self._logged_problem = problem
                     log.exception("unexpected error while watching %s in etcd", self._service)
                 report(problem)
                 await asyncio.sleep(backoff.next_s())
 
-    async def _message(self, stream: Stream) -> WatchResponse:
+    async def _message(self, stream: WatchStream) -> WatchResponse:
         """Wait for the next message in the etcd watch stream.
 
         While waiting, remove expired entries from the cache, and poll the service's keys to detect a stalled watch.
@@ -143,7 +143,7 @@ class EtcdFollower:
             self._publish_all()
             if loop.time() >= self._check_at:
                 before = self._known
-                self._take_over(await self._range())
+                self._replace_all(await self._range())
                 self._check_at = loop.time() + CHECK_S
                 if self._known.by_address != before.by_address:
                     raise StoreUnavailable(
@@ -151,6 +151,7 @@ class EtcdFollower:
                     )
 
     async def _range(self) -> RangeResponse:
+        # Read one more than the limit, so that `SnapshotHub` detects and logs the excess.
         body = {**range_of(self._folder), "limit": MAX_REGISTRATIONS + 1}
         return await self._gateway.ask("kv/range", body, RangeResponse)
 
@@ -170,7 +171,7 @@ class EtcdFollower:
             or head.raft_term < known.raft_term
         )
 
-    def _take_over(self, ranged: RangeResponse) -> None:
+    def _replace_all(self, ranged: RangeResponse) -> None:
         """Replace the cached registrations with the keys and values that were just read from etcd."""
         if self._is_other_history(ranged.header):
             until = asyncio.get_running_loop().time() + self._grace_s
@@ -222,7 +223,8 @@ class EtcdFollower:
             )
 
     def _publish_all(self) -> None:
-        self._published_at, self._publish_at = asyncio.get_running_loop().time(), math.inf
+        self._published_at = asyncio.get_running_loop().time()
+        self._publish_at = math.inf
         snapshot = self._known.snapshot()
         if self._lost:
             snapshot |= {lost.registration for lost in self._lost.values()}

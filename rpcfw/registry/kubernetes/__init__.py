@@ -36,6 +36,8 @@ except ModuleNotFoundError as missing:
 __all__ = ["KubernetesOptions", "KubernetesRegistry"]
 
 SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+_STABLE_WATCH_S = 10
+"""A watch that lasted longer than this was working, so the retry delay starts again from its minimum."""
 _LABELS = (*TLS_OPTIONS, "hostname")
 _OPTIONS = frozenset({"scheme", "family", "api_server", "service_account", "timeout_s", "watch_s", *_LABELS})
 
@@ -78,9 +80,11 @@ class KubernetesRegistry:
         self._url = _api_url(api_server)
         account = Path(service_account or SERVICE_ACCOUNT)
         if self._url.startswith("https:"):
+            # Report missing files now, rather than at the first request.
             _read_account(account / "token")
             _read_account(account / "ca.crt")
-        self._name, self._namespace = name, namespace or _read_account(account / "namespace")
+        self._name = name
+        self._namespace = namespace or _read_account(account / "namespace")
         _check_name("namespace", self._namespace)
         self._api = ApiServer(
             self._url,
@@ -171,7 +175,7 @@ class KubernetesRegistry:
             except ApiError as error:
                 report(f"failed to watch {self._namespace}/{name} at {self._url}: {error}")
                 pause_s = error.retry_after_s
-            if loop.time() - started > 10:
+            if loop.time() - started > _STABLE_WATCH_S:
                 backoff.reset()
             await asyncio.sleep(pause_s + backoff.next_s())
 
@@ -180,7 +184,8 @@ class KubernetesRegistry:
         try:
             self._known[name] = select(slices, self._options)
         except LookupError as error:
-            self._known[name], problem = {}, str(error)
+            self._known[name] = {}
+            problem = str(error)
         self._problems.report(name, problem and f"the Service {self._namespace}/{name} has {problem}")
         self._publish(name)
 

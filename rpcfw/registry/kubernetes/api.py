@@ -50,7 +50,10 @@ class _Status(msgspec.Struct):
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Aborts its latest connection on close. aiohttp leaves that of a cancelled request open until TLS shuts down."""
+    """A connector that aborts its latest connection when it is closed.
+
+    Otherwise, aiohttp leaves the connection of a cancelled request open until the TLS shutdown has finished.
+    """
 
     _latest: asyncio.Transport | None = None
 
@@ -116,6 +119,7 @@ class ApiServer:
                     if loop.time() - started < _MIN_WATCH_S:
                         return  # some proxies close an expired watch without reporting 410
         except ApiError as error:
+            # 410 Gone means that the resource version has expired, so the caller must list the slices again.
             if error.status != 410:
                 raise
         except TimeoutError as error:
@@ -154,7 +158,8 @@ class ApiServer:
         self, session: aiohttp.ClientSession, name: str, query: dict[str, str]
     ) -> AsyncGenerator[aiohttp.ClientResponse, None]:
         headers = {"Accept": "application/json", "User-Agent": "rpcfw"}
-        if self._account is not None:  # the kubelet replaces the token before it expires
+        # Read the token for each request, because the kubelet rotates it.
+        if self._account is not None:
             headers["Authorization"] = f"Bearer {(self._account / 'token').read_text('utf-8-sig').strip()}"
         async with session.get(
             f"{self._url}/apis/discovery.k8s.io/v1/namespaces/{self._namespace}/endpointslices",

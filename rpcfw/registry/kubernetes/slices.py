@@ -182,6 +182,10 @@ def _of_one_family(slices: list[EndpointSlice], family: str) -> list[EndpointSli
 
 
 def _priority(conditions: _Conditions) -> int | None:
+    """Return 0 for a ready pod, 1 for a terminating pod that still serves, and None for an unusable pod.
+
+    Kubernetes specifies that an unset `ready` or `serving` condition counts as true.
+    """
     if conditions.ready is not False:
         return 0
     return 1 if conditions.terminating and conditions.serving is not False else None
@@ -189,19 +193,28 @@ def _priority(conditions: _Conditions) -> int | None:
 
 def _ports_of(slices: list[EndpointSlice], options: KubernetesOptions) -> list[int | None]:
     """Return each slice's port. A slice omits the Service's ports that its pods do not have."""
-    wanted, protocol = str(options.port), "UDP" if options.scheme == "udp" else "TCP"
+    wanted = str(options.port)
+    protocol = "UDP" if options.scheme == "udp" else "TCP"
     tables = [
         {port.name or "": port.port for port in part.ports or () if port.protocol == protocol}
         for part in slices
     ]
     if wanted.isdecimal():
-        is_listed = any(int(wanted) in ports.values() for ports in tables)
-        return [None if is_listed and int(wanted) not in ports.values() else int(wanted) for ports in tables]
+        number = int(wanted)
+        if not any(number in ports.values() for ports in tables):
+            return [number for _ in tables]  # pods can listen on a port that the Service does not declare
+        return [number if number in ports.values() else None for ports in tables]
     if wanted:
         return [ports.get(wanted) for ports in tables]
-    # A port without a name is a Service's only port, and one with the same number everywhere is being renamed.
+    return _default_ports(tables)
+
+
+def _default_ports(tables: list[dict[str, int | None]]) -> list[int | None]:
+    """Return the Service's only port, or else the one named `rpc`, given each slice's port numbers by name."""
     names = {name for ports in tables for name in ports if name}
-    is_only = len(names) < 2 or len({number for ports in tables for number in ports.values()}) == 1
-    return [
-        next(iter(ports.values()), None) if is_only else ports.get("rpc", ports.get("")) for ports in tables
-    ]
+    numbers = {number for ports in tables for number in ports.values()}
+    # Several names with one number are a single port that is being renamed.
+    if len(names) < 2 or len(numbers) == 1:
+        return [next(iter(ports.values()), None) for ports in tables]
+    # Kubernetes only allows a port without a name if it is the only one.
+    return [ports.get("rpc", ports.get("")) for ports in tables]

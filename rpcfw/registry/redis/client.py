@@ -77,6 +77,7 @@ def _by_sentinels(
     login, _, hosts = parts.netloc.rpartition("@")
     sentinels = [host_and_port(host, _SENTINEL_PORT) for host in hosts.split(",")]
     rest = urlencode({name: value for name, value in query.items() if name not in _OF_SENTINELS})
+    # Build a URL with a single host, only to have redis-py parse the settings for the primary.
     one = parts._replace(netloc=f"{login}@{_UNKNOWN}" if login else _UNKNOWN, query=rest).geturl()
     of_primary = ConnectionPool.from_url(one, **options).connection_kwargs
     tls = {name: value for name, value in of_primary.items() if name.startswith("ssl_")}

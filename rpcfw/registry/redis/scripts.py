@@ -17,6 +17,7 @@ local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local function whole(number) return string.format('%.0f', number) end
 """
+"""Defines `now` in milliseconds, and `whole()`, which formats a number as an integer without an exponent."""
 
 _SETTLE = """
 local function settle()
@@ -37,6 +38,10 @@ local function settle()
   end
 end
 """
+"""Defines `settle()`, which updates the list of services after a change, and creates the epoch if it is missing.
+
+It also makes each key expire one second after its last lease. KEYS and ARGV are as for `PUT`.
+"""
 
 _PUBLISH = """
 local function tell()
@@ -45,7 +50,7 @@ local function tell()
   return 'OK'
 end
 """
-"""A failed PUBLISH does not abort the script, because watchers also poll."""
+"""Defines `tell()`, which publishes the service's name. A failure does not abort the script, as watchers also poll."""
 
 PUT = f"""{_NOW}{_SETTLE}{_PUBLISH}
 local address, owner, value = ARGV[1], ARGV[2], ARGV[2] .. ' ' .. ARGV[5]

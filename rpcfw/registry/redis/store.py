@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import Any, cast
 
 import msgpack
@@ -50,7 +50,7 @@ class RedisServer:
         self._clients = open_clients(url, timeout_s)
         self._prefix = prefix
         self._timeout_s = timeout_s
-        self._turn = asyncio.Semaphore(_AT_ONCE)
+        self._slots = asyncio.Semaphore(_AT_ONCE)
         self._primary: object = None
         """The address that the Sentinels reported last."""
         self._failovers = 0
@@ -60,7 +60,7 @@ class RedisServer:
 
         The script must be idempotent, because it is run again if a failover occurs during the request.
         """
-        async with self._turn:
+        async with self._slots:
             with self._translated():
                 async with asyncio.timeout(self._timeout_s):
                     try:
@@ -92,7 +92,8 @@ class RedisServer:
         has no registrations. Each entry is a tuple of the address, the JSON data and the remaining lease time in
         seconds.
         """
-        limit, longest = str(MAX_REGISTRATIONS + 1), str(MAX_REGISTRATION_BYTES + 100)
+        limit = str(MAX_REGISTRATIONS + 1)  # one more, so that `SnapshotHub` detects and logs the excess
+        longest = str(MAX_REGISTRATION_BYTES + 100)  # a value also has its owner's ID before the JSON
         packed = await self.run(READ, keys_of(self._prefix, service), limit, longest)
         epoch, *flat = msgpack.unpackb(packed, raw=True)
         rows = zip(flat[::3], flat[1::3], flat[2::3], strict=True)
@@ -172,7 +173,7 @@ class RedisServer:
         await self._clients.close()
 
     @contextlib.contextmanager
-    def _translated(self) -> Any:
+    def _translated(self) -> Iterator[None]:
         try:
             yield
         except TimeoutError:
@@ -193,16 +194,16 @@ class Changes:
 
         Raises `StoreUnavailable` if the connection fails.
         """
-        asked = False
+        has_pinged = False
         while True:
             message = await self._pubsub.get_message(timeout=SILENCE_S)
             if message is None:
-                if asked:
+                if has_pinged:
                     raise StoreUnavailable(f"redis at {self._name} did not respond in time")
                 await self._pubsub.ping()
-                asked = True
+                has_pinged = True
                 continue
-            asked = False
+            has_pinged = False
             if message["type"] == "subscribe":
                 return ""
             if message["type"] == "message":
@@ -245,7 +246,7 @@ class RedisLeaseStore:
     async def remove(self, registration: Registration) -> None:
         """Remove a registration from Redis. See `LeaseStore.remove`."""
         keys = keys_of(self._prefix, registration.service)
-        self._report_publishing(await self._server.run(REMOVE, keys, *self._named(registration)))
+        self._report_publishing(await self._server.run(REMOVE, keys, *self._common_arguments(registration)))
 
     async def end(self) -> None:
         """Do nothing, because Redis needs no cleanup once the registrations have been removed."""
@@ -253,7 +254,7 @@ class RedisLeaseStore:
     async def _put(self, registration: Registration, how: str) -> None:
         json = bytes_of(registration)
         keys = keys_of(self._prefix, registration.service)
-        arguments = (*self._named(registration), json, self._lease_ms, how)
+        arguments = (*self._common_arguments(registration), json, self._lease_ms, how)
         self._report_publishing(await self._server.run(PUT, keys, *arguments))
 
     def _report_publishing(self, result: bytes | None) -> None:
@@ -265,6 +266,6 @@ class RedisLeaseStore:
         if result is not None:
             self._report("" if result == _PUBLISHED else self._server.refusal(result))
 
-    def _named(self, registration: Registration) -> tuple[str, str, str, str]:
+    def _common_arguments(self, registration: Registration) -> tuple[str, str, str, str]:
         channel = channel_of(self._prefix)
         return registration.endpoint.address, self._owner, registration.service, channel

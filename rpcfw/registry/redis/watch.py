@@ -24,6 +24,7 @@ READ_S = 10.0
 _GAP_S = 0.05
 """Minimum time between reads, so that many servers starting at once cause only a few reads."""
 _AFTER_EXPIRY_S = 0.02
+"""The margin between the expected expiry of a lease and the read that checks it."""
 
 
 class RedisFollower:
@@ -57,7 +58,7 @@ class RedisFollower:
         self._back_at: float | None = -math.inf
         """The time at which Redis recovered from the last outage, or `None` during an outage."""
         self._woken = asyncio.Event()
-        self._fault = ""
+        self._logged_problem = ""
 
     def wake(self) -> None:
         """Trigger an immediate read of the service's registrations."""
@@ -89,8 +90,8 @@ class RedisFollower:
                 continue
             except Exception as error:  # a bug here must not end the watch
                 problem = f"unexpected error while watching {self._service} in redis: {error!r}; please report this bug"
-                if problem != self._fault:
-                    self._fault = problem
+                if problem != self._logged_problem:
+                    self._logged_problem = problem
                     log.exception("unexpected error while watching %s in redis", self._service)
                 report(problem)
                 await asyncio.sleep(backoff.next_s())
@@ -110,8 +111,10 @@ class RedisFollower:
         if self._back_at is None:
             self._back_at = now
         if self._epoch and epoch != self._epoch:
+            # The epoch is an ID that only changes when Redis loses all its data.
             self._lost |= {key: (entry, now + self._grace_s) for key, (entry, _) in self._known.items()}
         elif now < (until := self._back_at + self._grace_s):
+            # Redis has only just recovered, so servers may not have had a chance to renew their leases.
             ran_out = now + _AFTER_EXPIRY_S
             self._lost |= {key: (entry, until) for key, (entry, end) in self._known.items() if end <= ran_out}
         self._epoch = epoch or self._epoch

@@ -223,6 +223,7 @@ class ZeroconfRegistry:
         changed, self._changed = self._changed, set()
         for service in changed:
             found = self._cache.of(service)
+            # Until all servers have had time to respond, the list may be partial. Publish it only if queries fail.
             if self._settled.is_set() or (found and self.problem):
                 self._hub.publish(service, found)
 
@@ -236,6 +237,7 @@ class ZeroconfRegistry:
 
     async def _query_and_expire(self, rng: random.Random) -> None:
         backoff = store_backoff(rng)
+        # The second query follows quickly, and later ones at the regular interval.
         waits_s = iter((_SECOND_QUERY_S,))
         loop = asyncio.get_running_loop()
         while True:
@@ -260,15 +262,15 @@ class ZeroconfRegistry:
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + SETTLING_S
-        waited = 0
+        rounds = 0
         while loop.time() < until:
             known = len(self._cache)
             await self._expire_until(min(loop.time() + _ROUND_S, until))
-            waited += 1
+            rounds += 1
             found = len(self._cache) and all(map(self._cache.of, self._hub.watched()))
-            if waited >= _ROUNDS and found and len(self._cache) == known:
+            if rounds >= _ROUNDS and found and len(self._cache) == known:
                 break
-            if not waited & (waited - 1):
+            if rounds.bit_count() == 1:  # after 1, 2, 4 and 8 rounds
                 self._query_directly()
         self._settled.set()
         self._publish(set(self._hub.watched()))
@@ -289,6 +291,7 @@ class ZeroconfRegistry:
                 self._query_directly()
             if await wait_until(self._network.query_received, loop.time() + ECHO_S):
                 return
+            # The rate limiter may have dropped our own query, so its absence proves nothing.
             if self._overrun_at >= queried_at:
                 return
         await self._network.close()

@@ -27,6 +27,7 @@ _PAUSE_S = 0.01
 
 
 LastAnnouncement = tuple[bytes, float] | None
+"""The TXT record and the expiry time of a received announcement, or None if there has been none."""
 
 
 class Announcer:
@@ -148,4 +149,4 @@ async def addresses_of(host: str) -> list[str]:
         raise StoreUnavailable(
             f"failed to resolve {host!r}: {error}; register an IP address instead of a host name"
         ) from error
-    return sorted({str(entry[4][0]) for entry in found})
+    return sorted({str(socket_address[0]) for *_, socket_address in found})

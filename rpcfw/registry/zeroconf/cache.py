@@ -46,7 +46,7 @@ class RegistrationCache:
         self._credible = credible
         self._entries: dict[str, _Entry] = {}
         self._labels: dict[str, set[str]] = {}
-        """The labels of each service."""
+        """The DNS labels of each service's registrations. A label identifies one registration."""
         self._incomplete: dict[str, Parts] = {}
         self._warned: set[str] = set()
         self._sequence = 0
@@ -63,7 +63,7 @@ class RegistrationCache:
         for label in self._labels.get(service, ()):
             entry = self._entries[label]
             other = chosen.get(entry.registration.key)
-            if other is None or _age(other) < _age(entry):
+            if other is None or _recency(other) < _recency(entry):
                 chosen[entry.registration.key] = entry
         return frozenset(entry.registration for entry in chosen.values())
 
@@ -150,6 +150,7 @@ class RegistrationCache:
             return False
         if len(self._labels.get(service, ())) >= MAX_OF_A_SERVICE:
             text = f"{service} has reached the limit of {MAX_OF_A_SERVICE:,} registrations; ignoring new registrations"
+            # The space keeps this key apart from the DNS labels, which are the keys of other warnings.
             self._warn(f" {service}", text)
             return False
         return True
@@ -192,5 +193,5 @@ class RegistrationCache:
         return max(min(entry.until for entry in self._entries.values()), self._frozen_until)
 
 
-def _age(entry: _Entry) -> tuple[float, int]:
+def _recency(entry: _Entry) -> tuple[float, int]:
     return entry.registration.started_at, entry.sequence

@@ -32,7 +32,7 @@ from zeroconf.asyncio import AsyncZeroconf
 from rpcfw._core.runtime.rng import new_rng
 from rpcfw.registry.remote import StoreUnavailable
 from rpcfw.registry.zeroconf.query import OneShotQuerier
-from rpcfw.registry.zeroconf.records import MARK, TYPE, Address, Announcement, label_in
+from rpcfw.registry.zeroconf.records import MARK, RESPONSE_FLAG, TYPE, Address, Announcement, label_in
 
 ALL = "all"
 MAX_PACKET_BYTES = 2048
@@ -40,6 +40,7 @@ MAX_PACKET_BYTES = 2048
 PACKETS_PER_S = 1000
 BURST = 2000
 _TYPE_PTR, _CLASS_IN = 12, 1
+_DNS_HEADER_BYTES = 12
 _HOST_SUFFIX = ".local."
 _FIX = (
     "use zeroconf://127.0.0.1 for local-only discovery, or use another registry, such as etcd:// or file://"
@@ -174,9 +175,9 @@ class MulticastNetwork:
         Queries are handled by the `answer` callback, and responses are passed to the `received` callback. Packets that
         are invalid, come from another network or exceed the rate limit are dropped.
         """
-        if len(data) > MAX_PACKET_BYTES or len(data) < 12 or not self._is_local_source(source):
+        if len(data) > MAX_PACKET_BYTES or len(data) < _DNS_HEADER_BYTES or not self._is_local_source(source):
             return
-        is_response = bool(data[2] & 0x80)
+        is_response = bool(data[2] & RESPONSE_FLAG)
         if is_response and MARK not in data:
             return
         if not self._within_rate_limit():
@@ -262,6 +263,7 @@ def networks_of(interface: str) -> tuple[IpNetwork, ...]:
     networks: list[IpNetwork] = []
     for adapter in ifaddr.get_adapters():
         for found in adapter.ips:
+            # ifaddr represents an IPv6 address as a tuple of the address, the flow info and the scope ID.
             text = found.ip if isinstance(found.ip, str) else found.ip[0]
             if interface in (ALL, text):
                 networks.append(ipaddress.ip_network(f"{text}/{found.network_prefix}", strict=False))

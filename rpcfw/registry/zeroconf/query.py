@@ -27,7 +27,7 @@ from zeroconf import (  # type: ignore[attr-defined]  # as above
     DNSQuestion,
 )
 
-from rpcfw.registry.zeroconf.records import TYPE
+from rpcfw.registry.zeroconf.records import RESPONSE_FLAG, TYPE
 
 PORT = 5353
 _GROUPS = {socket.AF_INET: "224.0.0.251", socket.AF_INET6: "ff02::fb"}
@@ -103,6 +103,7 @@ class OneShotQuerier:
         self._recent.append(number.to_bytes(2))
         for transport in self._transports:
             group = _GROUPS[transport.get_extra_info("socket").family]
+            # An IPv6 socket address also has a flow info and a scope ID.
             scope = transport.get_extra_info("sockname")[2:]
             for packet in question.packets():
                 with contextlib.suppress(OSError):  # treat as packet loss
@@ -110,7 +111,7 @@ class OneShotQuerier:
 
     def receive(self, data: bytes, source: tuple[Any, ...]) -> None:
         """Pass a UDP packet to the `answered` callback if it is a response to a recent DNS query."""
-        if source[1] == PORT and len(data) > 2 and data[2] & 0x80 and data[:2] in self._recent:
+        if source[1] == PORT and len(data) > 2 and data[2] & RESPONSE_FLAG and data[:2] in self._recent:
             self._answered(data, str(source[0]))
 
 
@@ -134,6 +135,7 @@ def _sibling_socket(sender: socket.socket) -> socket.socket:
         made.setblocking(False)
         made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER_BYTES)
         for option in options:
+            # Copy the option as raw bytes. Each is an integer or an IPv4 address, so four are enough.
             made.setsockopt(level, option, sender.getsockopt(level, option, 4))
         made.bind((address[0], 0, *address[2:]))
     except BaseException:

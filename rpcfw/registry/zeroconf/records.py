@@ -22,11 +22,14 @@ from rpcfw.registry.registration import MAX_LABELS, Registration, public
 TYPE = "_rpcfw._tcp.local."
 MARK = b"\x06_rpcfw"
 """The DNS encoding of the service type's label, which appears in every relevant packet."""
+RESPONSE_FLAG = 0x80
+"""The bit in the third byte of a DNS packet that marks a response. The first two bytes are the query ID."""
 MAX_TXT_BYTES = 1300
 """Maximum TXT size, chosen so that all records of a registration fit in one packet (RFC 6763, section 6.2)."""
 _MAX_STRING_BYTES = 255
 _LABEL = "l."
-_ONCE = frozenset({"txtvers", "group", "service", "version", "instance", "started", "scheme", "weight"})
+"""The prefix that distinguishes an endpoint's labels from the fields in a TXT record."""
+_FIELDS = frozenset({"txtvers", "group", "service", "version", "instance", "started", "scheme", "weight"})
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -39,7 +42,7 @@ def label_of(owner: str, key: str) -> str:
 def txt_of(registration: Registration, group: str) -> bytes:
     """Encode a registration as a TXT record, or raise `ValueError` if it is too large."""
     endpoint = public(registration.endpoint)
-    facts = {
+    fields = {
         "txtvers": "1",
         "group": group,
         "service": registration.service,
@@ -51,7 +54,7 @@ def txt_of(registration: Registration, group: str) -> bytes:
         **{_LABEL + quote(name, safe=""): value for name, value in endpoint.labels.items()},
     }
     data = bytearray()
-    for name, value in facts.items():
+    for name, value in fields.items():
         string = f"{name}={value}".encode()
         if len(string) > _MAX_STRING_BYTES:
             raise ValueError(
@@ -73,39 +76,40 @@ def registration_of(txt: bytes, address: Address, port: int, group: str) -> Regi
     Raises:
         ValueError: If the record is invalid.
     """
-    facts, labels = _facts(txt)
-    if facts.get("txtvers") != "1":
+    fields, labels = _parse_txt(txt)
+    if fields.get("txtvers") != "1":
         raise ValueError(
-            f"unsupported TXT record version {facts.get('txtvers')!r} (expected '1'); the record was written by a "
+            f"unsupported TXT record version {fields.get('txtvers')!r} (expected '1'); the record was written by a "
             "newer version of rpcfw or by another program"
         )
-    if facts.get("group", "") != group:
+    if fields.get("group", "") != group:
         return None
-    service, scheme = facts.get("service", ""), facts.get("scheme", "")
+    service, scheme = fields.get("service", ""), fields.get("scheme", "")
     if not service:
         raise ValueError("the service name is missing")
     if scheme not in NETWORK_SCHEMES:
         raise ValueError(f"unsupported scheme {scheme!r}; expected one of {', '.join(NETWORK_SCHEMES)}")
     if not 0 < port < 65536:
         raise ValueError(f"{port} is not a valid port")
-    weight = facts.get("weight", "100")
+    weight = fields.get("weight", "100")
     if not weight.isascii() or not weight.isdigit() or len(weight) > 9:
         raise ValueError(f"weight must be a non-negative integer of at most 9 digits, got {weight!r}")
-    started_at = float(facts.get("started", "0"))
+    started_at = float(fields.get("started", "0"))
     if not math.isfinite(started_at):
         raise ValueError(f"{started_at} is not a valid start time")
     endpoint = Endpoint(scheme, str(address), port, weight=int(weight), labels=MappingProxyType(labels))
     return Registration(
-        service, public(endpoint), facts.get("version", "1.0"), facts.get("instance", ""), started_at
+        service, public(endpoint), fields.get("version", "1.0"), fields.get("instance", ""), started_at
     )
 
 
-def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
+def _parse_txt(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the fields and endpoint labels of a TXT record, in which each `name=value` follows its length byte."""
     if len(txt) > MAX_TXT_BYTES:
         raise ValueError(
             f"the TXT record is {len(txt):,} bytes, which exceeds the limit of {MAX_TXT_BYTES:,} bytes"
         )
-    facts: dict[str, str] = {}
+    fields: dict[str, str] = {}
     labels: dict[str, str] = {}
     at = 0
     while at < len(txt):
@@ -116,15 +120,15 @@ def _facts(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
         at = end
         if not equals:
             continue  # ignore flags, which this version does not use
-        into = labels if name.startswith(_LABEL) else facts
+        into = labels if name.startswith(_LABEL) else fields
         name = unquote(name.removeprefix(_LABEL)) if into is labels else name
         if name in into:
             raise ValueError(f"duplicate key {name!r} in the TXT record")
-        if into is labels or name in _ONCE:
+        if into is labels or name in _FIELDS:
             into[name] = value
     if len(labels) > MAX_LABELS:
         raise ValueError(f"the TXT record has {len(labels)} labels, but the limit is {MAX_LABELS}")
-    return facts, labels
+    return fields, labels
 
 
 @dataclasses.dataclass(slots=True)

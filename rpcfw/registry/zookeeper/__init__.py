@@ -74,7 +74,7 @@ class ZooKeeperRegistry:
     ) -> None:
         try:
             from rpcfw.registry.zookeeper.nodes import EphemeralNodes
-            from rpcfw.registry.zookeeper.session import Ensemble, Session
+            from rpcfw.registry.zookeeper.session import Ensemble, ZooKeeperSession
         except ModuleNotFoundError as error:
             raise ImportError(
                 "the ZooKeeper registry requires kazoo; install it with: pip install 'rpcfw[zookeeper]'"
@@ -87,7 +87,7 @@ class ZooKeeperRegistry:
         self._timeout_s = timeout_s
         addresses = [address_with_port(host, _PORT) for host in hosts]
         ensemble = Ensemble(addresses, lease_s, timeout_s, tls, login)
-        self._session = Session(ensemble, self._connection_changed, self._node_changed)
+        self._session = ZooKeeperSession(ensemble, self._connection_changed, self._node_changed)
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._problems = Problems(functools.partial(setattr, self, "problem"))
         self._followers: dict[str, ZooKeeperFollower] = {}
@@ -183,7 +183,8 @@ class ZooKeeperRegistry:
 
     def _node_changed(self, path: str) -> None:
         for service, follower in self._followers.items():
-            if self._layout.folder(service) == path:  # a Java name and a .proto name can share a folder
+            # Several services can match, because Dubbo's layout maps a .proto name to the folder of its Java name.
+            if self._layout.folder(service) == path:
                 follower.changed.set()
 
     def _first_watcher(self, service: str) -> None:
@@ -222,6 +223,7 @@ def _layout(chroot: str, options: dict[str, str]) -> ZnodeLayout:
     if kind == "dubbo":
         text = options.get("java_package", "")
         pairs = tuple(dict(re.findall(r"([\w.]*):([\w.]+)", text)).items())
+        # Rebuilding the text from the pairs detects stray characters and repeated packages.
         if ",".join(map(":".join, pairs)) != text:
             raise ValueError(f"invalid java_package {text!r}; use PROTO:JAVA pairs, as in a:org.a,b:org.b")
         return DubboLayout(root, options.get("version", ""), options.get("group", ""), pairs)

@@ -132,10 +132,9 @@ class DubboLayout:
         version, group = parameters.get("version", ""), parameters.get("group", "")
         is_listed = group and group in map(str.strip, self.group.split(","))
         matches = self.version in ("*", version) and (self.group in ("*", group) or is_listed)
-        enabled = (
-            parameters.get("enabled", "true").lower() == "true" != parameters.get("disabled", "").lower()
-        )
-        return address if scheme == "tri" and matches and enabled else ""
+        enabled = parameters.get("enabled", "true").lower() == "true"
+        disabled = parameters.get("disabled", "").lower() == "true"
+        return address if scheme == "tri" and matches and enabled and not disabled else ""
 
     def read(self, service: str, name: str, data: bytes) -> Registration:
         """Convert the provider's URL to a registration with a gRPC endpoint. Dubbo does not use the node's data."""
@@ -144,11 +143,13 @@ class DubboLayout:
         labels = {"weight": "weight", **_SHARED_LABELS, **_HEADER_LABELS}
         query = urlencode({label: parameters[key] for label, key in labels.items() if key in parameters})
         if self._interface(service) != service and "rpcfw.id" not in parameters:
-            # Java also answers to the .proto's name, but then ignores the version and group.
+            # Call a Java provider by its Java name. It also accepts the name from the .proto file, but then ignores the
+            # version and group.
             query += "&" + urlencode({"tri-service-name": self._interface(service)})
         scheme = "grpcs" if parameters.get("ssl-enabled", "").lower() == "true" else "grpc"
         endpoint = Endpoint.parse(f"{scheme}://{address}?{query}")
         version = parameters.get("revision", "1.0")
+        # A round trip through JSON applies the same limits as for any other untrusted registration.
         checked = from_network(Registration(service, endpoint, version).to_json())
         if not (token := parameters.get("token")):
             return checked

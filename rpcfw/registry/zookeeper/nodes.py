@@ -8,13 +8,13 @@ from collections.abc import Collection
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import bytes_of
 from rpcfw.registry.zookeeper.layouts import ZnodeLayout
-from rpcfw.registry.zookeeper.session import Session
+from rpcfw.registry.zookeeper.session import ZooKeeperSession
 
 
 class EphemeralNodes:
     """Stores a process's registrations in ZooKeeper."""
 
-    def __init__(self, session: Session, layout: ZnodeLayout) -> None:
+    def __init__(self, session: ZooKeeperSession, layout: ZnodeLayout) -> None:
         self._session = session
         self._layout = layout
         self._paths: dict[str, list[str]] = {}

@@ -34,7 +34,10 @@ from rpcfw.registry.zookeeper.sockets import SocketHandler
 
 _CLOSING_S = 1.0
 _MAX_REQUESTS = 64
-"""kazoo wakes its thread through a blocking socket, which would block the event loop at a few hundred requests."""
+"""The maximum number of requests in progress.
+
+kazoo wakes its thread through a blocking socket, which would block the event loop at a few hundred requests.
+"""
 _SILENT = logging.Logger("kazoo", logging.CRITICAL)  # noqa: LOG001  # kazoo logs every attempt, and the password
 
 
@@ -53,7 +56,7 @@ class Ensemble:
     login: tuple[str, str] | None = dataclasses.field(repr=False)
 
 
-class Session:
+class ZooKeeperSession:
     """Sends requests to ZooKeeper. It connects on first use, and any request may raise `StoreUnavailable`.
 
     Args:
@@ -79,6 +82,7 @@ class Session:
         self._settled = asyncio.Event()
         """Cleared while kazoo is connecting and has not tried all servers yet."""
         self._replace = asyncio.Event()
+        """Set to make `_run` stop the kazoo client, and start a new one unless the session is closed."""
         self._replace_timer: asyncio.TimerHandle | None = None
         self._slots = asyncio.Semaphore(_MAX_REQUESTS)
         self._closed = False
@@ -234,6 +238,11 @@ class Session:
         return client
 
     def _state_changed(self, client: Any, session: Sequence[Any] | None, reason: str) -> None:
+        """Handle a report from kazoo's thread.
+
+        While connected, `session` is kazoo's pair of session ID and password. `reason` is set once all servers have
+        failed. With neither, the connection has just been lost, and kazoo is reconnecting.
+        """
         if client is not self._client:
             return
         if session is not None:
@@ -252,7 +261,8 @@ class Session:
     def _set_connected(self, connected: bool) -> None:
         self._cancel_timer()
         if connected:
-            self._slots = asyncio.Semaphore(_MAX_REQUESTS)  # kazoo may lose requests when a session expires
+            # Start with new slots. kazoo may lose requests when a session expires, and theirs are never released.
+            self._slots = asyncio.Semaphore(_MAX_REQUESTS)
             return
         if not self._problem:
             self._settled.clear()

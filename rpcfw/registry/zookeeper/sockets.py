@@ -39,6 +39,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo 
         self._tls = tls
         self._timeout_s = timeout_s
         self._on_failure = on_failure
+        # kazoo resolves the host first, so this reason remains only if it never calls `create_connection`.
         self._reason = "the host name cannot be resolved"
         self._socket: socket.socket | None = None
         self._aborted = threading.Event()
@@ -59,6 +60,7 @@ class SocketHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo 
             link.close()
             self._reason = connection_problem(error, "check that ZooKeeper is listening on that address")
             raise
+        # This is the reason to report if kazoo later gives up on this connection.
         self._reason = _NO_SESSION
         return link
 

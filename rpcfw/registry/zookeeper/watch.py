@@ -14,7 +14,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw.registry.registration import Registration
 from rpcfw.registry.remote import StoreUnavailable, store_backoff, wait_until
 from rpcfw.registry.zookeeper.layouts import ZnodeLayout, without_query
-from rpcfw.registry.zookeeper.session import AccessDenied, Session
+from rpcfw.registry.zookeeper.session import AccessDenied, ZooKeeperSession
 
 log = get_logger("rpcfw.registry")
 
@@ -31,7 +31,9 @@ class ZooKeeperFollower:
         changed: Set this event to read the registrations again.
     """
 
-    def __init__(self, session: Session, layout: ZnodeLayout, service: str, *, grace_s: float) -> None:
+    def __init__(
+        self, session: ZooKeeperSession, layout: ZnodeLayout, service: str, *, grace_s: float
+    ) -> None:
         self.changed = asyncio.Event()
         self._session = session
         self._layout = layout
@@ -81,11 +83,9 @@ class ZooKeeperFollower:
                 break
         now = asyncio.get_running_loop().time()
         if self._session_id != self._session.id:
-            self._session_id, self._lost, self._lost_until = (
-                self._session.id,
-                self._known,
-                now + self._grace_s,
-            )
+            self._session_id = self._session.id
+            self._lost = self._known
+            self._lost_until = now + self._grace_s
         # The newest entry wins: a crashed Dubbo provider's node, with its old token, outlasts the restart.
         entries = sorted(filter(None, self._nodes.values()), key=lambda entry: entry.started_at)
         found = {entry.key: entry for entry in entries}
