@@ -91,7 +91,8 @@ class ServerOptions:
     def _options_to_copy(self, url: str, sent: TypedMetadata) -> str:
         options = [] if url == DEFAULT_ENDPOINT else ["--endpoint", shlex.quote(without_password(url))]
         for name, file in (("--ca", self.ca), ("--cert", self.cert), ("--key", self.key)):
-            options += [] if file is None else [name, shlex.quote(str(file))]
+            if file is not None:
+                options += [name, shlex.quote(str(file))]
         return " ".join([*options, *sent.options])
 
 
@@ -112,7 +113,8 @@ _OPTIONS: dict[str, Any] = {
     "endpoint": Annotated[
         str | None,
         typer.Option(
-            *("--endpoint", "-e"),
+            "--endpoint",
+            "-e",
             **SERVER_PANEL,
             metavar="URL",
             help="The server to call, or a registry such as zeroconf://. It may also be the first argument. "
@@ -126,7 +128,8 @@ _OPTIONS: dict[str, Any] = {
     "metadata": Annotated[
         list[str] | None,
         typer.Option(
-            *("--metadata", "-m"),
+            "--metadata",
+            "-m",
             **SERVER_PANEL,
             metavar="KEY=VALUE",
             help="Metadata to send, such as trace=7. KEY=@FILE sends the content of a file.",

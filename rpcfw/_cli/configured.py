@@ -37,12 +37,14 @@ def override(
     table: dict[str, Any], limits: rpcfw.Limits, middleware: Sequence[rpcfw.Middleware]
 ) -> tuple[rpcfw.Limits, Sequence[rpcfw.Middleware]]:
     """Apply the configured limits to a new server, and add the traffic rules unless it already follows them."""
+    # `only_for` keeps the middleware that it wraps in `scoped`.
     rules = [
         one for wrap in middleware for one in getattr(wrap, "scoped", [wrap]) if isinstance(one, TrafficRules)
     ]
     followed = {str(source) for one in rules for source in one._sources}
-    if set(default_sources()) - followed or (not rules and environment()[1]):
-        # After authentication, but before the cache, which would store a rejection.
+    _, rule_variables = environment()
+    if set(default_sources()) - followed or (not rules and rule_variables):
+        # Rate limits go after authentication, but before an idempotency cache, which would store their rejections.
         at = next(
             (n for n, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), len(middleware)
         )
@@ -65,7 +67,9 @@ async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterato
             if has_level or had_level:  # otherwise, the level is the application's choice
                 root.setLevel(new.log.level.upper())
             changed = [f"server.{name}" for name, value in new.server if value != getattr(first.server, name)]
-            if changed := changed + ["log.format"] * (new.log.format != first.log.format):
+            if new.log.format != first.log.format:
+                changed.append("log.format")
+            if changed:
                 log.warning("restart `rpcfw run` to apply the change of %s", ", ".join(changed))
             layers = [] if has_rules else [("", {"rpcfw": {"rules": new.rules}})]
             if any(kind == "rate_limit" for _, kind, _ in combine(layers).origins):

@@ -28,7 +28,7 @@ _TEXT_TYPES: Mapping[str, type] = {
 }
 
 
-class Fit(enum.IntEnum):
+class ValueFit(enum.IntEnum):
     """How well a value matches a type. Constraints and validators are not considered."""
 
     NONE = 0
@@ -36,15 +36,15 @@ class Fit(enum.IntEnum):
     EXACT = 2
 
 
-def fit_of(value: object, schema: Schema, definitions: Mapping[str, Schema]) -> Fit:
+def fit_of(value: object, schema: Schema, definitions: Mapping[str, Schema]) -> ValueFit:
     """Return how well a value matches a type. A collection or a class matches as well as its worst part."""
 
-    def worst(parts: Iterable[tuple[object, Schema]]) -> Fit:
-        return min((fit_of(part, declared, definitions) for part, declared in parts), default=Fit.EXACT)
+    def worst(parts: Iterable[tuple[object, Schema]]) -> ValueFit:
+        return min((fit_of(part, declared, definitions) for part, declared in parts), default=ValueFit.EXACT)
 
     match schema["kind"], value:
         case "any" | "message", _:
-            return Fit.CONVERTIBLE
+            return ValueFit.CONVERTIBLE
         case "union", _:
             if schema.get("untagged") and (named := named_member(value)):
                 return _exact_if(named[0] in schema["names"])
@@ -57,7 +57,7 @@ def fit_of(value: object, schema: Schema, definitions: Mapping[str, Schema]) -> 
             return worst((item, schema["values"]) for item in entries.values())
         case "ref", _:
             fields = _typed_fields(value, definitions[schema["name"]])
-            return Fit.NONE if fields is None else worst(fields)
+            return ValueFit.NONE if fields is None else worst(fields)
     return _scalar_fit(value, schema)
 
 
@@ -75,22 +75,22 @@ def _typed_fields(value: object, cls: Schema) -> list[tuple[object, Schema]] | N
     return [(part, types[name]) for name, part in value.items() if part is not None or name not in unset]
 
 
-def _scalar_fit(value: object, schema: Schema) -> Fit:
+def _scalar_fit(value: object, schema: Schema) -> ValueFit:
     match schema["kind"], value:
         case "enum", _:
             return _exact_if(any(type(value) is type(known) and value == known for known in schema["values"]))
         case kind, bool():
             return _exact_if(kind == "bool")
         case ("null", None) | ("int", int()) | ("float", float()):
-            return Fit.EXACT
+            return ValueFit.EXACT
         case "float" | "decimal" | "timedelta", int() | float():
-            return Fit.CONVERTIBLE
+            return ValueFit.CONVERTIBLE
         case "str" | "bytes" as kind, str() as text:
             likely = "bytes" if text.startswith(BASE64) else "str"
-            return Fit.EXACT if kind == likely else Fit.CONVERTIBLE
+            return ValueFit.EXACT if kind == likely else ValueFit.CONVERTIBLE
         case kind, str() as text if kind in _TEXT_TYPES:
             return _exact_if(_is_text_of(_TEXT_TYPES[kind], text))
-    return Fit.NONE
+    return ValueFit.NONE
 
 
 def _is_text_of(cls: type, text: str) -> bool:
@@ -101,5 +101,5 @@ def _is_text_of(cls: type, text: str) -> bool:
     return True
 
 
-def _exact_if(matches: bool) -> Fit:
-    return Fit.EXACT if matches else Fit.NONE
+def _exact_if(matches: bool) -> ValueFit:
+    return ValueFit.EXACT if matches else ValueFit.NONE

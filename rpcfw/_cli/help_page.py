@@ -32,7 +32,7 @@ EXIT_CODES_SHORT = (
 )
 
 _MAX_WIDTH = 100
-_MIN_WORDS = 36
+_MIN_DESCRIPTION_WIDTH = 36
 """Minimum width of the description column in help output. If it is narrower, descriptions go on a new line."""
 _USAGE_ERROR: Any = typer.BadParameter.__bases__[0]
 """The base class of all usage errors, which Typer does not export."""
@@ -82,6 +82,7 @@ class Group(TyperGroup):
     ) -> Any:
         """Run the command line and exit. Usage errors use the same format as other errors."""
         try:
+            # With standalone_mode=False, Typer raises errors instead of printing them.
             code = super().main(args, prog_name, complete_var, False, windows_expand_args, **extra)
         except typer.Abort:
             if not standalone_mode:
@@ -128,23 +129,26 @@ def _page(command: Any, ctx: Any) -> Iterator[str]:
     for parameter in command.get_params(ctx):
         if not parameter.hidden:
             title = parameter.rich_help_panel or ("Arguments" if _is_argument(parameter) else "Options")
-            sections.setdefault(title, []).append((_name(parameter), _words(parameter)))
-    for name in command.list_commands(ctx) if isinstance(command, TyperGroup) else ():
+            sections.setdefault(title, []).append((_name(parameter), _description(parameter)))
+    subcommands = command.list_commands(ctx) if isinstance(command, TyperGroup) else []
+    for name in subcommands:
         inner = command.get_command(ctx, name)
         first = (inner.help or "").strip().partition("\n")[0] if inner is not None else ""
         sections.setdefault("Commands", []).append((name, first))
-    room = max(len(name) for rows in sections.values() for name, _ in rows) + 4
+    name_width = max(len(name) for rows in sections.values() for name, _ in rows) + 4
     for title, rows in sections.items():
         yield ""
         yield _strong(f"{title}:")
-        for name, words in rows:
-            yield from _row(name, words, width, room)
+        for name, description in rows:
+            yield from _row(name, description, width, name_width)
     yield from _paragraphs(command.epilog or "", width)
 
 
 def _paragraphs(text: str, width: int) -> Iterator[str]:
     """Word-wrap help text. Indented lines, such as examples, are left unchanged so that they can be copied."""
-    for paragraph in textwrap.dedent(text).strip().split("\n\n") if text else ():
+    if not text:
+        return
+    for paragraph in textwrap.dedent(text).strip().split("\n\n"):
         yield ""
         flowing: list[str] = []
         for line in paragraph.splitlines():
@@ -157,14 +161,14 @@ def _paragraphs(text: str, width: int) -> Iterator[str]:
         yield from textwrap.wrap(" ".join(flowing), width)
 
 
-def _row(name: str, words: str, width: int, room: int) -> Iterator[str]:
-    if width - room < _MIN_WORDS:
+def _row(name: str, description: str, width: int, name_width: int) -> Iterator[str]:
+    if width - name_width < _MIN_DESCRIPTION_WIDTH:
         yield f"  {_strong(name.strip())}"
-        yield from (f"      {line}" for line in textwrap.wrap(words, max(width - 6, 20)))
+        yield from (f"      {line}" for line in textwrap.wrap(description, max(width - 6, 20)))
         return
-    first, *more = textwrap.wrap(words, width - room) or [""]
-    yield f"  {_strong(name)}{' ' * (room - 2 - len(name))}{first}"
-    yield from (f"{' ' * room}{line}" for line in more)
+    first, *more = textwrap.wrap(description, width - name_width) or [""]
+    yield f"  {_strong(name)}{' ' * (name_width - 2 - len(name))}{first}"
+    yield from (f"{' ' * name_width}{line}" for line in more)
 
 
 def _is_argument(parameter: Any) -> bool:
@@ -187,12 +191,12 @@ def _name(parameter: Any) -> str:
     return f"{indent}{', '.join(names)}{value}"
 
 
-def _words(parameter: Any) -> str:
-    words, default = parameter.help or "", parameter.default
+def _description(parameter: Any) -> str:
+    description, default = parameter.help or "", parameter.default
     if parameter.show_default and isinstance(default, int | float | str) and not isinstance(default, bool):
         shown = f"{default:g}" if isinstance(default, float) else str(default)
-        return f"{words} Default: {shown}" if shown else words
-    return words
+        return f"{description} Default: {shown}" if shown else description
+    return description
 
 
 def _strong(text: str) -> str:

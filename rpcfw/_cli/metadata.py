@@ -84,7 +84,7 @@ def read_metadata(pairs: Sequence[str], token_file: Path | None = None) -> Typed
             )
             raise CommandError(message, Exit.USAGE) from None
         content = _content(name, text)
-        # These have one value.
+        # Credentials and pseudo-headers, such as :authority, cannot be repeated, so the last value wins.
         earlier = [] if name == AUTHORIZATION or name[0] == ":" else values.get(name, [])
         values[name] = [*earlier, text if content is None else content]
         options += ["-m", f"{name}=..." if content is None else shlex.quote(f"{name}={text}")]
@@ -96,7 +96,7 @@ def read_secret_token(file: Path | None, option: str) -> Callable[[], str]:
     from rpcfw.telemetry.statistics import follow_token
 
     try:
-        return str if file is None else follow_token(file)
+        return (lambda: "") if file is None else follow_token(file)
     except ValueError as error:
         raise CommandError(f"{option}: {error}", Exit.USAGE) from None
 
@@ -141,6 +141,7 @@ def _content(name: str, text: str) -> str | Callable[[], str] | None:
 
 
 def _followed(file: Path, where: str, parse: Callable[[bytes], str]) -> str | Callable[[], str]:
+    """Return a function that returns a file's current value. A pipe can be read only once, so return its value."""
     from rpcfw.auth.followed_file import FollowedText
 
     try:

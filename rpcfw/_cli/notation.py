@@ -49,9 +49,12 @@ def remarks(method: Schema) -> list[str]:
     """List the method options that a signature does not show, such as ``raises OutOfStock`` or ``idempotent``."""
     errors = ", ".join(error["name"] for error in method["raises"])
     found = [f"raises {errors}"] if errors else []
-    found += ["idempotent"] if method["idempotent"] else []
-    found += ["one-way"] if method["oneway"] else []
-    found += [f"timeout {method['timeout_s']:g} s"] if method["timeout_s"] is not None else []
+    if method["idempotent"]:
+        found.append("idempotent")
+    if method["oneway"]:
+        found.append("one-way")
+    if method["timeout_s"] is not None:
+        found.append(f"timeout {method['timeout_s']:g} s")
     return found + [_marker(marker) for marker in method.get("markers", ())]
 
 

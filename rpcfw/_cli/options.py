@@ -43,10 +43,11 @@ def method_at(*words: str | None) -> tuple[str, list[str]]:
     """Separate the optional URL from the method and its arguments. Raises CommandError if the method is missing."""
     place, rest = split_url(words)
     if not rest:
-        where = (
-            f"{place} is a server address and must be followed by a method name"
-            if place
-            else "missing method name; expected"
-        )
-        raise CommandError(f"{where}: {f'{place} ' if place else ''}SERVICE.METHOD", Exit.USAGE)
+        if place:
+            message = (
+                f"{place} is a server address and must be followed by a method name: {place} SERVICE.METHOD"
+            )
+        else:
+            message = "missing method name; expected: SERVICE.METHOD"
+        raise CommandError(message, Exit.USAGE)
     return place, rest

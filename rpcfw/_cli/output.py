@@ -151,7 +151,8 @@ def to_json(value: Any, *, indent: Literal[2] | None = None) -> str:
     with contextlib.suppress(orjson.JSONEncodeError):
         text = orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
         if text.isascii() or not in_ascii:
-            # A single line keeps its space after each comma and colon, which scripts may match.
+            # orjson's compact form has no spaces after commas and colons, but scripts may match them. A single line is
+            # therefore made by joining the indented form.
             return as_json(text if indent else _INDENTATION.sub("", text.replace(",\n", ", \n")))
     return as_json(json.dumps(value, ensure_ascii=in_ascii, indent=indent))
 
@@ -200,8 +201,10 @@ def _classify(error: Exception) -> tuple[Exit, dict[str, Any]]:
             "message": error.message,
             "origin": error.origin.value,
         }
-        data |= {"details": _readable(error.details)} if error.details else {}
-        data |= {"remote_traceback": error.remote_traceback} if error.remote_traceback else {}
+        if error.details:
+            data["details"] = _readable(error.details)
+        if error.remote_traceback:
+            data["remote_traceback"] = error.remote_traceback
         if error.code in _UNREACHABLE:
             return Exit.UNREACHABLE, data
         return Exit.REFUSED if error.code in _REFUSED else Exit.FAILED, data

@@ -9,7 +9,7 @@ import asyncio
 import re
 import ssl
 import sys
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.endpoint import Endpoint
 
@@ -38,6 +38,7 @@ _BEGINNINGS = (
 )
 _KNOWN = {"MySQL's protocol", *(name for _, name in _BEGINNINGS)}
 _MYSQL = re.compile(rb"...\x00(\x0a[0-9]|\xff)", re.DOTALL)
+"""Matches MySQL's first packet: a length, the sequence number 0, and then a version 10 handshake or an error."""
 _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
 """Matches the SETTINGS frame that starts an HTTP/2 connection (RFC 9113, section 3.4)."""
 _HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"
@@ -78,31 +79,49 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         plain_reply = await probes[0]
         has_tls = endpoint.scheme == "tls"
         if plain_reply is not None and _RPCFW in plain_reply:
-            return f"the server does not use TLS; use tcp{endpoint.address[3:]}" if has_tls else ""
+            return f"the server does not use TLS; use {_with_scheme('tcp', endpoint)}" if has_tls else ""
         if plain_reply and not plain_reply.startswith(b"HTTP/") and _protocol(plain_reply) in _KNOWN:
             return _mismatch_message(_protocol(plain_reply))
         # an HTTPS server may also answer plain HTTP
         tls_reply, postgres, grpc_url = await asyncio.gather(*probes[1:])
         if tls_reply is not None and _RPCFW in tls_reply:
-            return "" if has_tls else f"the server requires TLS; use tls{endpoint.address[3:]}"
-        # A web server may support HTTP/2 as well, but a gRPC server does not answer HTTP/1.
-        replies = [reply for reply in (plain_reply, tls_reply) if reply and _RPCFW_GRPC not in reply]
-        if grpc_url and not any(reply.startswith(b"HTTP/") for reply in replies):
-            return f"the server speaks HTTP/2 (such as gRPC), not rpcfw; for gRPC, use {grpc_url}"
-        if postgres in (b"S", b"N"):
-            return _mismatch_message("PostgreSQL")
-        if tls_reply:
-            return _mismatch_message(f"{_protocol(tls_reply)} over TLS")
-        if tls_reply is not None or (plain_reply or b"").startswith(_TLS_ALERT):
-            # TLS without a response. An rpcfw server behaves like this if it is slow or requires a client certificate.
-            if endpoint.scheme == "tcp":
-                return f"the server uses TLS; if it is an rpcfw server, use tls{endpoint.address[3:]}"
-            return "" if has_tls else _mismatch_message("TLS")
-        return _mismatch_message(_protocol(plain_reply)) if plain_reply else ""
+            return "" if has_tls else f"the server requires TLS; use {_with_scheme('tls', endpoint)}"
+        return _Replies(plain_reply, tls_reply, postgres, grpc_url).diagnosis(endpoint)
     finally:
         for one in probes:
             one.cancel()
         await asyncio.gather(*probes, return_exceptions=True)
+
+
+class _Replies(NamedTuple):
+    """The replies of a server that has not identified itself as rpcfw. None means that a probe could not connect."""
+
+    http: bytes | None
+    https: bytes | None
+    postgres: bytes | None
+    grpc_url: str
+
+    def diagnosis(self, endpoint: Endpoint) -> str:
+        """Return a message that names the most likely protocol, or an empty string."""
+        # A web server may support HTTP/2 as well, but a gRPC server does not answer HTTP/1.
+        replies = [reply for reply in (self.http, self.https) if reply and _RPCFW_GRPC not in reply]
+        if self.grpc_url and not any(reply.startswith(b"HTTP/") for reply in replies):
+            return f"the server speaks HTTP/2 (such as gRPC), not rpcfw; for gRPC, use {self.grpc_url}"
+        if self.postgres in (b"S", b"N"):
+            return _mismatch_message("PostgreSQL")
+        if self.https:
+            return _mismatch_message(f"{_protocol(self.https)} over TLS")
+        if self.https is not None or (self.http or b"").startswith(_TLS_ALERT):
+            # TLS without a response. An rpcfw server behaves like this if it is slow or requires a client certificate.
+            if endpoint.scheme == "tcp":
+                return f"the server uses TLS; if it is an rpcfw server, use {_with_scheme('tls', endpoint)}"
+            return "" if endpoint.scheme == "tls" else _mismatch_message("TLS")
+        return _mismatch_message(_protocol(self.http)) if self.http else ""
+
+
+def _with_scheme(scheme: str, endpoint: Endpoint) -> str:
+    """Replace the scheme of a tcp:// or tls:// address."""
+    return scheme + endpoint.address[len("tcp") :]
 
 
 async def _detect_for_grpc(endpoint: Endpoint) -> str:

@@ -60,6 +60,7 @@ def fix_hash_seed(*, is_worker: bool = False) -> None:
     The process keeps its ID. If it cannot be replaced, print a warning. Do nothing if the user has chosen a seed, or
     if the command runs inside another program.
     """
+    # Both the console script and `python -m rpcfw` import the command's `main` into `__main__`.
     is_command = (
         getattr(getattr(sys.modules["__main__"], "main", None), "__module__", "") == "rpcfw._cli.main"
     )

@@ -22,6 +22,8 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.registry.registration import Registration
 
 TIMEOUT_S = 2.0
+_REQUEST_TIMEOUT_S = 0.75 * TIMEOUT_S
+"""The timeout of one request. It expires before `TIMEOUT_S`, so that its more specific error is reported."""
 
 
 def warn_of_unmatched(
@@ -34,9 +36,8 @@ def warn_of_unmatched(
             urls = urls or ClientTable(servers=configured).servers
     if urls:
         checked = {"rpcfw": {"rules": {"services": services}}} if services else document
-        for warning in asyncio.run(
-            _check(ConfigSnapshot(Rules, "rpcfw.rules", [("", checked)], {}).value, urls)
-        ):
+        rules = ConfigSnapshot(Rules, "rpcfw.rules", [("", checked)], {}).value
+        for warning in asyncio.run(_check(rules, urls)):
             say(f"warning: {warning}")
 
 
@@ -50,16 +51,19 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
         try:
             async with (
                 asyncio.timeout(TIMEOUT_S),
-                TargetServers(Access(url), TIMEOUT_S * 0.75, show_notices=False) as servers,
+                TargetServers(Access(url), _REQUEST_TIMEOUT_S, show_notices=False) as servers,
             ):
                 if (registry := servers.registry) is not None:
+                    # Reduce targets such as /shop.Orders/place and shop.Orders.place to their service.
                     names = frozenset(
                         re.sub(r"^/|/.*|([A-Z]\w*)\.[a-z]\w*$", r"\1", target) for target in rules.services
                     )
                     with contextlib.suppress(RpcError):  # DNS and Kubernetes cannot list their services
                         names = await registry.services()
                     for name in names:
-                        found, problem = await first_snapshot(registry, name, TIMEOUT_S * 0.75, servers.where)
+                        found, problem = await first_snapshot(
+                            registry, name, _REQUEST_TIMEOUT_S, servers.where
+                        )
                         if problem and not found:
                             raise RpcError(Code.UNAVAILABLE, problem)
                         instances.setdefault(name, []).extend(found)
@@ -80,6 +84,8 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
         return ""
 
     failures = await asyncio.gather(*(ask(as_url(url)) for url in urls))
+    if any(failures):
+        return [failure for failure in failures if failure]
     unchecked = [
         f"cannot check the version {each.version} of {name}, because the registry has no versions; pass servers with -e"
         for name, table in rules.services.items()
@@ -87,7 +93,7 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
         for each in (table.canary, *table.route.values())
         if each and each.version
     ]
-    return [*filter(None, failures)] or unchecked + [
+    return unchecked + [
         f"{' '.join(filter(None, rule))} matches nothing: {reason}"
         for rule, reason in unmatched(rules, instances, methods).items()
     ]

@@ -54,7 +54,9 @@ def resolve(base: RunOptions, sources: Sequence[str], flags: dict[str, dict[str,
     options = dataclasses.replace(
         base, log_level=log.get("level"), log_format=log.get("format"), configuration=configuration, **server
     )
-    for key in ("weight", "labels") if base.replication else ("advertise", "weight", "labels"):
+    # A replicated service also uses --advertise, as the address of this member.
+    registry_options = ("weight", "labels") if base.replication else ("advertise", "weight", "labels")
+    for key in registry_options:
         if not options.registries and getattr(options, key) != SETTINGS[key].metadata["default"]:
             raise CommandError(f"{flag_of(key)} requires a registry: add --register URL", Exit.USAGE)
     return options

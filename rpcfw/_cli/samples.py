@@ -47,6 +47,7 @@ def simplest_method(schema: Schema) -> Schema:
     def effort(method: Schema) -> tuple[bool, int, int]:
         needed = [p for p in method["parameters"] if p["required"]]
         sizes = [len(_typed(Sampler(schema["definitions"]).of(p["type"]))) for p in needed]
+        # Sizes are compared coarsely, so that the first method wins among similar ones.
         return CallKind(method["kind"]).streams_in, len(needed), sum(sizes) // 20
 
     found: Schema = min(callable_methods(schema).values(), key=effort)
@@ -80,9 +81,8 @@ class Sampler:
         if kind == "float":
             return _within(1.5, constraints, step=0.5)
         if kind == "str":
-            return "text".ljust(min(constraints.get("min_length", 0), _MAX_CHARS), "t")[
-                : constraints.get("max_length")
-            ]
+            padded = "text".ljust(min(constraints.get("min_length", 0), _MAX_CHARS), "t")
+            return padded[: constraints.get("max_length")]
         if kind == "enum":
             return schema["values"][0]
         if kind == "union":

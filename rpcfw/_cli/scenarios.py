@@ -134,7 +134,8 @@ class _Progress:
 
     def played(self, outcome: SeedOutcome) -> None:
         self.done += 1
-        self._failed += outcome.error is not None
+        if outcome.error is not None:
+            self._failed += 1
         if self._line.due():
             left_s = (self._clock() - self._began_s) / self.done * (self._total - self.done)
             seeds = f"{self.done:,} of {self._total:,} seeds"

@@ -84,7 +84,7 @@ class TargetServers:
         self._is_named = access.is_named
         self.registry = opened(url) if is_registry_url(url) else None
         self.where = shown(url)
-        self._own = {name: service_schema(spec_of(own)) for name, own in OWN.items()}
+        self._built_in = {name: service_schema(spec_of(own)) for name, own in OWN.items()}
         self._is_grpc = False
         if self.registry is not None:
             self.client = rpcfw.connect(self.registry, timeout_s=timeout_s, transports=transports)
@@ -93,7 +93,7 @@ class TargetServers:
             raise CommandError(_unknown(url), Exit.USAGE)
         try:
             if Endpoint.parse(url).is_grpc:
-                self._is_grpc, self._own = True, grpc_schemas()
+                self._is_grpc, self._built_in = True, grpc_schemas()
             self.client = rpcfw.connect(
                 url, timeout_s=timeout_s, middleware=[retry_if_replicated], transports=transports
             )
@@ -123,7 +123,7 @@ class TargetServers:
         Raises CommandError if the service does not exist. The error message lists the available services.
         """
         name = name.removeprefix("/")
-        needs_no_reflection = self._is_grpc and not self._own.keys().isdisjoint(_candidates(name))
+        needs_no_reflection = self._is_grpc and not self._built_in.keys().isdisjoint(_candidates(name))
         try:
             known = {} if needs_no_reflection else await self._names(_candidates(name))
         except RpcError as error:
@@ -133,29 +133,35 @@ class TargetServers:
                     "because the command fetches the schema first"
                 )
             raise
+        method: str | None
         service, slash, method = name.partition("/")
-        if slash or name in known or name in self._own:
-            parts = service, method or None
+        if slash or name in known or name in self._built_in:
+            method = method or None
         else:
             service, _, method = name.rpartition(".")
-            parts = service, method
-        if parts[0] in known or (self.registry is None and parts[0] in self._own):
+        if service in known or (self.registry is None and service in self._built_in):
+            return service, method
+        if parts := await self._split_operation_id(name, [*known]):
             return parts
-        owners = [one for one in known if name.startswith(re.sub(r"\W", "_", f"{one}/"))]  # of an operationId
+        available = ", ".join(sorted(known)) or "none"
+        place = "on this server" if self.registry is None else f"in {self.where}"
+        hint = _suggest_services(service, method, known)
+        message = f"unknown service {service or name!r} {place}; available services: {available}{hint}"
+        raise CommandError(message, Exit.REFUSED)
+
+    async def _split_operation_id(self, name: str, services: Sequence[str]) -> tuple[str, str] | None:
+        """Split an OpenAPI operation ID such as ``shop_Orders_get``, or return None if its service is unclear."""
+        owners = [one for one in services if name.startswith(re.sub(r"\W", "_", f"{one}/"))]
         paths = [f"{one}/{each}" for one in owners for each in (await self.schema(one))["methods"]]
         try:
             if path := find_method(name, paths):
-                return path.partition("/")[0], path.partition("/")[2]
+                service, _, method = path.partition("/")
+                return service, method
         except ValueError as error:
             raise CommandError(str(error), Exit.USAGE) from None
-        if len(owners) == 1:
+        if len(owners) == 1:  # the caller reports the unknown method
             return owners[0], name[len(owners[0]) + 1 :]
-        has = ", ".join(sorted(known)) or "none"
-        place = f"on this server; available services: {has}"
-        if self.registry is not None:
-            place = f"in {self.where}; available services: {has}"
-        hint = _suggest_services(parts[0], parts[1], known)
-        raise CommandError(f"unknown service {parts[0] or name!r} {place}{hint}", Exit.REFUSED)
+        return None
 
     async def infos(self) -> list[ServiceInfo]:
         """Return a description of every service.
@@ -179,7 +185,7 @@ class TargetServers:
     async def schema(self, service: str) -> Schema:
         """Return a service's schema. Raises RpcError if it cannot be fetched."""
         if self.registry is None:
-            return self._own.get(service) or await self._schema_at(self.client, service)
+            return self._built_in.get(service) or await self._schema_at(self.client, service)
         async with self._servers(service) as client:
             return await self._schema_at(client, service)
 
@@ -216,7 +222,8 @@ class TargetServers:
             await asyncio.wait([connecting], timeout=_SILENT_S)
             problem = connecting.exception() if connecting.done() else None
             if isinstance(problem, RpcError) and isinstance(problem.__cause__, _UNREACHABLE_ERRORS):
-                problem.message += "" if self._is_named else "; specify a server with -e URL"
+                if not self._is_named:
+                    problem.message += "; specify a server with -e URL"
             elif problem is not None or not connecting.done():
                 if mismatch := await other_protocol(channel.endpoint, connecting):
                     message = f"no connection to {channel.endpoint.address}: {mismatch}"
@@ -358,5 +365,6 @@ def _silent(registry: Registry, where: str) -> RpcError:
 
 
 def _candidates(name: str) -> list[str]:
+    """Return the services that a name may refer to. Without a slash, its last part may or may not be a method."""
     service, slash, _ = name.partition("/")
     return [service] if slash else [part for part in (name.rpartition(".")[0], name) if part]

@@ -40,7 +40,7 @@ class ValueProblem(ValueError):
     """Raised if a value does not match its declared type. The message includes the value's path and expected format."""
 
 
-class _Literal(float):
+class _JsonFloat(float):
     """A JSON number with a fraction or an exponent. The original text is kept for exact `Decimal` conversion."""
 
     def __init__(self, text: str) -> None:
@@ -52,7 +52,7 @@ class _Literal(float):
 
 def parse_json(text: str) -> Any:
     """Parse JSON for `ValueReader.from_json` without rounding its numbers. Raises TextError."""
-    return json_of(text, parse_float=_Literal)
+    return json_of(text, parse_float=_JsonFloat)
 
 
 class ValueReader:
@@ -76,7 +76,7 @@ class ValueReader:
         if kind == "int":
             return self._number(int, text, schema, path)
         if kind == "float":
-            self._number(float, text, schema, path)
+            self._number(float, text, schema, path)  # raises if it is not a number
             return _float(text, path)
         if kind == "bool":
             return self._bool(text, path)
@@ -88,6 +88,7 @@ class ValueReader:
             return self._union_from_text(text, schema, path)
         if kind in ("any", "message") or (kind == "enum" and text not in schema["values"]):
             return self.from_json(_json_or_text(text, path), schema, path)
+        # A field mask can be written without JSON, as comma-separated paths.
         is_mask = schema.get("name") == "google.protobuf.FieldMask" and text.lstrip()[:1] not in ("{", '"')
         if (kind in _WITH_PARTS and not is_mask) or kind == "null":
             return self.from_json(self._parsed(text, schema, path), schema, path)
@@ -101,12 +102,7 @@ class ValueReader:
         """
         kind = schema["kind"]
         if kind == "message":
-            try:
-                return schema["codec"].encode(
-                    schema["codec"].from_json(_untyped(value, path), ignores_unknown=False)
-                )
-            except ValueError as error:
-                raise ValueProblem(f"{path}: {error}") from None
+            return _encoded_message(value, schema["codec"], path)
         if kind == "bytes" and isinstance(value, str):
             return self._bytes(value, path)
         if kind in _FROM_NUMBER and _is_number(value):
@@ -114,22 +110,14 @@ class ValueReader:
         if kind in ("array", "set") and isinstance(value, list):
             return [self.from_json(item, schema["items"], f"{path}[{i}]") for i, item in enumerate(value)]
         if kind == "tuple" and isinstance(value, list):
-            pairs = zip(value, schema["items"], strict=False)
-            rest = _untyped(value[len(schema["items"]) :], path)
-            return [
-                *(self.from_json(item, part, f"{path}[{i}]") for i, (item, part) in enumerate(pairs)),
-                *rest,
-            ]
+            return self._tuple(value, schema["items"], path)
         if kind == "map" and isinstance(value, dict):
             return self._map(value, schema, path)
         if schema.get("untagged") and value is not None:
             return self._untagged(value, schema, path)
         if kind == "union" and (member := self._member(value, schema)) is not None:
             return self.from_json(value, member, path)
-        is_packed = (
-            schema.get("name") == "google.protobuf.Any" and isinstance(value, dict) and "@type" in value
-        )
-        if kind == "ref" and not is_packed:
+        if kind == "ref" and not _is_packed_any(value, schema):
             return self._object(value, self._definitions[schema["name"]], path)
         return _untyped(value, path)
 
@@ -146,10 +134,18 @@ class ValueReader:
         if isinstance(value, dict):
             return {k: self.shown(v, fields.get(k) or schema.get("values", _ANY)) for k, v in value.items()}
         if isinstance(value, list):
-            items = schema.get("items", [_ANY] * ("tag" in cls) + [*fields.values()])
+            # A class that is serialized as an array starts with its tag, if it has one.
+            tag = [_ANY] if "tag" in cls else []
+            items = schema.get("items", [*tag, *fields.values()])
             types = items + [_ANY] * len(value) if isinstance(items, list) else [items] * len(value)
             return [*map(self.shown, value, types)]
         return value
+
+    def _tuple(self, values: list[Any], types: Sequence[Schema], path: str) -> list[Any]:
+        """Convert the items of a tuple. Surplus items are kept, for the server to check."""
+        surplus = _untyped(values[len(types) :], path)
+        pairs = enumerate(zip(values, types, strict=False))
+        return [*(self.from_json(item, part, f"{path}[{i}]") for i, (item, part) in pairs), *surplus]
 
     def _map(self, value: dict[str, Any], schema: Schema, path: str) -> dict[Any, Any]:
         keys, read = schema["keys"], dict[Any, Any]()
@@ -289,6 +285,7 @@ class ValueReader:
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
         """Return whether a value's tag matches a member of a tagged union. A member without a tag matches any value."""
+        # Without a tag field, the required fields identify the member. A member that has none only matches {}.
         if not discriminator and member["kind"] == "ref" and isinstance(value, dict):
             required = required_fields(self._definitions[member["name"]])
             return required <= value.keys() and bool(required) == bool(value)
@@ -409,6 +406,19 @@ def jsonable(value: Any) -> Any:
     return value if value is None or isinstance(value, str | int) else str(value)
 
 
+def _encoded_message(value: Any, codec: Any, path: str) -> Any:
+    """Serialize a protobuf message that is given in protobuf's JSON mapping."""
+    try:
+        return codec.encode(codec.from_json(_untyped(value, path), ignores_unknown=False))
+    except ValueError as error:
+        raise ValueProblem(f"{path}: {error}") from None
+
+
+def _is_packed_any(value: object, schema: Schema) -> bool:
+    """Return whether a value is a protobuf `Any` that is written with the fields of the message inside it."""
+    return schema.get("name") == "google.protobuf.Any" and isinstance(value, dict) and "@type" in value
+
+
 def _float(text: str, path: str) -> float:
     """Parse a float. Raises ValueProblem if the number overflows to infinity or underflows to zero."""
     number = float(text)
@@ -420,7 +430,7 @@ def _float(text: str, path: str) -> float:
 
 def _is_rounded(number: float) -> bool:
     """Return whether converting a JSON number to a float loses digits."""
-    if not isinstance(number, _Literal):
+    if not isinstance(number, _JsonFloat):
         return False
     try:
         return decimal.Decimal(number.text) != decimal.Decimal(repr(float(number)))
@@ -447,7 +457,7 @@ def _untyped(value: Any, path: str) -> Any:
         return {key: _untyped(item, f"{path}.{key}") for key, item in value.items()}
     if isinstance(value, list):
         return [_untyped(item, f"{path}[{i}]") for i, item in enumerate(value)]
-    return _float(value.text, path) if isinstance(value, _Literal) else value
+    return _float(value.text, path) if isinstance(value, _JsonFloat) else value
 
 
 def _is_exact(default: Any, schema: Schema) -> bool:

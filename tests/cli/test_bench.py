@@ -14,7 +14,7 @@ import pytest
 
 from rpcfw._cli.bench.command import _progress_line
 from rpcfw._cli.bench.generator import BenchTarget
-from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.load import LoadPlan
 from rpcfw._cli.bench.report import BenchReport
 from rpcfw._cli.bench.results import Results
 from tests.cli.conftest import Done, Rpcfw, Start, processes
@@ -450,7 +450,7 @@ def test_losing_the_server_during_a_run_counts_as_call_errors(
 # --------------------------------------------------------------------------------------- the report in isolation
 
 
-def reported(plan: Plan, change: Callable[[Results], None], count: int = 1) -> BenchReport:
+def reported(plan: LoadPlan, change: Callable[[Results], None], count: int = 1) -> BenchReport:
     results = Results(elapsed_s=2.0)
     for _ in range(100):
         results.latencies.record(0.001)
@@ -467,7 +467,7 @@ def reported(plan: Plan, change: Callable[[Results], None], count: int = 1) -> B
 def test_a_cpu_bound_client_is_reported_as_the_bottleneck(
     in_flight: int, processes: int, cpu_s: float, limit: bool
 ) -> None:
-    report = reported(Plan(in_flight), lambda results: setattr(results, "cpu_s", cpu_s), processes)
+    report = reported(LoadPlan(in_flight), lambda results: setattr(results, "cpu_s", cpu_s), processes)
     assert report.as_data()["client_was_the_limit"] is limit
     assert (f"The client was the bottleneck: the server may be faster; try --processes {2 * processes}."
             in report.as_text()) is limit  # fmt: skip
@@ -478,7 +478,7 @@ def test_a_short_run_reports_no_bottleneck(elapsed_s: float, limit: bool) -> Non
     def change(results: Results) -> None:
         results.elapsed_s = results.cpu_s = elapsed_s
 
-    assert reported(Plan(64), change).as_data()["client_was_the_limit"] is limit
+    assert reported(LoadPlan(64), change).as_data()["client_was_the_limit"] is limit
 
 
 @pytest.mark.parametrize(("late", "limit"), [(9, False), (11, True)])
@@ -488,7 +488,7 @@ def test_a_client_behind_schedule_is_reported_as_the_bottleneck(late: int, limit
         for number in range(100):
             results.delays.record(0.002 if number < late else 0.00001)
 
-    report = reported(Plan(10_000, rate=50), change)
+    report = reported(LoadPlan(10_000, rate=50), change)
     assert report.as_data()["client_was_the_limit"] is limit
     assert ("fell behind schedule" in report.as_text()) is limit
     assert "began late" in report.as_text()
@@ -499,7 +499,7 @@ def test_the_rows_of_the_histogram_are_the_calls_by_latency() -> None:
         for latency_s in [0.0101] * 40 + [0.1] * 10:
             results.latencies.record(latency_s)
 
-    bars = reported(Plan(1), change).as_text().split("\n\n")[3].splitlines()
+    bars = reported(LoadPlan(1), change).as_text().split("\n\n")[3].splitlines()
     assert [re.sub(" +", " ", row) for row in (bars[0], bars[5], bars[9])] == [
         "up to 1.58 ms 100 " + "#" * 40,
         "up to 15.8 ms 40 " + "#" * 16,

@@ -9,7 +9,7 @@ import pytest
 
 import rpcfw
 from rpcfw._cli.bench.generator import GRACE_S, BenchTarget, Generator
-from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.load import LoadPlan
 from rpcfw._cli.bench.results import Results
 from rpcfw._client.client import DEFAULT_TIMEOUT_S
 from rpcfw._core.interface import service_schema
@@ -64,7 +64,7 @@ def measured(method: str, timeout_s: float | None = None) -> tuple[float, Result
         schema = service_schema(rpcfw.spec_of(Clocks))
         target = BenchTarget("tcp://clocks:7000", schema, method, {}, {}, timeout_s)
         clock = LoopClock()
-        async with Generator(target, Plan(4, seconds=2), clock) as generator:
+        async with Generator(target, LoadPlan(4, seconds=2), clock) as generator:
             began = clock.now()
             await generator.warm_up(1.0)
             warmed_s = clock.now() - began

@@ -10,7 +10,7 @@ import pytest
 
 import rpcfw
 from rpcfw._cli.bench.histogram import MAX_RELATIVE_ERROR
-from rpcfw._cli.bench.load import Clock, Load, Plan, share
+from rpcfw._cli.bench.load import Clock, Load, LoadPlan, share
 from rpcfw._cli.bench.results import MAX_ERRORS, OTHER_ERRORS, Results, merged
 from rpcfw.testing import run
 
@@ -50,7 +50,7 @@ class Recorder:
         await asyncio.sleep(self._takes_s(now))
 
 
-async def loaded(call: Call, plan: Plan, clock: Clock | None = None) -> Results:
+async def loaded(call: Call, plan: LoadPlan, clock: Clock | None = None) -> Results:
     load = Load(call, plan, clock or LoopClock())
     await load.run()
     return load.results
@@ -59,7 +59,7 @@ async def loaded(call: Call, plan: Plan, clock: Clock | None = None) -> Results:
 def test_a_closed_loop_keeps_the_configured_number_of_calls_in_flight() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.1)
-        results = await loaded(recorder.call, Plan(4, seconds=9.95))
+        results = await loaded(recorder.call, LoadPlan(4, seconds=9.95))
         assert results.latencies.count == results.calls == 400
         assert results.elapsed_s == pytest.approx(10.0)
         assert results.latencies.percentile(99) == pytest.approx(0.1, rel=MAX_RELATIVE_ERROR)
@@ -72,7 +72,7 @@ def test_a_closed_loop_keeps_the_configured_number_of_calls_in_flight() -> None:
 def test_a_closed_loop_ends_after_the_configured_number_of_calls(in_flight: int, calls: int) -> None:
     async def main() -> None:
         recorder = Recorder(lambda now: 0.1 + now / 10)
-        results = await loaded(recorder.call, Plan(in_flight, calls=calls))
+        results = await loaded(recorder.call, LoadPlan(in_flight, calls=calls))
         assert len(recorder.began) == results.calls == calls
 
     run(main)
@@ -81,7 +81,7 @@ def test_a_closed_loop_ends_after_the_configured_number_of_calls(in_flight: int,
 def test_an_open_loop_begins_calls_at_their_times_however_long_they_take() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 7.0)
-        results = await loaded(recorder.call, Plan(1000, rate=20, seconds=10))
+        results = await loaded(recorder.call, LoadPlan(1000, rate=20, seconds=10))
         assert recorder.began == pytest.approx([number / 20 for number in range(200)])
         assert results.calls == 200
         assert results.latencies.min == pytest.approx(7.0)
@@ -95,7 +95,7 @@ def test_an_open_loop_begins_calls_at_their_times_however_long_they_take() -> No
 def test_the_open_loop_counts_a_stall_of_the_server_for_all_calls_that_were_due() -> None:
     async def main() -> None:
         recorder = Recorder(lambda now: 4.0 - now if 2.0 <= now < 4.0 else 0.001)
-        results = await loaded(recorder.call, Plan(1000, rate=10, seconds=10))
+        results = await loaded(recorder.call, LoadPlan(1000, rate=10, seconds=10))
         # those due at 2.0, 2.1 ... 3.9 waited 2.0, 1.9 ... 0.1 s: a fifth of all, evenly spread
         assert results.latencies.percentile(79.9) == pytest.approx(0.001, rel=MAX_RELATIVE_ERROR)
         for late in range(1, 21):
@@ -121,7 +121,9 @@ class Pausing(LoopClock):
 def test_latency_includes_the_clients_delay_from_the_scheduled_start() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.01)
-        results = await loaded(recorder.call, Plan(1000, rate=10, seconds=10), Pausing(at=5.0, seconds=1.0))
+        results = await loaded(
+            recorder.call, LoadPlan(1000, rate=10, seconds=10), Pausing(at=5.0, seconds=1.0)
+        )
         assert results.calls == len(recorder.began) == 100
         assert results.delays.max == pytest.approx(1.0)
         assert results.latencies.max == pytest.approx(1.01)
@@ -134,7 +136,7 @@ def test_latency_includes_the_clients_delay_from_the_scheduled_start() -> None:
 def test_the_open_loop_reports_calls_that_it_could_not_start() -> None:
     async def main() -> None:
         recorder = Recorder(lambda _: 0.95)
-        results = await loaded(recorder.call, Plan(3, rate=10, seconds=2))
+        results = await loaded(recorder.call, LoadPlan(3, rate=10, seconds=2))
         assert recorder.began == pytest.approx([0.0, 0.1, 0.2, 1.0, 1.1, 1.2])
         assert (results.calls, results.not_started) == (6, 14)
 
@@ -148,7 +150,7 @@ def test_the_open_loop_ends_at_the_first_of_its_limits(
     seconds: float | None, calls: int | None, scheduled: int
 ) -> None:
     async def main() -> None:
-        plan = Plan(100, rate=10, seconds=seconds, calls=calls)
+        plan = LoadPlan(100, rate=10, seconds=seconds, calls=calls)
         assert plan.scheduled == scheduled
         assert (await loaded(Recorder().call, plan)).calls == scheduled
 
@@ -157,10 +159,10 @@ def test_the_open_loop_ends_at_the_first_of_its_limits(
 
 @pytest.mark.parametrize("processes", [1, 2, 3, 7])
 def test_a_plan_is_divided_without_a_remainder(processes: int) -> None:
-    closed = share(Plan(16, calls=1000), processes)
+    closed = share(LoadPlan(16, calls=1000), processes)
     assert sum(plan.in_flight for plan in closed) == 16
     assert sum(plan.calls or 0 for plan in closed) == 1000
-    opened = share(Plan(16, rate=10, seconds=2.5), processes)
+    opened = share(LoadPlan(16, rate=10, seconds=2.5), processes)
     assert sum(plan.rate or 0 for plan in opened) == pytest.approx(10)
     assert sum(plan.scheduled or 0 for plan in opened) == 25
 
@@ -168,7 +170,7 @@ def test_a_plan_is_divided_without_a_remainder(processes: int) -> None:
 def test_shared_schedules_interleave() -> None:
     async def main() -> None:
         recorder = Recorder()
-        plans = share(Plan(16, rate=10, seconds=2), 4)
+        plans = share(LoadPlan(16, rate=10, seconds=2), 4)
         results = merged(await asyncio.gather(*(loaded(recorder.call, plan) for plan in plans)))
         assert sorted(recorder.began) == pytest.approx([number / 10 for number in range(20)])
         assert results.calls == 20
@@ -176,8 +178,8 @@ def test_shared_schedules_interleave() -> None:
     run(main)
 
 
-@pytest.mark.parametrize("plan", [Plan(8, seconds=60), Plan(8, rate=4, seconds=60)])
-def test_a_stopped_load_counts_running_calls_as_unfinished(plan: Plan) -> None:
+@pytest.mark.parametrize("plan", [LoadPlan(8, seconds=60), LoadPlan(8, rate=4, seconds=60)])
+def test_a_stopped_load_counts_running_calls_as_unfinished(plan: LoadPlan) -> None:
     async def main() -> None:
         began: list[float] = []
 
@@ -201,7 +203,7 @@ def test_a_stopped_load_counts_running_calls_as_unfinished(plan: Plan) -> None:
 def test_an_open_loop_that_is_stopped_or_rejected_does_not_wait_for_the_next_call() -> None:
     async def main() -> None:
         began = asyncio.get_running_loop().time()
-        load = Load(Recorder().call, Plan(8, rate=0.001, calls=10), LoopClock())
+        load = Load(Recorder().call, LoadPlan(8, rate=0.001, calls=10), LoopClock())
         running = asyncio.create_task(load.run())
         await asyncio.sleep(1.0)
         load.stop()
@@ -209,14 +211,14 @@ def test_an_open_loop_that_is_stopped_or_rejected_does_not_wait_for_the_next_cal
         assert (load.results.calls, load.results.unfinished) == (1, 0)
         refusal = rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, "no")
         with pytest.raises(rpcfw.RpcError, match="no"):
-            await loaded(Failing([refusal]).call, Plan(8, rate=0.001, calls=10))
+            await loaded(Failing([refusal]).call, LoadPlan(8, rate=0.001, calls=10))
         assert asyncio.get_running_loop().time() - began < 2.0
 
     run(main)
 
 
-@pytest.mark.parametrize("plan", [Plan(8, seconds=60), Plan(8, rate=4, seconds=60)])
-def test_a_load_that_is_cancelled_leaves_no_call_behind(plan: Plan) -> None:
+@pytest.mark.parametrize("plan", [LoadPlan(8, seconds=60), LoadPlan(8, rate=4, seconds=60)])
+def test_a_load_that_is_cancelled_leaves_no_call_behind(plan: LoadPlan) -> None:
     async def main() -> None:
         load = Load(Recorder(lambda _: 1000.0).call, plan, LoopClock())
         running = asyncio.create_task(load.run())
@@ -230,8 +232,8 @@ def test_a_load_that_is_cancelled_leaves_no_call_behind(plan: Plan) -> None:
     run(main)
 
 
-@pytest.mark.parametrize("plan", [Plan(4, seconds=2), Plan(4, rate=100, seconds=2)])
-def test_unfinished_calls_are_cancelled_after_the_grace_period(plan: Plan) -> None:
+@pytest.mark.parametrize("plan", [LoadPlan(4, seconds=2), LoadPlan(4, rate=100, seconds=2)])
+def test_unfinished_calls_are_cancelled_after_the_grace_period(plan: LoadPlan) -> None:
     async def main() -> None:
         load = Load(Endless().call, plan, LoopClock(), grace_s=3.0)
         await load.run()
@@ -244,8 +246,8 @@ def test_unfinished_calls_are_cancelled_after_the_grace_period(plan: Plan) -> No
     run(main)
 
 
-@pytest.mark.parametrize("plan", [Plan(4, seconds=2), Plan(1000, rate=2, seconds=2)])
-def test_calls_that_end_within_the_grace_are_waited_for(plan: Plan) -> None:
+@pytest.mark.parametrize("plan", [LoadPlan(4, seconds=2), LoadPlan(1000, rate=2, seconds=2)])
+def test_calls_that_end_within_the_grace_are_waited_for(plan: LoadPlan) -> None:
     async def main() -> None:
         load = Load(Recorder(lambda _: 3.4).call, plan, LoopClock(), grace_s=3.0)
         await load.run()
@@ -256,7 +258,7 @@ def test_calls_that_end_within_the_grace_are_waited_for(plan: Plan) -> None:
 
 def test_without_seconds_the_last_call_is_waited_for_however_long() -> None:
     async def main() -> None:
-        load = Load(Recorder(lambda _: 1000.0).call, Plan(2, calls=4), LoopClock(), grace_s=1.0)
+        load = Load(Recorder(lambda _: 1000.0).call, LoadPlan(2, calls=4), LoopClock(), grace_s=1.0)
         await load.run()
         assert (load.results.calls, load.results.unfinished) == (4, 0)
 
@@ -287,7 +289,7 @@ def test_errors_are_counted_by_code_or_name_with_an_example_each() -> None:
             rpcfw.RpcError(rpcfw.Code.INTERNAL, "first"),
             rpcfw.RpcError(rpcfw.Code.INTERNAL, "second"),
         ]
-        results = await loaded(Failing([*errors, SoldOut("tea"), None]).call, Plan(1, calls=8))
+        results = await loaded(Failing([*errors, SoldOut("tea"), None]).call, LoadPlan(1, calls=8))
         assert (results.calls, results.failed, results.latencies.count) == (8, 3, 5)
         told = {name: (failures.count, failures.example) for name, failures in results.errors.items()}
         assert told == {"INTERNAL": (2, "first"), "SoldOut": (1, "sku='tea'")}
@@ -296,8 +298,8 @@ def test_errors_are_counted_by_code_or_name_with_an_example_each() -> None:
     run(main)
 
 
-@pytest.mark.parametrize("plan", [Plan(1, seconds=60), Plan(1, rate=2, seconds=60)])
-def test_a_permanent_rejection_of_the_first_call_ends_the_load(plan: Plan) -> None:
+@pytest.mark.parametrize("plan", [LoadPlan(1, seconds=60), LoadPlan(1, rate=2, seconds=60)])
+def test_a_permanent_rejection_of_the_first_call_ends_the_load(plan: LoadPlan) -> None:
     async def main() -> None:
         refusal = rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, "no")
         service = Failing([refusal])
@@ -316,7 +318,7 @@ def test_calls_that_cannot_even_be_sent_are_not_made_as_fast_as_they_fail() -> N
         async def call(results: Results) -> None:
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "nobody there", executed=False)
 
-        results = await loaded(call, Plan(2, seconds=1))
+        results = await loaded(call, LoadPlan(2, seconds=1))
         assert 10 <= results.failed <= 300
 
     run(main)

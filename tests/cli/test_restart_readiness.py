@@ -7,7 +7,7 @@ import signal
 import pytest
 
 import rpcfw
-from rpcfw._cli.serve.steering import until_ready
+from rpcfw._cli.serve.readiness import until_ready
 from rpcfw._cli.serve.worker_group import WorkerGroup
 from rpcfw._cli.serve.worker_messages import WorkerStatus
 from rpcfw.health import Health, Status

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import rpcfw as package
-from rpcfw._cli.call.inventory import Entry, LiveInventory, ServerState, entry_of, take_inventory
+from rpcfw._cli.call.inventory import InventoryEntry, LiveInventory, ServerState, entry_of, take_inventory
 from rpcfw._cli.call.services import _fit, _row, _table
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._server.registration import register
@@ -123,7 +123,7 @@ def served(server: package.Server) -> str:
 async def test_a_live_census_tracks_servers_that_join_leave_and_become_unhealthy(
     registry: MemoryRegistry,
 ) -> None:
-    def states(entries: list[Entry]) -> list[str]:
+    def states(entries: list[InventoryEntry]) -> list[str]:
         return [entry.health for entry in entries]
 
     async with LiveInventory(registry, ["shop.Orders"], 5.0, "here") as live:
@@ -187,7 +187,9 @@ def test_untrusted_text_is_shown_on_one_line_without_control_characters() -> Non
 
 
 def test_a_narrow_terminal_gets_fewer_columns(monkeypatch: pytest.MonkeyPatch) -> None:
-    entry = Entry(Registration("shop.Orders", Endpoint.parse("tcp://127.0.0.1:7000"), "2.1", "f00", 1.0))
+    entry = InventoryEntry(
+        Registration("shop.Orders", Endpoint.parse("tcp://127.0.0.1:7000"), "2.1", "f00", 1.0)
+    )
     entry = dataclasses.replace(entry, reason="x" * 100)
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "80")

@@ -16,7 +16,7 @@ from rpcfw.registry import Registration, Registry, lease_keeper
 from rpcfw.registry.etcd import EtcdRegistry
 from rpcfw.registry.etcd import gateway as etcd_gateway
 from rpcfw.registry.etcd import watch as etcd_watch
-from rpcfw.registry.etcd.gateway import Gateway, RangeResponse, TxnResponse, base64_of
+from rpcfw.registry.etcd.gateway import EtcdGateway, RangeResponse, TxnResponse, base64_of
 from rpcfw.testing import registry_contract
 from rpcfw.testing._registry.expectations import Watch, opened
 from rpcfw.testing._registry.places import Check, Outages, Store, registration
@@ -60,8 +60,8 @@ async def place(etcd: Etcd, prefix: str) -> AsyncIterator[ServerPlace]:
 
 
 @pytest.fixture
-async def gateway(etcd: Etcd, place: ServerPlace) -> AsyncIterator[Gateway]:
-    gateway = Gateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=10.0)
+async def gateway(etcd: Etcd, place: ServerPlace) -> AsyncIterator[EtcdGateway]:
+    gateway = EtcdGateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=10.0)
     yield gateway
     await gateway.close()
 
@@ -70,14 +70,14 @@ async def gateway(etcd: Etcd, place: ServerPlace) -> AsyncIterator[Gateway]:
 def ranges(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """A mark for each range that is read, and no readings but those that are necessary."""
     marks: list[str] = []
-    ask = Gateway.ask
+    ask = EtcdGateway.ask
 
-    def counted(self: Gateway, path: str, body: dict[str, Any], answer: Any) -> Any:
+    def counted(self: EtcdGateway, path: str, body: dict[str, Any], answer: Any) -> Any:
         if path == "kv/range":
             marks.append(path)
         return ask(self, path, body, answer)
 
-    monkeypatch.setattr(Gateway, "ask", counted)
+    monkeypatch.setattr(EtcdGateway, "ask", counted)
     monkeypatch.setattr(etcd_watch, "CHECK_S", 600.0)
     monkeypatch.setattr(etcd_watch, "_CHECK_AFTER_BREAK_S", 600.0)
     return marks
@@ -114,7 +114,9 @@ async def test_a_killed_process_is_forgotten_when_its_lease_ends(
         await watch.close()
 
 
-async def test_a_key_that_was_deleted_is_put_again(place: ServerPlace, gateway: Gateway, prefix: str) -> None:
+async def test_a_key_that_was_deleted_is_put_again(
+    place: ServerPlace, gateway: EtcdGateway, prefix: str
+) -> None:
     async with opened(place) as registry, registry.register(registration()):
         watch = Watch(place, registry)
         await watch.until(registration())
@@ -125,7 +127,7 @@ async def test_a_key_that_was_deleted_is_put_again(place: ServerPlace, gateway: 
         await watch.close()
 
 
-async def test_a_revoked_lease_is_recreated(place: ServerPlace, gateway: Gateway, prefix: str) -> None:
+async def test_a_revoked_lease_is_recreated(place: ServerPlace, gateway: EtcdGateway, prefix: str) -> None:
     async with opened(place) as registry, registry.register(registration()):
         watch = Watch(place, registry)
         await watch.until(registration())
@@ -170,7 +172,7 @@ async def test_a_broken_watch_resumes_at_its_revision(place: ServerPlace, ranges
 
 
 async def test_after_a_compaction_the_range_is_read_again(
-    place: ServerPlace, gateway: Gateway, ranges: list[str]
+    place: ServerPlace, gateway: EtcdGateway, ranges: list[str]
 ) -> None:
     async with opened(place) as client, opened(place) as server:
         watch = Watch(place, client)
@@ -226,7 +228,7 @@ async def test_clients_keep_their_servers_if_etcd_loses_its_data(etcd: Etcd, pre
 
 
 async def test_invalid_entries_are_skipped_and_logged_once(
-    place: ServerPlace, gateway: Gateway, prefix: str, caplog: pytest.LogCaptureFixture
+    place: ServerPlace, gateway: EtcdGateway, prefix: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     other = registration(7009)
     bad = {

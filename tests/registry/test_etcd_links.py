@@ -14,7 +14,7 @@ import trustme
 from examples.ports import free_port
 from rpcfw.errors import RpcError
 from rpcfw.registry import Registration, Registry, open_registry
-from rpcfw.registry.etcd.gateway import EtcdLogin, Gateway, TxnResponse
+from rpcfw.registry.etcd.gateway import EtcdGateway, EtcdLogin, TxnResponse
 from rpcfw.testing._registry.places import ORDERS, registration
 from tests.registry.servers import Etcd, EtcdOfFile, owned
 from tests.transport.closing_server import hanging_up
@@ -41,13 +41,13 @@ async def until(registry: Registry, *expected: Registration) -> None:
 
 
 @contextlib.asynccontextmanager
-async def administrator(etcd: Etcd) -> AsyncIterator[Gateway]:
-    gateway = Gateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=5.0, login=EtcdLogin("root", "all"))
+async def administrator(etcd: Etcd) -> AsyncIterator[EtcdGateway]:
+    gateway = EtcdGateway([f"http://127.0.0.1:{etcd.port}"], timeout_s=5.0, login=EtcdLogin("root", "all"))
     yield gateway
     await gateway.close()
 
 
-async def tell(root: Gateway, *requests: tuple[str, dict[str, Any]]) -> None:
+async def tell(root: EtcdGateway, *requests: tuple[str, dict[str, Any]]) -> None:
     for path, body in requests:
         await root.ask(f"auth/{path}", body, TxnResponse)
 

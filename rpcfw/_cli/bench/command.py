@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from rpcfw._cli.access import Access
 from rpcfw._cli.bench.generator import BenchTarget, Generator, interface_of, typed_arguments
 from rpcfw._cli.bench.generator_processes import GeneratorProcesses
-from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.load import LoadPlan
 from rpcfw._cli.bench.report import BenchReport, time_in_words
 from rpcfw._cli.bench.results import Results
 from rpcfw._cli.call.arguments import read_arguments, with_messages
@@ -49,7 +49,7 @@ class BenchOptions:
 
     access: Access
     method: str
-    plan: Plan
+    plan: LoadPlan
     pairs: Sequence[str] = ()
     arguments: str | None = None
     warm_up_s: float = 0.0
@@ -75,7 +75,8 @@ def bench(options: BenchOptions) -> None:
                 results, interrupted = runner.run(_generate(target, options, on_progress, progress.every_s))
         else:
             with GeneratorProcesses(target, options.plan, options.warm_up_s, options.processes) as generators:
-                results, interrupted = generators.run(on_progress, progress.every_s), generators.interrupted
+                results = generators.run(on_progress, progress.every_s)
+                interrupted = generators.interrupted
     finally:
         progress.clear()
     report = BenchReport(target, options.plan, options.processes, options.warm_up_s, results, interrupted)

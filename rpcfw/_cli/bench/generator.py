@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Self
 
 import rpcfw
-from rpcfw._cli.bench.load import Clock, Load, Plan
+from rpcfw._cli.bench.load import Clock, Load, LoadPlan
 from rpcfw._cli.bench.results import Results
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._cli.serve.app_loader import load as load_target
@@ -111,11 +111,11 @@ class Generator:
         CommandError: If the interface, the TLS files or the arguments are invalid.
     """
 
-    def __init__(self, target: BenchTarget, plan: Plan, clock: Clock | None = None) -> None:
+    def __init__(self, target: BenchTarget, plan: LoadPlan, clock: Clock | None = None) -> None:
         self._plan = plan
         self._clock = clock
         self.stopped = False
-        self._client = _client(target, spins=plan.rate is not None or plan.in_flight < BUSY_FROM)
+        self._client = _client(target, busy_polls=plan.rate is not None or plan.in_flight < BUSY_FROM)
         self._metadata = target.metadata
         self._stub, method, arguments = _prepared(target, self._client)
         self._call = _call(self, method, arguments)
@@ -127,6 +127,7 @@ class Generator:
         return self
 
     def _renew_token(self) -> None:
+        """Copy the metadata into the stub periodically, because a token file may be rotated during a long test."""
         self._stub = rpcfw.with_options(self._stub, metadata=self._metadata)
         self._renewal = asyncio.get_running_loop().call_later(_TOKEN_INTERVAL_S, self._renew_token)
 
@@ -178,13 +179,13 @@ def _completed(node: Node) -> int:
     return node.statistics.successes + node.statistics.failures
 
 
-def _client(target: BenchTarget, *, spins: bool) -> Client:
+def _client(target: BenchTarget, *, busy_polls: bool) -> Client:
     """Create a client without retries, so that each call is exactly one request."""
     return rpcfw.connect(
         target.url,
         middleware=(),
         options=ConnectionOptions(
-            pool_size=target.connections, busy_poll_turns=DEFAULT_TURNS if spins else 0
+            pool_size=target.connections, busy_poll_turns=DEFAULT_TURNS if busy_polls else 0
         ),
         transports=transports_of(*target.tls, target.url),
     )

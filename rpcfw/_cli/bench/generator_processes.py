@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Any, cast
 
 from rpcfw._cli.bench.generator import BenchTarget, Generator
-from rpcfw._cli.bench.load import Plan, share
+from rpcfw._cli.bench.load import LoadPlan, share
 from rpcfw._cli.bench.results import Results, merged
 from rpcfw._cli.output import CommandError, Exit
 from rpcfw._cli.serve.run import loop_factory
@@ -46,7 +46,7 @@ class GeneratorProcesses:
         interrupted: Whether the test was stopped with Ctrl-C.
     """
 
-    def __init__(self, target: BenchTarget, plan: Plan, warm_up_s: float, processes: int) -> None:
+    def __init__(self, target: BenchTarget, plan: LoadPlan, warm_up_s: float, processes: int) -> None:
         self.interrupted = False
         self._results: dict[Connection, Results] = {}
         self._processes: list[SpawnProcess] = []
@@ -89,7 +89,9 @@ class GeneratorProcesses:
             RpcError: If the server rejected the call.
             CommandError: If a process failed for another reason.
         """
-        waiting, ready, reported_s = set(self._results), 0, math.inf
+        waiting = set(self._results)
+        ready = 0
+        reported_s = math.inf  # no progress is reported until all generators have warmed up
         while waiting:
             for link in cast("list[Connection]", wait(list(waiting), every_s)):
                 try:
@@ -107,7 +109,8 @@ class GeneratorProcesses:
                     raise CommandError(message, exit_code) if code is None else RpcError(code, message)
                 else:
                     self._results[link] = content
-                    waiting -= {link} if kind == "done" else set()
+                    if kind == "done":
+                        waiting.discard(link)
             now_s = time.monotonic()
             if now_s - reported_s >= every_s:
                 reported_s = now_s
@@ -126,7 +129,7 @@ class GeneratorProcesses:
                 link.send(word)
 
 
-def _generate(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connection) -> None:
+def _generate(target: BenchTarget, plan: LoadPlan, warm_up_s: float, link: Connection) -> None:
     """Run one load generator. This is the entry point of a child process."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # not inherited on Windows
     message: tuple[str, Any]
@@ -143,7 +146,7 @@ def _generate(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connectio
         link.send(message)
 
 
-async def _measured(target: BenchTarget, plan: Plan, warm_up_s: float, link: Connection) -> Results:
+async def _measured(target: BenchTarget, plan: LoadPlan, warm_up_s: float, link: Connection) -> Results:
     loop, go = asyncio.get_running_loop(), asyncio.Event()
 
     async with Generator(target, plan) as generator:

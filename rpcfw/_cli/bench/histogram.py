@@ -95,7 +95,7 @@ class Histogram:
         numbers = sorted(self._buckets)
         if not numbers:
             return [0.0] * len(percents)
-        ranks = list(accumulate(map(self._buckets.__getitem__, numbers)))
+        ranks = list(accumulate(self._buckets[number] for number in numbers))
         found = []
         for percent in percents:
             # round first, so that 99.9 % of 1,000 is 999 and not 1,000
@@ -104,7 +104,8 @@ class Histogram:
                 found.append(self._min if rank == 1 else self._max)
                 continue
             number = numbers[bisect.bisect_left(ranks, rank)]
-            found.append(min(max((_edge(number) + _edge(number + 1)) / 2, self._min), self._max))
+            midpoint = (_edge(number) + _edge(number + 1)) / 2
+            found.append(min(max(midpoint, self._min), self._max))
         return found
 
     def buckets(self) -> Iterator[Bucket]:
@@ -114,6 +115,7 @@ class Histogram:
             yield Bucket(_edge(number), _edge(number + 1), self._buckets[number])
 
     def _fold(self) -> None:
+        """Move the buffered values into their buckets."""
         recent = self._recent
         if not recent:
             return
@@ -123,6 +125,7 @@ class Histogram:
                 f"histogram values must be finite and non-negative, got values from {least!r} to {greatest!r}"
             )
         self._recent = array("d")
+        # Reinterpret the floats as 64-bit integers. A memoryview can only be cast by way of bytes.
         self._buckets.update([bits >> _DROPPED_BITS for bits in memoryview(recent).cast("B").cast("Q")])
         self._min, self._max = min(self._min, least), max(self._max, greatest)
         self._total += total

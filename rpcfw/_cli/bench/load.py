@@ -28,7 +28,7 @@ _COARSE_S = 0.002
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Plan:
+class LoadPlan:
     """The duration, concurrency and call rate of a load test.
 
     The test ends after `seconds` or `calls`, whichever limit is reached first.
@@ -52,6 +52,7 @@ class Plan:
         """The total number of calls in a fixed-rate load test, or None if no rate is set."""
         if self.rate is None:
             return None
+        # Round first, so that a floating-point error cannot add a call.
         in_time = (
             math.inf if self.seconds is None else math.ceil(round(self.seconds * self.rate - self.phase, 6))
         )
@@ -81,7 +82,7 @@ class WallClock:
 
 
 class Load:
-    """A single load test run, which makes calls according to a `Plan`.
+    """A single load test run, which makes calls according to a `LoadPlan`.
 
     Args:
         call: Makes one call and records extra results, such as the number of stream items.
@@ -97,7 +98,7 @@ class Load:
     def __init__(
         self,
         call: Callable[[Results], Awaitable[object]],
-        plan: Plan,
+        plan: LoadPlan,
         clock: Clock | None = None,
         *,
         grace_s: float = math.inf,
@@ -197,8 +198,8 @@ class Load:
             if due > now:
                 await clock.wait(due - now)
                 continue
-            over = math.floor((now - began) * rate)  # the last call that is due, apart from rounding
-            upto = min(total, number + _MAX_BURST, max(over, number) + 1)
+            last_due = math.floor((now - began) * rate)  # the last call that is due, apart from rounding
+            upto = min(total, number + _MAX_BURST, max(last_due, number) + 1)
             for late in range(number, upto):
                 if len(self._running) < self._plan.in_flight:
                     self._start(self._scheduled(began + late / rate))
@@ -238,8 +239,8 @@ class Load:
             self._pacing.cancel()  # it may be sleeping until a much later call
 
 
-def share(plan: Plan, parts: int) -> list[Plan]:
-    """Divide a load test's calls into one smaller `Plan` for each load generator process."""
+def share(plan: LoadPlan, parts: int) -> list[LoadPlan]:
+    """Divide a load test's calls into one smaller `LoadPlan` for each load generator process."""
     return [
         dataclasses.replace(
             plan,
@@ -257,4 +258,6 @@ def _was_not_sent(error: Exception) -> bool:
 
 
 def _part(whole: int, parts: int, number: int) -> int:
-    return whole // parts + (number < whole % parts)
+    """Return the size of one part. The first parts share the remainder."""
+    size, remainder = divmod(whole, parts)
+    return size + 1 if number < remainder else size

@@ -10,7 +10,7 @@ from typing import Any
 import rpcfw
 from rpcfw._cli.bench.generator import BUSY_FROM, BenchTarget
 from rpcfw._cli.bench.histogram import Histogram
-from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.load import LoadPlan
 from rpcfw._cli.bench.results import Failures, Results
 from rpcfw._cli.output import table_lines
 from rpcfw._core.endpoint import without_password as shown
@@ -23,7 +23,8 @@ LATE_S = 0.001
 """The start delay, in seconds, above which a call is considered late. A warning is shown if over 10% are late."""
 JUDGED_FROM_S = 0.25
 """Minimum test duration in seconds. Shorter tests never warn that the client was the bottleneck."""
-_ROWS, _BAR = 10, 40
+_CHART_ROWS = 10
+_BAR_WIDTH = 40
 _EXAMPLE = 100
 """Maximum number of characters to show from an error message."""
 
@@ -38,7 +39,7 @@ class BenchReport:
     """
 
     target: BenchTarget
-    plan: Plan
+    plan: LoadPlan
     processes: int
     warm_up_s: float
     results: Results
@@ -123,9 +124,12 @@ class BenchReport:
         else:
             how = f"{plan.rate:,g} calls start per second, {plan.in_flight:,} in flight at most"
         parts = [how, _counted(self.target.connections, "connection")]
-        parts += [_counted(self.processes, "process")] if self.processes > 1 else []
-        parts += [f"typed as {self.target.interface}"] if self.target.interface else []
-        parts += [f"warm-up {self.warm_up_s:g} s"] if self.warm_up_s else []
+        if self.processes > 1:
+            parts.append(_counted(self.processes, "process"))
+        if self.target.interface:
+            parts.append(f"typed as {self.target.interface}")
+        if self.warm_up_s:
+            parts.append(f"warm-up {self.warm_up_s:g} s")
         return "\n".join(map(as_line, (f"{self._path} at {shown(self.target.url)}", ", ".join(parts))))
 
     def _facts(self) -> list[tuple[str, str, str]]:
@@ -148,7 +152,8 @@ class BenchReport:
             facts.append(("items", f"{results.items:,}", ""))
             facts.append(("items/s", f"{self._per_s(results.items):,.0f}", ""))
         core = "of a core" if self.processes == 1 else "of a core each"
-        core += "" if self.plan.rate is None else ", part of it spent on waiting for the next start time"
+        if self.plan.rate is not None:
+            core += ", part of it spent on waiting for the next start time"
         facts.append(("client CPU", f"{self._cpu * 100:.0f} %", core))
         if self.plan.rate is not None and results.delays.count:
             p50, p99 = results.delays.percentiles(50, 99)
@@ -228,7 +233,7 @@ def _bars(histogram: Histogram) -> str:
     """Draw the latency distribution as a bar chart with logarithmically spaced rows."""
     least, greatest = max(histogram.min, 1e-9), max(histogram.max, 1e-9)
     unit, factor = _unit(histogram.percentile(50))
-    rows = min(_ROWS, histogram.count)
+    rows = min(_CHART_ROWS, histogram.count)
     bounds = [least * (greatest / least) ** ((row + 1) / rows) for row in range(rows)]
     counts = [0] * rows
     row = 0
@@ -242,7 +247,7 @@ def _bars(histogram: Histogram) -> str:
     numbers = [f"{count:,}" for count in counts]
     width, number_width, most = max(map(len, cells)), max(map(len, numbers)), max(counts)
     return "\n".join(
-        f"up to {cell:>{width}}  {number:>{number_width}}  {'#' * math.ceil(count / most * _BAR)}".rstrip()
+        f"up to {cell:>{width}}  {number:>{number_width}}  {'#' * math.ceil(count / most * _BAR_WIDTH)}".rstrip()
         for cell, number, count in zip(cells, numbers, counts, strict=True)
     )
 
@@ -257,7 +262,11 @@ def _aligned(facts: list[tuple[str, str, str]]) -> str:
 
 def _unit(seconds: float) -> tuple[str, float]:
     """Return the display unit for a duration and the factor that converts seconds to it."""
-    return ("us", 1e6) if seconds < 1e-3 else ("ms", 1e3) if seconds < 1.0 else ("s", 1.0)
+    if seconds < 1e-3:
+        return "us", 1e6
+    if seconds < 1.0:
+        return "ms", 1e3
+    return "s", 1.0
 
 
 def time_in_words(seconds: float) -> str:

@@ -43,44 +43,49 @@ def read_arguments(
     reader = ValueReader(definitions)
     parameters = {p["name"]: p for p in method["parameters"] if not p.get("stream")}
     takes = ", ".join(parameters_of(method, definitions)) or "no arguments"
-    path = f"{method['name']}({takes})"
-    if stdin:
-        if document is not None:
-            raise ValueProblem("--args cannot be combined with --stdin")
-        document, where = _decoded(sys.stdin.buffer.read(), "stdin"), "stdin"
-    else:
-        where = "--args"
-        if document is not None and document.startswith("@"):
-            where = f"--args {document}"
-            document = _decoded(content_of(document, "--args"), where)
+    signature = f"{method['name']}({takes})"
+    document, where = _read_document(document, stdin=stdin)
     named = {} if document is None else _object(document, where)
     if len(typed) == 1 and typed[0].lstrip()[:1] in ("[", "{"):
         if document is not None:
             raise ValueProblem(
                 f"cannot combine {where} with the JSON arguments {typed[0]!r}; pass the arguments only once"
             )
-        named, typed = _whole(typed[0], list(parameters), path), ()
+        named, typed = _whole(typed[0], list(parameters), signature), ()
     found = {
-        name: reader.from_json(value, _known(parameters, name, path)["type"], name)
+        name: reader.from_json(value, _known(parameters, name, signature)["type"], name)
         for name, value in with_field_names(named, method["parameters"]).items()
     }
     seen: set[str] = set()
     for pair in typed:
         name, equals, text = pair.partition("=")
+        # Translate a protobuf JSON name, such as orderId, to the declared name.
         (name,) = with_field_names({name.strip(): text}, method["parameters"])
         if not equals:
             fix = _as_pair(pair, [name for name in parameters if name not in seen])
             raise ValueProblem(
-                f"invalid argument {pair!r}: expected key=value{fix}; method signature: {path}"
+                f"invalid argument {pair!r}: expected key=value{fix}; method signature: {signature}"
             )
         if name in seen:
-            raise ValueProblem(f"duplicate argument {name!r} in {pair!r}; method signature: {path}")
+            raise ValueProblem(f"duplicate argument {name!r} in {pair!r}; method signature: {signature}")
         seen.add(name)
-        found[name] = reader.from_text(text, _known(parameters, name, path)["type"], name)
+        found[name] = reader.from_text(text, _known(parameters, name, signature)["type"], name)
     missing = [name for name, parameter in parameters.items() if parameter["required"] and name not in found]
     if missing:
-        raise ValueProblem(f"missing required argument {missing[0]!r}; method signature: {path}")
+        raise ValueProblem(f"missing required argument {missing[0]!r}; method signature: {signature}")
     return found
+
+
+def _read_document(option: str | None, *, stdin: bool) -> tuple[str | None, str]:
+    """Return the JSON text from ``--args`` or ``--stdin``, if any, and its origin for error messages."""
+    if stdin:
+        if option is not None:
+            raise ValueProblem("--args cannot be combined with --stdin")
+        return _decoded(sys.stdin.buffer.read(), "stdin"), "stdin"
+    if option is not None and option.startswith("@"):
+        where = f"--args {option}"
+        return _decoded(content_of(option, "--args"), where), where
+    return option, "--args"
 
 
 def with_messages(schema: Schema) -> Any:
@@ -135,15 +140,15 @@ def _as_pair(word: str, missing: Sequence[str]) -> str:
     return f"; use {missing[0]}={shlex.quote(word)}" if missing else ""
 
 
-def _known(parameters: Mapping[str, Schema], name: str, path: str) -> Schema:
+def _known(parameters: Mapping[str, Schema], name: str, signature: str) -> Schema:
     if name not in parameters:
         streamed = (
             ""
-            if f"{name}: AsyncIterator" not in path
+            if f"{name}: AsyncIterator" not in signature
             else f"; stream items are read from stdin, or from a file with {name}=@FILE"
         )
         hint = suggestion(name, parameters)
-        raise ValueProblem(f"unknown parameter {name!r}{streamed}; method signature: {path}{hint}")
+        raise ValueProblem(f"unknown parameter {name!r}{streamed}; method signature: {signature}{hint}")
     return parameters[name]
 
 
@@ -164,17 +169,19 @@ def _object(text: str, where: str) -> dict[str, Any]:
     return value
 
 
-def _whole(text: str, names: Sequence[str], path: str) -> dict[str, Any]:
+def _whole(text: str, names: Sequence[str], signature: str) -> dict[str, Any]:
     """Parse a JSON object of keyword arguments, or a JSON list of positional arguments, into a dictionary."""
     try:
         value = parse_json(text)
     except TextError as error:
-        raise ValueProblem(f"invalid JSON {text[:40]!r}: {error.reason}; method signature: {path}") from None
+        raise ValueProblem(
+            f"invalid JSON {text[:40]!r}: {error.reason}; method signature: {signature}"
+        ) from None
     if isinstance(value, dict):
         return value
     if len(value) > len(names):
         raise ValueProblem(
             f"too many arguments in {text[:40]!r}: expected at most {len(names)}, got {len(value)}; "
-            f"method signature: {path}"
+            f"method signature: {signature}"
         )
     return dict(zip(names, value, strict=False))

@@ -28,6 +28,7 @@ from rpcfw.generic import GenericError, GenericStub, _grpc_reflection, service_f
 
 _POLL_S = 0.2
 Show = Callable[[Any, Schema], Any]
+"""Converts a received value, given its type, to the value to print."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -96,6 +97,7 @@ async def _call(options: CallOptions) -> None:
         name = method_name(service, name, schema)
         typed = with_messages(schema)
         method = callable_method(typed, name)
+        # `with_messages` returns the same schema if there are no protobuf messages to convert.
         show: Show = (lambda value, _: value) if typed is schema else ValueReader(typed["definitions"]).shown
         try:
             data = _data(schema, options)
@@ -119,6 +121,7 @@ async def _call(options: CallOptions) -> None:
                 reflection = _grpc_reflection(servers.client, options.access.metadata)
                 await JsonCall(stub, name, reflection).run(data, None if options.as_json else 2)
         except GenericError as error:
+            # Convert the protobuf messages in the fields of a declared error, before the error is printed.
             for declared in (each for each in method["raises"] if each["name"] == type(error).__name__):
                 vars(error).update(show(vars(error), declared["type"]))
             raise
@@ -153,6 +156,7 @@ def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallO
         source, pairs = _input_of(stream, pairs, raw=options.raw_input)
     elif options.raw_input:
         raise ValueProblem(f"cannot use --raw-input because {method['name']} does not take a stream")
+    # If the stream's items come from stdin, the other arguments cannot.
     stdin = options.stdin and (stream is None or source is not None)
     found = read_arguments(method, definitions, pairs, document=options.arguments, stdin=stdin)
     if stream is not None:

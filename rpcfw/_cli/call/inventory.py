@@ -40,6 +40,7 @@ _REST_PER_ENTRY_S = 0.0003
 """A live list pauses between updates in proportion to its length, because showing it takes time too."""
 _MAX_REST_S = 4.0
 _ASSUMED_DESCRIPTORS = 65_536
+"""The limit on open files to assume if the system reports none."""
 _MAX_BACKOFF_S = 0.8
 _GRPC_HEALTH = "grpc.health.v1.Health"
 
@@ -67,7 +68,7 @@ class ServerState:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Entry:
+class InventoryEntry:
     """The status of one service on one server.
 
     Attributes:
@@ -192,7 +193,8 @@ class StatusClients:
     async def _disconnect(self, address: str) -> None:
         if (client := self._clients.get(address)) is not None:
             await client.close()
-            self._clients.pop(address, None)  # only now, so that a cancelled close is finished later
+            # Remove the client last, so that `__aexit__` still closes it if this task is cancelled.
+            self._clients.pop(address, None)
 
     def _channel(self, endpoint: Endpoint) -> Channel:
         client = self._clients.get(endpoint.address)
@@ -229,7 +231,7 @@ async def take_inventory(
     timeout_s: float,
     where: str,
     transports: Mapping[str, Transport] | None = None,
-) -> list[Entry]:
+) -> list[InventoryEntry]:
     """List the named services, or all services, with the status of each server.
 
     Raises RpcError if the registry is unavailable or does not support listing services.
@@ -285,14 +287,14 @@ class LiveInventory:
         self._clients = StatusClients(timeout_s, transports)
         self._listed: dict[str, frozenset[Registration]] = {}
         self._is_list_stale = False
-        self._entries: dict[Registration, Entry] = {}
+        self._entries: dict[Registration, InventoryEntry] = {}
         self._servers: Mapping[str, Sequence[Registration]] = {}
         self._omitted_entries = 0
         self._omitted_services = 0
         self._states: dict[str, ServerState] = {}
         self._following: dict[str, asyncio.Task[None]] = {}
         self._pollers: dict[str, asyncio.Task[None]] = {}
-        self._naming: asyncio.Task[None] | None = None
+        self._name_poller: asyncio.Task[None] | None = None
         self._updated = asyncio.Event()
         self._problem = ""
 
@@ -326,20 +328,21 @@ class LiveInventory:
                 if error.code is not rpcfw.Code.UNAVAILABLE:
                     raise
                 self._problem = error.message
-            self._naming = asyncio.create_task(self._poll_service_names())
+            self._name_poller = asyncio.create_task(self._poll_service_names())
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         tasks = [*self._following.values(), *self._pollers.values()]
-        tasks += [self._naming] if self._naming is not None else []
+        if self._name_poller is not None:
+            tasks.append(self._name_poller)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._clients.__aexit__(kind, error, trace)
 
-    async def __aiter__(self) -> AsyncIterator[list[Entry]]:
+    async def __aiter__(self) -> AsyncIterator[list[InventoryEntry]]:
         while True:
             self._updated.clear()
             if self._is_list_stale:
@@ -424,12 +427,12 @@ def in_order(registrations: Iterable[Registration]) -> list[Registration]:
     return sorted(registrations, key=lambda one: (one.service, str(one.endpoint)))
 
 
-def entry_of(registration: Registration, state: ServerState | None) -> Entry:
+def entry_of(registration: Registration, state: ServerState | None) -> InventoryEntry:
     """Combine a server's registry entry with its live status. The status is None until the server responds."""
     if state is None:
-        return Entry(registration, reason="not asked yet")
+        return InventoryEntry(registration, reason="not asked yet")
     if state.reason:
-        return Entry(registration, UNKNOWN if state.silent else UNREACHABLE, reason=state.reason)
+        return InventoryEntry(registration, UNKNOWN if state.silent else UNREACHABLE, reason=state.reason)
     load, name = state.load, registration.service
     if not registration.version:  # manually maintained registries have no versions
         registration = dataclasses.replace(registration, version=state.services.get(name, ""))
@@ -445,7 +448,7 @@ def entry_of(registration: Registration, state: ServerState | None) -> Entry:
         health, reason = DRAINING, "the server is shutting down"
     elif isinstance(unhealthy, list) and name in unhealthy:
         health, reason = NOT_SERVING, "the server reports it as unhealthy"
-    return Entry(
+    return InventoryEntry(
         registration,
         health,
         running if isinstance(running, int) else None,

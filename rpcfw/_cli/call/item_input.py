@@ -128,31 +128,29 @@ class ItemInput:
         Reading happens in a thread, which is the only approach that works for files, pipes and terminals.
         """
         loop = asyncio.get_running_loop()
-        parts: asyncio.Queue[tuple[Any, CommandError | None]] = asyncio.Queue()
+        # The queue holds chunks, followed by None at the end of the input, or by an error.
+        parts: asyncio.Queue[str | bytes | CommandError | None] = asyncio.Queue()
         room = threading.Semaphore(_AHEAD)
 
         def read() -> None:
             # raised if the event loop has closed, in which case the remaining input is not needed
             with contextlib.suppress(RuntimeError, ValueError):
-                end = CommandError("")
+                end: CommandError | None = None
                 try:
                     with self._opened() as file:
                         for part in parts_of(file.read):
                             room.acquire()
-                            loop.call_soon_threadsafe(parts.put_nowait, (part, None))
+                            loop.call_soon_threadsafe(parts.put_nowait, part)
                 except (TextError, OSError) as error:
                     end = CommandError(f"failed to read {self._name}: {error}", Exit.USAGE)
-                loop.call_soon_threadsafe(parts.put_nowait, (None, end))
+                loop.call_soon_threadsafe(parts.put_nowait, end)
 
         threading.Thread(target=read, name="rpcfw-input", daemon=True).start()
-        while True:
-            part, end = await parts.get()
-            if end is not None:
-                break
+        while (part := await parts.get()) is not None:
+            if isinstance(part, CommandError):
+                raise part
             room.release()
             yield part
-        if str(end):
-            raise end
 
 
 def _is_text(schema: Schema) -> bool:

@@ -40,9 +40,12 @@ class JsonCall:
     async def run(self, text: str, indent: Literal[2] | None) -> None:
         """Send the JSON messages in `text`, and print the replies."""
         spec, codec = self._spec, self._codec
-        new = GetMessageClass(codec.descriptor.input_type)
+        message_class = GetMessageClass(codec.descriptor.input_type)
         try:
-            sent = [(await self._convert(_parse, part, new)).SerializeToString() for part in _documents(text)]
+            sent = [
+                (await self._convert(_parse, part, message_class)).SerializeToString()
+                for part in _documents(text)
+            ]
             if len(sent) > 1 and not spec.kind.streams_in:
                 raise ValueError(f"{spec.name} takes one message, got {len(sent)}")
         except (ValueError, EncodeError, RecursionError) as error:
@@ -52,7 +55,9 @@ class JsonCall:
             for data in sent:
                 yield data
 
-        codec.encode_request, codec.encode_item = lambda _: b"".join(sent), bytes
+        # The requests are already serialized, so the codec only passes them on, and the arguments are placeholders.
+        codec.encode_request = lambda _: b"".join(sent)
+        codec.encode_item = bytes
         codec.decode_result = parser_of(codec.descriptor.output_type)
         arguments = {each.name: requests() if spec.kind.streams_in else None for each in spec.parameters}
         if spec.kind.streams_out:
@@ -63,7 +68,7 @@ class JsonCall:
         else:
             put_text(await self._text_of(await self._stub.call(spec.name, **arguments), indent))
 
-    def FindMessageTypeByName(self, name: str) -> Any:  # protobuf calls it
+    def FindMessageTypeByName(self, name: str) -> Any:  # `json_format` uses this object as a descriptor pool
         """Return the descriptor of a message. Raises KeyError if it has not been fetched yet."""
         try:
             return self._fetched.get(name) or self._finder.FindMessageTypeByName(name)
@@ -80,6 +85,7 @@ class JsonCall:
             ) from None
 
     async def _convert(self, convert: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a `json_format` function. It cannot await, so fetch each type that it misses and run it again."""
         while True:
             self._missing = ""
             try:
@@ -95,23 +101,28 @@ class JsonCall:
                 raise ValueError(f"the server cannot describe the type {name!r}") from None
 
 
-def _parse(text: str, new: Any, descriptor_pool: Any) -> Any:
-    if not text.startswith("{") and not new.DESCRIPTOR.full_name.startswith("google.protobuf."):
+def _parse(text: str, message_class: Any, descriptor_pool: Any) -> Any:
+    if not text.startswith("{") and not message_class.DESCRIPTOR.full_name.startswith("google.protobuf."):
         raise ValueError(f"expected a JSON object, got {text!r:.40}")
-    document = _standard(new.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique), masks := list[Any]())
-    _known(new.DESCRIPTOR, document)  # rejects what json_format would corrupt
-    message = json_format.ParseDict(document, new(), descriptor_pool=descriptor_pool)
+    masks: list[Any] = []
+    document = _standard(message_class.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique), masks)
+    # This raises for values that `json_format` would accept but silently corrupt.
+    _known(message_class.DESCRIPTOR, document)
+    message = json_format.ParseDict(document, message_class(), descriptor_pool=descriptor_pool)
     if masks:
         _restore_masks(message, masks)
     return message
 
 
 def _restore_masks(message: Any, masks: list[Any]) -> None:
+    """Replace the placeholders from `_standard` with the real paths of their field masks."""
     if message.DESCRIPTOR.full_name == "google.protobuf.FieldMask" and message.paths[:1] == ["#"]:
         message.paths[:] = masks[int(message.paths[1])]
     for field, value in message.ListFields():
-        items = value.values() if hasattr(value, "values") and field.is_repeated else value
-        for item in items if field.is_repeated else [value]:
+        items = [value]
+        if field.is_repeated:
+            items = value.values() if hasattr(value, "values") else value
+        for item in items:
             if hasattr(item, "ListFields"):
                 _restore_masks(item, masks)
 
@@ -124,11 +135,14 @@ def _standard(descriptor: Any, value: Any, masks: list[Any], field: Any = None) 
     if name == "google.protobuf.Duration" and field and isinstance(value, str):
         return _from_text(field, value)
     if name == "google.protobuf.FieldMask" and isinstance(value, dict):
-        masks.append(FieldMask(**value).paths)  # a path such as line_1 has no form in standard JSON
+        # Standard JSON cannot express a path such as line_1. Set the paths aside, and return a placeholder that parses
+        # as the paths ["#", INDEX].
+        masks.append(FieldMask(**value).paths)
         return f"#,{len(masks) - 1}"
     if not name or name in JSON_TYPES or not isinstance(value, dict):
         return value
     is_map = descriptor.GetOptions().map_entry
+    # A map entry has two fields: the key and the value.
     fields = dict.fromkeys(value, descriptor.fields[1]) if is_map else _fields_by_key(descriptor)
     return {
         key: _standard(fields[key].message_type, part, masks, fields[key]) if key in fields else part
@@ -137,6 +151,7 @@ def _standard(descriptor: Any, value: Any, masks: list[Any], field: Any = None) 
 
 
 def _documents(text: str) -> Iterator[str]:
+    """Split concatenated JSON documents."""
     end = 0
     while found := _NOT_SPACE.search(text, end):
         end = json.JSONDecoder().raw_decode(text, found.start())[1]

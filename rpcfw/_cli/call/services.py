@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
 from rpcfw._cli.access import Access
-from rpcfw._cli.call.inventory import Entry, LiveInventory, take_inventory
+from rpcfw._cli.call.inventory import InventoryEntry, LiveInventory, take_inventory
 from rpcfw._cli.output import (
     CommandError,
     Exit,
@@ -62,11 +62,16 @@ def show(access: Access, names: Sequence[str], *, watch: bool, as_json: bool, ti
     """Print the table of services and servers. With `watch`, update it until the user interrupts the command."""
     url, transports = access.url, transports_of(*access.tls, access.url)
 
-    async def take() -> list[Entry]:
+    async def take() -> list[InventoryEntry]:
         registry = await registry_at(access, timeout_s)
         try:
             if watch:
-                screen = _json_lines if as_json else _on_terminal if sys.stdout.isatty() else _on_change
+                if as_json:
+                    screen = _json_lines
+                elif sys.stdout.isatty():
+                    screen = _on_terminal
+                else:
+                    screen = _on_change
                 async with LiveInventory(registry, names, timeout_s, shown(url), transports) as live:
                     await screen(live, url, names)  # never returns
             return await take_inventory(registry, names, timeout_s, shown(url), transports)
@@ -96,7 +101,7 @@ async def registry_at(access: Access, timeout_s: float) -> Registry:
         return StaticRegistry({info.name: [access.url] for info in await servers.infos()})
 
 
-async def _updates(live: LiveInventory) -> AsyncIterator[list[Entry]]:
+async def _updates(live: LiveInventory) -> AsyncIterator[list[InventoryEntry]]:
     """Yield each new list, and report on stderr when it is cut."""
     reported = ""
     async for entries in live:
@@ -137,7 +142,8 @@ async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> N
         async for entries in _updates(live):
             visible = entries[: max(1, console.height - _FRAME_LINES)]
             parts: list[RenderableType] = [table_of(*_table(visible))]
-            if len(visible) < len(entries):  # above the table, whose last lines are cropped if notes wrap
+            # The notice goes above the table, because the bottom of the screen is cropped if notes wrap.
+            if len(visible) < len(entries):
                 parts.insert(0, Text(f"Not all {len(entries):,} rows fit; omit --watch to list them all"))
             if not entries:
                 parts = [Text(as_line(_state(live, url) if live.silent else _nothing(url, names)))]
@@ -152,13 +158,13 @@ def _state(live: LiveInventory, url: str) -> str:
     return f"{shown(url)} has not answered yet" if live.silent else shown(url)
 
 
-def _footer(live: LiveInventory, url: str, entries: Sequence[Entry]) -> str:
+def _footer(live: LiveInventory, url: str, entries: Sequence[InventoryEntry]) -> str:
     servers = len({entry.registration.endpoint.address for entry in entries})
     time = f"{datetime.datetime.now().astimezone():%H:%M:%S}"
     return f"{time}  {shown(url)}  {servers} servers{'  ' + live.problem if live.problem else ''}  Ctrl-C to quit"
 
 
-def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
+def _table(entries: Sequence[InventoryEntry]) -> tuple[list[str], list[list[str]]]:
     """Return the headers and rows of the `rpcfw services` table, with as many columns as fit in the terminal."""
     columns = [list(column) for column in zip(HEADERS, *(_row(entry) for entry in entries), strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
@@ -171,7 +177,7 @@ def _table(entries: Sequence[Entry]) -> tuple[list[str], list[list[str]]]:
     return headers, rows
 
 
-def _row(entry: Entry) -> tuple[str, ...]:
+def _row(entry: InventoryEntry) -> tuple[str, ...]:
     registration, endpoint = entry.registration, entry.registration.endpoint
     labels = ",".join(f"{name}={value}" for name, value in sorted(endpoint.labels.items()))
     cells = (

@@ -50,8 +50,8 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
             found = await _all_schemas(servers) if service is None else [await servers.schema(service)]
             if service and method:
                 method = declared_name(service, method, found[0]["methods"])
-            has_any = any(len(callable_methods(schema)) < len(schema["methods"]) for schema in found)
-            return found, method, await _references(servers, timeout_s) if has_any else None
+            uses_references = any(len(callable_methods(schema)) < len(schema["methods"]) for schema in found)
+            return found, method, await _references(servers, timeout_s) if uses_references else None
 
     schemas, method, references = asyncio.run(ask())
     schemas = [{key: value for key, value in schema.items() if key != "protobuf"} for schema in schemas]
@@ -75,9 +75,10 @@ async def _references(servers: TargetServers, timeout_s: float) -> int | None:
     with contextlib.suppress(TimeoutError, ConnectionError, RpcError):
         async with asyncio.timeout(timeout_s):
             for node in servers.client.nodes:
-                if isinstance(node, Channel) and isinstance(
-                    found := await node.connected(), ClientConnection
-                ):
+                if not isinstance(node, Channel):
+                    continue
+                found = await node.connected()
+                if isinstance(found, ClientConnection):
                     await found.session.ping()
                     count = found.session.peer_load.get("references", 0)
                     return count if isinstance(count, int) else None
@@ -142,8 +143,10 @@ def _in_words(schema: Schema, options: str) -> str:
         parts.append(indented(schema["doc"]))
     for method in methods.values():
         lines = [indented(signature(method, definitions))]
-        lines += [indented(method["doc"], 8)] if method["doc"] else []
-        lines += [as_line(f"        [{'; '.join(remarks(method))}]")] if remarks(method) else []
+        if method["doc"]:
+            lines.append(indented(method["doc"], 8))
+        if notes := remarks(method):
+            lines.append(as_line(f"        [{'; '.join(notes)}]"))
         parts.append("\n".join(lines))
     parts += [indented(message) for message in messages(schema, methods)]
     if not callable_methods(schema):

@@ -39,7 +39,8 @@ def bench(  # noqa: PLR0913  # one parameter per option
     in_flight: Annotated[
         int | None,
         typer.Option(
-            *("--in-flight", "-n"),
+            "--in-flight",
+            "-n",
             min=1,
             metavar="N",
             help=f"Number of concurrent calls, or their upper limit with --rate. Default: {DEFAULT_IN_FLIGHT}, "
@@ -49,7 +50,8 @@ def bench(  # noqa: PLR0913  # one parameter per option
     rate: Annotated[
         float | None,
         typer.Option(
-            *("--rate", "-r"),
+            "--rate",
+            "-r",
             min=0.001,
             max=1e7,
             metavar="R",
@@ -59,7 +61,8 @@ def bench(  # noqa: PLR0913  # one parameter per option
     seconds: Annotated[
         float | None,
         typer.Option(
-            *("--seconds", "-s"),
+            "--seconds",
+            "-s",
             min=0.001,
             max=1e6,
             metavar="S",
@@ -91,7 +94,8 @@ def bench(  # noqa: PLR0913  # one parameter per option
     processes: Annotated[
         int,
         typer.Option(
-            *("--processes", "-p"),
+            "--processes",
+            "-p",
             min=1,
             max=256,
             metavar="N",
@@ -135,17 +139,17 @@ def bench(  # noqa: PLR0913  # one parameter per option
     """
     with reporting(as_json=json, debug=debug):
         from rpcfw._cli.bench.command import BenchOptions
-        from rpcfw._cli.bench.command import bench as put_load
-        from rpcfw._cli.bench.load import Plan
+        from rpcfw._cli.bench.command import bench as run_bench
+        from rpcfw._cli.bench.load import LoadPlan
 
         url, (name, *pairs) = method_at(place, method, *(arguments or ()))
         default_s = DEFAULT_SECONDS if calls is None else None
         default_warm_up_s = DEFAULT_WARM_UP_S if calls is None else 0.0
-        put_load(
+        run_bench(
             BenchOptions(
                 server.access(url),
                 name,
-                Plan(
+                LoadPlan(
                     in_flight or (DEFAULT_IN_FLIGHT if rate is None else DEFAULT_BOUND),
                     rate,
                     default_s if seconds is None else seconds,

@@ -29,7 +29,8 @@ from rpcfw._cli.output import CommandError, Exit, reporting
 _RegistryOption = Annotated[
     str | None,
     typer.Option(
-        *("--registry", "-r"),
+        "--registry",
+        "-r",
         **SERVER_PANEL,
         metavar="URL",
         help=f"The registry to query. Default: ${REGISTRY_VARIABLE} or ${ENDPOINT_VARIABLE} if set, "
@@ -39,7 +40,8 @@ _RegistryOption = Annotated[
 _LoneServerOption = Annotated[
     str | None,
     typer.Option(
-        *("--endpoint", "-e"),
+        "--endpoint",
+        "-e",
         **SERVER_PANEL,
         metavar="URL",
         help="Like --registry, but also accepts a single server.",
@@ -205,7 +207,7 @@ def describe(  # noqa: PLR0913  # one parameter per option
 
 
 @asks_server(**REGISTRY_OPTIONS)
-def services(  # one parameter per option
+def services(
     names: Annotated[
         list[str] | None,
         typer.Argument(

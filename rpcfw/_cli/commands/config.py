@@ -36,7 +36,9 @@ def show(
     from rpcfw.config.source import ConfigError
 
     with reporting(as_json=as_json):
-        model = OtherOptions if settings is None else load(settings) if ":" in settings else None
+        model: object = OtherOptions
+        if settings is not None:
+            model = load(settings) if ":" in settings else None
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
             raise CommandError(f"--settings {settings} is not a settings class; use MODULE:NAME", Exit.USAGE)
         try:
@@ -45,6 +47,7 @@ def show(
             asyncio.run(config.reload())
             found = config.explain()
             if model is OtherOptions:
+                # Rules are combined one by one rather than merged as tables, so they are explained separately.
                 found = [each for each in found if not each.key.startswith("rpcfw.rules")]
                 found += explain(config._layers(config._applied))
         except ConfigError as error:

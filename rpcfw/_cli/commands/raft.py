@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Address = Annotated[str, typer.Argument(metavar="ADDRESS", help="The member's address.")]
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
-_ATTEMPTS = 20
+_MAX_REDIRECTS = 20
 
 app = command_group("Inspect and operate a replicated service.")
 
@@ -226,7 +226,9 @@ async def _at(
 
     access = server.access()
     url = access.url
-    if address is not None:  # keep the TLS settings, and never send credentials with another scheme
+    # The address comes from a server. Require the user's scheme, so that credentials meant for TLS are never sent
+    # without it, and keep the TLS settings in the query of the user's URL.
+    if address is not None:
         if address.partition(":")[0] != url.partition(":")[0]:
             raise rpcfw.RpcError(
                 rpcfw.Code.FAILED_PRECONDITION, f"{address} has another scheme; use -e {address}"
@@ -240,7 +242,7 @@ async def _at(
 
 async def _at_leader(server: ServerOptions, timeout_s: float, ask: Callable[[Admin], Awaitable[T]]) -> T:
     address = None
-    for _ in range(_ATTEMPTS):
+    for _ in range(_MAX_REDIRECTS):
         try:
             return await _at(server, address, timeout_s, ask)
         except rpcfw.Redirect as redirect:

@@ -24,7 +24,11 @@ if TYPE_CHECKING:
     from rpcfw.config.source import Source
 
 _NOTICE_S = 1.0
-"""The time that processes get to record their rules, in case a key is missing because its store has just restarted."""
+"""Seconds to wait before creating a missing key.
+
+If the store has just lost its data, running processes need this time to record the rules that they still use. That
+record prevents an edit from discarding them.
+"""
 
 T = TypeVar("T")
 Location = Annotated[
@@ -76,7 +80,8 @@ def show(
         await _warn_of_loss(opened)
         document = await opened.read()
         rules = [Rule(*rule, value) for rule, value in stored_rules(document, opened).items()]
-        if rules and not as_json:  # an invalid rule must not hide the others
+        # Print the table before validating, so that an invalid rule does not hide the others.
+        if rules and not as_json:
             rows = [[rule.target, rule.kind, rule.key or "", to_json(rule.value)] for rule in rules]
             put_table(["Target", "Rule", "For", "Value"], rows)
         _warn_of_ignored_tables(document, opened.name)
@@ -115,12 +120,14 @@ def set_(  # noqa: PLR0913  # one per option
 ) -> None:
     """Add or replace a rule. Running clients and servers follow the change."""
     from rpcfw._cli.rule_check import warn_of_unmatched
+    from rpcfw.config.files import DiskSource
     from rpcfw.config.rules.editing import set_rule
     from rpcfw.config.rules.history import peek
     from rpcfw.config.rules.model import METHOD_RULES
 
     async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
-        document, was_empty = await peek(opened), getattr(opened, "_absence", str)() == "empty"
+        document = await peek(opened)
+        was_empty = isinstance(opened, DiskSource) and opened._absence() == "empty"
         if no_create and not document:
             raise CommandError(f"{opened.name} is missing or empty; restore it, or omit --no-create")
         if not document and "://" in source:
@@ -138,12 +145,15 @@ def set_(  # noqa: PLR0913  # one per option
         return document, rule
 
     with reporting():
-        value, is_file = _value_of(values), os.path.exists(os.path.expanduser(source))
+        value = _value_of(values)
+        is_file = os.path.exists(os.path.expanduser(source))
         document, rule = _with_source(source, timeout, write)
         put(f"set {kind} of {target}")
         if kind not in METHOD_RULES and (method := re.fullmatch(r"((?:.*\.)?[A-Z]\w*)\.([a-z]\w*)", target)):
             say(f"warning: {kind} has no effect on a method; if {target} is one, set it for {method[1]}")
-        warn_of_unmatched(document, servers, {rule[0]: {kind: value if key is None else {rule[2]: value}}})
+        stored_target, _, stored_key = rule
+        table = {kind: value if key is None else {stored_key: value}}
+        warn_of_unmatched(document, servers, {stored_target: table})
 
 
 @app.command(cls=Command, epilog=EXIT_CODES_SHORT)
@@ -278,7 +288,8 @@ def _with_source(location: str, timeout_s: float | None, use: Callable[[Source],
         finally:
             await source.close()
 
-    logging.getLogger("rpcfw.rules").addHandler(handler := _Warnings(logging.WARNING))
+    handler = _Warnings(logging.WARNING)
+    logging.getLogger("rpcfw.rules").addHandler(handler)
     try:
         return asyncio.run(run())
     except ConfigError as error:

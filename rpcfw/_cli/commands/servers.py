@@ -31,6 +31,7 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
 def _parameter(field: dataclasses.Field[Any]) -> inspect.Parameter:
     """Return the parameter for an option's flag. Its value is None if the flag is not given."""
     about = field.metadata
+    # A dictionary is written as a repeated key=value flag.
     kind: Any = list[str] if about["default"] == {} else field.type
     flag = typer.Option(
         *about["flags"], metavar=about["metavar"], help=about["help"], min=about.get("minimum")
@@ -166,7 +167,8 @@ def registry(  # noqa: PLR0913  # one parameter per option
     listen: Annotated[
         list[str] | None,
         typer.Option(
-            *("--listen", "-l"),
+            "--listen",
+            "-l",
             metavar="URL",
             help=f"Where to listen; may be repeated. Default: {DEFAULT_REGISTRY_ENDPOINT}",
         ),

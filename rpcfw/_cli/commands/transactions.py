@@ -40,6 +40,7 @@ app = command_group("Inspect and repair sagas and the outbox.")
 def list_unfinished(database: Database, as_json: JsonOption = False) -> None:
     """List up to 1,000 unfinished transactions, starting with those that have errors, and held reservations."""
     with reporting(as_json=as_json):
+        # Only finished transactions have a deletion time.
         found = _run(database, lambda store: statuses(store, "delete_at IS NULL"))
         rows = [
             [each.id, each.application, _state(each), _time(each.started_at), each.error] for each in found
@@ -70,7 +71,12 @@ def show(id: Id, database: Database, application: Application = None, as_json: J
         status = _run(database, lambda store: _find(store, id, application))
         rows = [[status.id, _state(status), status.error]]
         for step in status.steps:
-            state = "called" if status.outcome == "open" else "pending" if step.is_pending else "finished"
+            if status.outcome == "open":
+                state = "called"
+            elif step.is_pending:
+                state = "pending"
+            else:
+                state = "finished"
             rows.append([step.method, state, step.trouble])
         _show(as_json, status, ["Name", "State", "Error"], rows)
 
@@ -127,6 +133,7 @@ def outbox(
 
 
 def _list_messages(database: str, as_json: bool) -> None:
+    # Failed messages come first. A parked message is marked by a prefix on its application's name.
     query = f"""SELECT id, application, topic, message_key, error FROM rpcfw_outbox
         ORDER BY error = '', substr(application, 1, 1) = '{PARKED}', number LIMIT 1000"""
     rows = [
@@ -204,8 +211,11 @@ def _show(as_json: bool, data: Any, headers: list[str], rows: list[list[str]]) -
 
 
 def _state(status: Status) -> str:
-    progress = "finished" if status.is_finished else "stuck" if status.is_stuck else "in progress"
-    return "open" if status.outcome == "open" else f"{status.outcome}, {progress}"
+    if status.outcome == "open":
+        return "open"
+    if status.is_finished:
+        return f"{status.outcome}, finished"
+    return f"{status.outcome}, {'stuck' if status.is_stuck else 'in progress'}"
 
 
 def _time(timestamp: float) -> str:

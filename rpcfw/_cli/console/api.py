@@ -11,12 +11,12 @@ from typing import Any
 import msgspec
 
 import rpcfw
-from rpcfw._cli.call.inventory import SERVING, Entry
-from rpcfw._cli.console.effects import new_dangers, released, roles
+from rpcfw._cli.call.inventory import SERVING, InventoryEntry
+from rpcfw._cli.console.effects import new_dangers, roles, uncapped_canary_warning
 from rpcfw._cli.console.fleet import Fleet
 from rpcfw._cli.console.forms import arguments_of, documentation
-from rpcfw._cli.console.rates import Timeline
 from rpcfw._cli.console.rules import RuleSources
+from rpcfw._cli.console.timeline import Timeline
 from rpcfw._cli.output import describe_error, say, to_json
 from rpcfw._cli.targets import retry_if_replicated
 from rpcfw._cli.values import parse_json
@@ -39,10 +39,10 @@ _MAX_SHOWN_CHARS = 100_000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Credentials:
+class ConsoleCredentials:
     """The token that unlocks the console, or "" if it is read-only, and the credentials that it sends to services."""
 
-    admin_token: Callable[[], str] = str
+    admin_token: Callable[[], str] = lambda: ""
     metadata: Mapping[str, str] = dataclasses.field(default_factory=dict[str, str], repr=False)
     transports: Mapping[str, Transport] | None = None
 
@@ -52,10 +52,10 @@ class Console:
     """The back end of the console. Run `follow_fleet` while it is served."""
 
     def __init__(
-        self, fleet: Fleet, rules: RuleSources, credentials: Credentials, trace_url: str = ""
+        self, fleet: Fleet, rules: RuleSources, credentials: ConsoleCredentials, trace_url: str = ""
     ) -> None:
         self._fleet, self._rules, self._credentials = fleet, rules, credentials
-        self._entries: list[Entry] = []
+        self._entries: list[InventoryEntry] = []
         self._state: dict[str, Any] = {
             "writable": bool(credentials.admin_token()),
             "rules": None,
@@ -81,7 +81,8 @@ class Console:
             if self._state is sent or "services" not in self._state:
                 await self._changed.next_change()
             else:
-                yield (sent := self._state)
+                sent = self._state
+                yield sent
 
     async def describe(self, service: str) -> dict[str, Any]:
         """Return the documentation of a service."""
@@ -104,18 +105,20 @@ class Console:
         with _rejecting_input():
             if len(target) + len(kind) + len(key or "") > 1000 or len(value) > _MAX_SHOWN_CHARS:
                 raise ValueError("the rule is too large to preview")
-            written = (
-                parse_json(value)
-                if key is None
-                else {key if kind == "route" else as_url(key): parse_json(value)}
-            )
+            written = parse_json(value) if key is None else {_rule_key(kind, key): parse_json(value)}
             document = {"rpcfw": {"rules": {"services": {target: {kind: written}}}}}
             rules = validated(document, [*self._sources().sources.values()][-1])
-        table, service = rules.services[target], target.removeprefix("/").partition("/")[0]
-        selector, addresses = table.canary or table.route.get(key or ""), {*table.weight, *table.disabled}
+        table = rules.services[target]
+        service = target.removeprefix("/").partition("/")[0]
+        selector = table.canary or table.route.get(key or "")
+        addresses = {*table.weight, *table.disabled}
         listed = [entry.registration for entry in self._entries if entry.registration.service == service]
         found = [each.endpoint.address for each in listed if not selector or selects(selector, each)]
-        freed = released(target, self._rules.combined.rules, rules, self._entries) if table.canary else ""
+        freed = (
+            uncapped_canary_warning(target, self._rules.combined.rules, rules, self._entries)
+            if table.canary
+            else ""
+        )
         return {
             "rule": self._rules.spelled(target, kind, key),
             "selected": [address for address in found if not addresses or address in addresses],
@@ -156,7 +159,7 @@ class Console:
         rule = self._rules.spelled(target, kind, key)
         with _rejecting_input():
             async with self._editing:  # an edit in progress may drain the only other instance
-                after = self._sources().after(rule, ... if value is None else parse_json(value))
+                after = self._sources().after(rule, _new_value(value))
         return new_dangers(rule[0], self._rules.combined.rules, after, self._entries)
 
     async def edit(
@@ -169,7 +172,8 @@ class Console:
         await self.unlock()
         rule, author = self._rules.spelled(target, kind, key), _signed(author)
         with _rejecting_input():
-            new, old = ... if value is None else parse_json(value), parse_json(expected) if expected else ...
+            new = _new_value(value)
+            old = parse_json(expected) if expected else ...  # `...` accepts any current value
             async with self._editing:
                 before = self._rules.combined.rules
                 warning = await self._sources().edit(rule, new, old, author)
@@ -198,7 +202,7 @@ class Console:
         self._publish()
         rules = self._rules.combined.rules
         effect = self._fleet.warnings(rules, self._entries, previews=True).get(rule)
-        freed = released(rule[0], before, rules, self._entries)
+        freed = uncapped_canary_warning(rule[0], before, rules, self._entries)
         return "; ".join(filter(None, [warning, effect, freed])) or None
 
     def _connect(self, service: str, address: str) -> rpcfw.Client:
@@ -239,6 +243,16 @@ def _rejecting_input() -> Iterator[None]:
         yield
     except (ValueError, ConfigError) as error:
         raise RpcError(Code.INVALID_ARGUMENT, str(error)) from None
+
+
+def _rule_key(kind: str, key: str) -> str:
+    """Return a route's name unchanged, and an instance's address as a URL."""
+    return key if kind == "route" else as_url(key)
+
+
+def _new_value(text: str | None) -> Any:
+    """Parse the value of an edit. `RuleSources` takes `...` for a removal, because None is JSON's null."""
+    return ... if text is None else parse_json(text)
 
 
 def _signed(author: str) -> str:

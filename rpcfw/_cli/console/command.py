@@ -11,7 +11,7 @@ from pathlib import Path
 import rpcfw
 from rpcfw._cli.access import Access
 from rpcfw._cli.call.services import named_error, registry_at
-from rpcfw._cli.console.api import Console, Credentials
+from rpcfw._cli.console.api import Console, ConsoleCredentials
 from rpcfw._cli.console.fleet import TIMEOUT_S, Fleet
 from rpcfw._cli.console.rules import RuleSources
 from rpcfw._cli.metadata import read_secret_token
@@ -91,6 +91,7 @@ async def serve(options: ConsoleOptions) -> None:
     statistics = read_secret_token(options.statistics_token_file, "--statistics-token-file")
 
     def own_admin_token() -> str:
+        """Return the admin token, or "" if it is also sent to services, which could then unlock the console."""
         token = admin()
         return "" if token == statistics() or f"Bearer {token}" in access.metadata.values() else token
 
@@ -110,7 +111,7 @@ async def serve(options: ConsoleOptions) -> None:
         stack.push_async_callback(registry.close)
         fleet = Fleet(registry, options.names, without_password(access.url), transports, statistics)
         rules = RuleSources(sources)
-        credentials = Credentials(own_admin_token, access.metadata, transports)
+        credentials = ConsoleCredentials(own_admin_token, access.metadata, transports)
         console = Console(fleet, rules, credentials, options.trace_url)
         await stack.enter_async_context(fleet)
         await stack.enter_async_context(rpcfw.Server(console, listen=[], protocols=[site], grace_s=0))
@@ -134,7 +135,10 @@ def _check_trace_url(url: str) -> None:
 
 
 async def _poll(read_tokens: Callable[[], str]) -> None:
-    """Check the token files while they are unused, so that a failed rotation cannot keep a revoked token."""
+    """Read the token files every second, even while no request needs them.
+
+    An unreadable file keeps the last token that was read. Without polling, that could be a long-revoked one.
+    """
     while True:
         read_tokens()
         await asyncio.sleep(1)

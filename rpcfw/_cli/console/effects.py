@@ -1,4 +1,8 @@
-"""Warns about the unexpected effects of rules. It routes sample calls with the same code as a client."""
+"""Warns about the unexpected effects of rules. It routes sample calls with the same code as a client.
+
+There are three kinds of warning. `new_dangers` asks for confirmation before an edit. `uncapped_canary_warning`
+accompanies an edit of a canary. `routing_warnings` describes a set of rules, regardless of any edit.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +10,47 @@ from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from rpcfw._cli.call.inventory import SERVING, UNKNOWN, Entry
+from rpcfw._cli.call.inventory import SERVING, UNKNOWN, InventoryEntry
 from rpcfw._core.metadata import grouped
 from rpcfw.config.rules.matching import RuleKey, selects
 from rpcfw.config.rules.model import Canary, Rules, TargetRules
-from rpcfw.config.rules.routing import Routing
+from rpcfw.config.rules.routing import Routing, _Plan
+
+_ANY_METHOD = "_"
+"""The method name of a sample call that is not meant to match a route by its method."""
+_DRAWS = (0, 100 - 1e-9)
+"""The lowest and highest random number of a call. A call goes to a canary if its number is below the percentage."""
 
 
-def roles(rules: Rules, entries: Sequence[Entry]) -> list[dict[str, Any]]:
+class _DryRun:
+    """Routes sample calls to the registrations of a service, which stand in for a client's nodes."""
+
+    def __init__(self, service: str, table: TargetRules, entries: Sequence[InventoryEntry]) -> None:
+        self._service = service
+        self._table = table
+        self._known: list[Any] = [each.registration for each in entries]
+        self.live: list[Any] = [each.registration for each in entries if each.health in (SERVING, UNKNOWN)]
+        self.routing = Routing(service, table, balancer=None)
+
+    def plan(self, call: Any) -> _Plan:
+        """Return the live instances that may receive a call, and the filters that were applied or ignored."""
+        return self.routing._plan(self.live, self._known, call, is_usable=lambda *_: True)
+
+    def rules_behind(self, filter_name: str) -> list[RuleKey]:
+        """Return the rules that make up a filter, whose name is like "shop.Orders route beta"."""
+        kind, _, route = filter_name.removeprefix(f"{self._service} ").partition(" ")
+        addresses = [each.endpoint.address for each in self.live]
+        keys: list[str | None] = [None]
+        if kind == "disabled":
+            keys = [each for each in addresses if self._table.disabled.get(each)]
+        elif kind == "weight":
+            keys = [each for each in addresses if self._table.weight.get(each) == 0]
+        elif kind == "route":
+            keys = [route]
+        return [(self._service, kind, key) for key in keys]
+
+
+def roles(rules: Rules, entries: Sequence[InventoryEntry]) -> list[dict[str, Any]]:
     """Return the addresses of the drained instances and of the canary, for each service that has rules."""
     by_service = grouped((entry.registration.service, entry.registration) for entry in entries)
     found: list[dict[str, Any]] = []
@@ -31,7 +68,7 @@ def _drained(table: TargetRules) -> set[str]:
     return disabled | {address for address, weight in table.weight.items() if not weight}
 
 
-def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Entry]) -> list[str]:
+def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[InventoryEntry]) -> list[str]:
     """Return warnings if a change would give a canary more than its share, or leave calls without an instance."""
     old = before.services.get(service, TargetRules())
     new = after.services.get(service, TargetRules())
@@ -48,17 +85,15 @@ def _dangers(
     service: str,
     table: TargetRules,
     canary: Canary | None,
-    entries: Sequence[Entry],
+    entries: Sequence[InventoryEntry],
     calls: Sequence[Any],
 ) -> Iterator[str]:
     """Yield what is wrong with the destination of each call, or "" if nothing is."""
-    known: list[Any] = [each.registration for each in entries]
-    live: list[Any] = [each.registration for each in entries if each.health in (SERVING, UNKNOWN)]
-    routing = Routing(service, table, None)
+    dry_run = _DryRun(service, table, entries)
     drained = _drained(table)
     for call in calls:
-        plan = routing._plan(live, known, call, lambda *_: True)
-        if not live or any(rule.is_forced for rule in plan.ignored):
+        plan = dry_run.plan(call)
+        if not dry_run.live or any(rule.is_forced for rule in plan.ignored):
             yield "No permitted instance would be left, so calls would fail."
         elif any(node.endpoint.address in drained for node in plan.nodes):
             yield "No instance would be left, so calls would fall back to drained instances."
@@ -75,40 +110,42 @@ def _beyond_share(canary: Canary) -> str:
 
 
 def routing_warnings(
-    name: str, table: TargetRules, entries: Sequence[Entry], previews: bool
+    name: str, table: TargetRules, entries: Sequence[InventoryEntry], previews: bool
 ) -> Iterator[tuple[RuleKey, str]]:
     """Yield the rules that leave no instance or are bypassed. `previews` includes bypasses that need metadata."""
-    known: list[Any] = [each.registration for each in entries]
-    live: list[Any] = [each.registration for each in entries if each.health in (SERVING, UNKNOWN)]
-    routing, addresses = Routing(name, table, None), [each.endpoint.address for each in live]
-    keys: dict[str, Sequence[str | None]] = {
-        "disabled": [each for each in addresses if table.disabled.get(each)],
-        "weight": [each for each in addresses if table.weight.get(each) == 0],
-    }
-    excluding = routing._exclusions + routing._stable  # no sample is outside the share of a canary at 100%
-    for call in _samples(name, table, [*filter(routing.excludes, live)]) if live else ():
-        plan = routing._plan(live, known, call, lambda *_: True)
+    dry_run = _DryRun(name, table, entries)
+    if not dry_run.live:
+        return
+    routing = dry_run.routing
+    # These filters exclude instances. A canary at 100% needs no stable instance, but then no sample uses that filter.
+    excluding = routing._exclusions + routing._stable
+    for call in _samples(name, table, [*filter(routing.excludes, dry_run.live)]):
+        plan = dry_run.plan(call)
+        applied = [each for each, _, _ in plan.applied]
         if failed := [each for each in plan.ignored if each.is_forced or each in excluding]:
             effect = "fail" if any(each.is_forced for each in failed) else "fall back to excluded ones"
-            for rule in failed + [each for each, *_ in plan.applied if each in routing._exclusions]:
-                kind, _, route = rule.name.removeprefix(f"{name} ").partition(" ")
-                for key in keys.get(kind, [route if kind == "route" else None]):
-                    yield (name, kind, key), f"the rules leave no serving instance, so calls {effect}"
+            for cause in failed + [each for each in applied if each in routing._exclusions]:
+                for rule in dry_run.rules_behind(cause.name):
+                    yield rule, f"the rules leave no serving instance, so calls {effect}"
         elif (previews or not call.metadata) and any(map(routing.excludes, plan.nodes)):
-            yield (name, "canary", None), f"{plan.applied[-1][0].name} still sends calls to the canary"
+            yield (name, "canary", None), f"{applied[-1].name} still sends calls to the canary"
 
 
 def _samples(service: str, table: TargetRules, excluded: Sequence[Any]) -> Iterator[Any]:
     """Yield calls for both sides of the canary, for each route, and for the tags of excluded instances."""
-    calls = [(name, each.metadata) for each in table.route.values() for name in each.methods or ["_"]]
+    calls = [(name, each.metadata) for each in table.route.values() for name in each.methods or [_ANY_METHOD]]
     if key := table.by_tag:
-        calls += [("_", {key: tag}) for tag in {each.endpoint.labels.get(key, "") for each in excluded}]
-    for name, metadata in [*calls, ("_", {})]:
+        calls += [
+            (_ANY_METHOD, {key: tag}) for tag in {each.endpoint.labels.get(key, "") for each in excluded}
+        ]
+    for name, metadata in [*calls, (_ANY_METHOD, {})]:
         method = SimpleNamespace(service=service, name=name.replace("/", ".").rpartition(".")[2])
-        yield from (SimpleNamespace(method=method, metadata=metadata, draw=draw) for draw in (0, 100 - 1e-9))
+        yield from (SimpleNamespace(method=method, metadata=metadata, draw=draw) for draw in _DRAWS)
 
 
-def released(service: str, before: Rules, after: Rules, entries: Sequence[Entry]) -> str:
+def uncapped_canary_warning(
+    service: str, before: Rules, after: Rules, entries: Sequence[InventoryEntry]
+) -> str:
     """Return a warning if a change lifts the limit on the instances of a canary."""
     old, new = (each.services.get(service, TargetRules()) for each in (before, after))
     freed = [
@@ -117,5 +154,8 @@ def released(service: str, before: Rules, after: Rules, entries: Sequence[Entry]
         if old.canary and old.canary.percent < 100 and selects(old.canary, each)
         if not (new.canary and selects(new.canary, each)) and not old.disabled.get(each.endpoint.address)
     ]
-    names = ", ".join(freed[:5]) + ", ..." * (len(freed) > 5)
-    return names and f"the previous canary gets a full share of the stable calls unless you drain {names}"
+    if not freed:
+        return ""
+    if len(freed) > 5:
+        freed[5:] = ["..."]
+    return f"the previous canary gets a full share of the stable calls unless you drain {', '.join(freed)}"

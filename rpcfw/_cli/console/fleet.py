@@ -10,10 +10,12 @@ from typing import Any
 import msgspec
 
 import rpcfw
-from rpcfw._cli.call.inventory import POLL_S, Entry, LiveInventory, ServerState, StatusClients
+from rpcfw._cli.call.inventory import POLL_S, InventoryEntry, LiveInventory, ServerState, StatusClients
 from rpcfw._cli.console.departures import Departures
 from rpcfw._cli.console.effects import routing_warnings
-from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline, Window, total
+from rpcfw._cli.console.error_counts import ErrorCounts
+from rpcfw._cli.console.rates import Rate, Window, total
+from rpcfw._cli.console.timeline import Timeline
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.metadata import grouped
 from rpcfw._protocols.calls.stub import make_stub, with_options
@@ -26,6 +28,7 @@ from rpcfw.transport import Transport
 MAX_ENTRIES = 20_000
 TIMEOUT_S = 1.5
 _PROBE_S = 30.0
+"""Seconds until a gRPC server without statistics is probed again."""
 _UNIDENTIFIED_SHARE = 0.2
 """Callers and servers are polled at different times, so a smaller difference between their rates is ignored."""
 
@@ -72,6 +75,7 @@ class _Pollers(StatusClients):
                     make_stub(StatisticsService, self._clients[address]), timeout_s=TIMEOUT_S
                 ).read_packed()
             except rpcfw.RpcError as error:
+                # Only a server that has statistics rejects the missing token with this message.
                 if WRONG_TOKEN in error.message:
                     return True
                 if error.code not in (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED):
@@ -79,6 +83,7 @@ class _Pollers(StatusClients):
         return False
 
     async def _read(self, address: str, windows: dict[str, Window], is_grpc: bool) -> str:
+        """Read a server's reports into `windows`, one for each worker. Return a hint if any is missing."""
         stub = make_stub(StatisticsService, self._clients[address])
         stub = with_options(stub, timeout_s=TIMEOUT_S, metadata={"authorization": f"Bearer {self._token()}"})
         try:
@@ -147,7 +152,9 @@ class Fleet(LiveInventory):
         self.timelines: dict[str, Timeline] = defaultdict(Timeline)
         self._departures: dict[str, Departures] = defaultdict(Departures)
 
-    def warnings(self, rules: Rules, entries: Sequence[Entry], previews: bool = False) -> dict[RuleKey, str]:
+    def warnings(
+        self, rules: Rules, entries: Sequence[InventoryEntry], previews: bool = False
+    ) -> dict[RuleKey, str]:
         """Return the reason for each rule that matches nothing or leaves no instance."""
         by_service = grouped((entry.registration.service, entry) for entry in entries)
         instances = {name: [each.registration for each in by_service.get(name, ())] for name in self._listed}
@@ -161,10 +168,10 @@ class Fleet(LiveInventory):
             warnings.update(routing_warnings(name, table, by_service.get(name, ()), previews))
         return warnings | {rule: f"it matches nothing: {why}" for rule, why in found.items()}
 
-    def summary(self, entries: Sequence[Entry]) -> dict[str, Any]:
+    def summary(self, entries: Sequence[InventoryEntry]) -> dict[str, Any]:
         """Update the timelines. Return the services with their instances and methods, and the calls between them."""
         now = asyncio.get_running_loop().time()
-        down: dict[str, Sequence[Entry]] = {
+        down: dict[str, Sequence[InventoryEntry]] = {
             name: [] for name in sorted(self._listed) if not self._listed[name]
         }
         by_service = {**down, **grouped((entry.registration.service, entry) for entry in entries)}
@@ -181,7 +188,7 @@ class Fleet(LiveInventory):
         }
 
     def _service(
-        self, now: float, name: str, entries: Sequence[Entry], rates: _ServiceRates
+        self, now: float, name: str, entries: Sequence[InventoryEntry], rates: _ServiceRates
     ) -> dict[str, Any]:
         instances = [self._instance(entry, rates) for entry in entries]
         departures = self._departures[name]
@@ -191,7 +198,9 @@ class Fleet(LiveInventory):
             departures.update(now, (entry.registration for entry in entries))
         gone = [
             _described(
-                Entry(each.registration, "GONE", reason=f"left the registry {now - each.left_at:.0f} s ago")
+                InventoryEntry(
+                    each.registration, "GONE", reason=f"left the registry {now - each.left_at:.0f} s ago"
+                )
             )
             for each in departures.gone.values()
         ]
@@ -206,7 +215,7 @@ class Fleet(LiveInventory):
             ],
         }
 
-    def _instance(self, entry: Entry, rates: _ServiceRates) -> dict[str, Any]:
+    def _instance(self, entry: InventoryEntry, rates: _ServiceRates) -> dict[str, Any]:
         """Describe an instance, and add its calls to `rates`."""
         shown = _described(entry)
         windows = self._polled.windows.get(shown["address"], {})
@@ -226,7 +235,7 @@ class Fleet(LiveInventory):
                 version = rates[service].server_versions.get(kind.server, "") if kind.server else "(callers)"
                 self.timelines[service].add_errors((version, method, kind.code, kind.exception), errors)
 
-    def _processes(self, entries: Sequence[Entry]) -> Iterable[tuple[Window, set[str]]]:
+    def _processes(self, entries: Sequence[InventoryEntry]) -> Iterable[tuple[Window, set[str]]]:
         """Return the reports and the services of each process."""
         found: dict[str, tuple[Window, set[str]]] = {}
         for entry in entries:
@@ -236,7 +245,7 @@ class Fleet(LiveInventory):
         return found.values()
 
 
-def _described(entry: Entry) -> dict[str, Any]:
+def _described(entry: InventoryEntry) -> dict[str, Any]:
     endpoint = entry.registration.endpoint
     return {
         "address": endpoint.address,

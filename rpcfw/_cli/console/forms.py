@@ -20,7 +20,9 @@ from rpcfw._core.text.text_input import TextError
 class _FormReader(ValueReader):
     def from_text(self, text: str, schema: Schema, path: str) -> Any:
         """Parse a value as on the command line, except that ``@FILE`` is ordinary text and never reads a file."""
-        return (self.from_json if text.startswith("@") else super().from_text)(text, schema, path)
+        if text.startswith("@"):
+            return self.from_json(text, schema, path)
+        return super().from_text(text, schema, path)
 
 
 def documentation(schema: Schema) -> dict[str, Any]:
@@ -28,7 +30,8 @@ def documentation(schema: Schema) -> dict[str, Any]:
     definitions = schema["definitions"]
 
     def field(parameter: Schema) -> dict[str, Any]:
-        sample, is_stream = Sampler(definitions).of(parameter["type"]), bool(parameter.get("stream"))
+        sample = Sampler(definitions).of(parameter["type"])
+        is_stream = bool(parameter.get("stream"))
         return {
             "name": parameter["name"],
             "type": spell(parameter["type"], definitions),

@@ -49,7 +49,10 @@ class RuleSources:
     def spelled(self, target: str, kind: str, key: str | None) -> RuleKey:
         """Return a rule's name as it is listed, because methods and addresses have several spellings."""
         target = editing._stored_target(self.combined.rules.services, target)
-        return target, kind, key and editing._stored_names((), kind, key)[0]
+        if key:
+            # Given no stored names, this returns only the standard spelling.
+            (key,) = editing._stored_names((), kind, key)
+        return target, kind, key
 
     async def follow(self, name: str) -> None:
         """Read a source after each change, and poll it to detect outages, until cancelled."""
@@ -73,7 +76,8 @@ class RuleSources:
             details.append({"sources": sources, "warning": warnings.get(rule, "")})
         invalid = [f"Invalid, and not applied: {problem}" for problem in self.combined.problems]
         missing = {name: f"{name}: the key does not exist" for name in self.sources if self._is_missing(name)}
-        problem, names = "\n".join([*(missing | self._problems).values(), *invalid]), [*self.sources]
+        problem = "\n".join([*(missing | self._problems).values(), *invalid])
+        names = [*self.sources]
         return {
             "source": names[-1],
             "sources": names,
@@ -102,8 +106,9 @@ class RuleSources:
 
     async def edit(self, rule: RuleKey, value: Any, expected: Any, author: str) -> str:
         """Set a rule in the last source, or remove it from its own if `value` is `...`. Return a warning, if any."""
-        (target, kind, key), name = rule, [*self.sources][-1]
-        # A source that is known to be down must not delay a rollback.
+        target, kind, key = rule
+        name = [*self.sources][-1]
+        # Refresh the sources, but skip the others that are known to be down, which must not delay a rollback.
         await asyncio.gather(*map(self._read, {name, *self.sources.keys() - self._problems.keys()}))
         source = self.sources[self.combined.origins.get(rule, name) if value is ... else name]
         if expected is not ...:
@@ -111,6 +116,7 @@ class RuleSources:
                 raise StaleRule(
                     "", "", f"not saved: {kind} of {target} has changed; check its new value first"
                 )
+            # The user saw the combined value. The atomic update must compare with this source's own value.
             expected = stored_rules(self._documents[source.name], source, target).get(rule)
         was_missing = self._is_missing(source.name) or (
             isinstance(source, DiskSource) and not source._path.exists()
@@ -143,6 +149,7 @@ class RuleSources:
         return rule
 
     def _is_missing(self, name: str) -> bool:
+        """Return whether a store's key has been lost, or did not exist when it was last read."""
         source = self.sources[name]
         return isinstance(source, StoreSource) and (source._was_lost if source._last else source._was_read)
 
@@ -160,7 +167,8 @@ class RuleSources:
 
     async def _read(self, name: str) -> None:
         try:
-            is_file = isinstance(self.sources[name], DiskSource)  # it may wait for a half-written file
+            # A file has no timeout, because reading deliberately waits while it may be half-written.
+            is_file = isinstance(self.sources[name], DiskSource)
             async with asyncio.timeout(None if is_file else _TIMEOUT_S), self._locks[name]:
                 self._apply(name, await self.sources[name].read())
                 accepted = dict(zip(self.sources, self.combined.documents, strict=False)).get(name)

@@ -55,7 +55,7 @@ def load(target: str) -> Any:
     Raises:
         CommandError: If the module or object does not exist, or the import fails.
     """
-    return _thing_in(_import(target), target)
+    return _resolve(_import(target), target)
 
 
 def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsyncContextManager[Opened]:
@@ -64,7 +64,7 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
     Prints a warning if the module defines middleware that the served object does not use.
     """
     module = _import(target)
-    thing = _thing_in(module, target)
+    thing = _resolve(module, target)
 
     @contextlib.asynccontextmanager
     async def open_it() -> AsyncIterator[Opened]:
@@ -82,7 +82,7 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
     return open_it()
 
 
-def _thing_in(module: ModuleType, target: str) -> Any:
+def _resolve(module: ModuleType, target: str) -> Any:
     where, thing = split_target(target)
     if not thing:
         return _served_by(module, where)
@@ -114,22 +114,22 @@ async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_
         CommandError: If the object cannot be served, or a class requires constructor arguments.
     """
     async with contextlib.AsyncExitStack() as stack:
-        is_new, is_around = True, False
+        must_enter, has_entered_factory = True, False
         if callable(thing) and not isinstance(thing, type) and not _is_service(thing):
-            thing, is_new = await _made(thing)
+            thing, must_enter = await _call_factory(thing)
             if is_manager(thing) and not isinstance(thing, Server) and not _is_service(thing):
                 thing = await stack.enter_async_context(entered(thing, patience_s))
-                is_new, is_around = False, True
+                must_enter, has_entered_factory = False, True
         found = _served(unwrapped(thing))
         if isinstance(found, Server):
             implementations, has_lifespan = found.implementations, found.has_lifespan
-            is_new = is_new and not found._has_user_lifespan
+            must_enter = must_enter and not found._has_user_lifespan
         else:
             implementations, has_lifespan = tuple(found), False
-        to_enter = {id(one): one for one in implementations if is_new and is_manager(one)}
+        to_enter = {id(one): one for one in implementations if must_enter and is_manager(one)}
         for one in to_enter.values():
             await stack.enter_async_context(entered(one, patience_s))
-        yield Opened(found, has_lifespan=has_lifespan or is_around or bool(to_enter))
+        yield Opened(found, has_lifespan=has_lifespan or has_entered_factory or bool(to_enter))
 
 
 def _served(thing: Any) -> Server | list[Any]:
@@ -161,6 +161,7 @@ def _import(target: str) -> ModuleType:
     except InterfaceError:
         raise
     except ModuleNotFoundError as error:
+        # Distinguish a missing target or parent package from a missing module that the target imports.
         if error.name and f"{name}.".startswith(f"{error.name}."):
             message = (
                 f"no module named {error.name!r} in {here} or the installed packages; "
@@ -259,7 +260,7 @@ def _is_service(value: Any) -> bool:
     return True
 
 
-async def _made(factory: Any) -> tuple[Any, bool]:
+async def _call_factory(factory: Any) -> tuple[Any, bool]:
     """Call a factory function, await the result if necessary, and return ``(result, is_synchronous)``.
 
     If the factory is synchronous, the caller is responsible for entering any async context manager that it returns.

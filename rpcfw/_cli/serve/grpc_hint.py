@@ -61,6 +61,7 @@ def _sample(spec: ServiceSpec) -> tuple[str, str]:
     }
     declared = spec.methods[method["name"]]
     native, codec = codec_of(declared), proto_method(declared)
+    # A round trip through the native codec turns the plain values into the declared Python types.
     arguments = native.arguments.decode(encode_value(values))
     data = codec.encode_request(
         native.with_stream(arguments, None) if declared.kind.streams_in else arguments

@@ -33,7 +33,9 @@ def http_hint(http: Http, specs: list[ServiceSpec], tls_options: str, *, uses_to
         curl, url = f"{curl} --unix-socket {shlex.quote(url.removeprefix('unix://'))}", "http://localhost"
     suggest = _rest_request if http.rest_only else _request
     request = next(filter(None, (suggest(spec, url, uses_tokens=uses_tokens) for spec in specs)), "")
-    lines = [f"HTTP: {', '.join(http.endpoints)}", *([f"with curl: {curl} {request}"] if request else [])]
+    lines = [f"HTTP: {', '.join(http.endpoints)}"]
+    if request:
+        lines.append(f"with curl: {curl} {request}")
     if http._gateway.docs_paths and not is_unix:
         note = "" if importlib.util.find_spec("swagger_ui") else " (requires rpcfw[http])"
         lines.append(f"API docs: {url}/docs{note}")
@@ -43,8 +45,9 @@ def http_hint(http: Http, specs: list[ServiceSpec], tls_options: str, *, uses_to
 def _rest_request(spec: ServiceSpec, url: str, *, uses_tokens: bool) -> str:
     """Return curl's arguments for a GET route without required parameters, or an empty string if there is none."""
     for name, method in callable_methods(service_schema(spec)).items():
-        has_required = any(parameter["required"] for parameter in method["parameters"])
-        for route in () if has_required else operations_of(spec.methods[name]):
+        if any(parameter["required"] for parameter in method["parameters"]):
+            continue
+        for route in operations_of(spec.methods[name]):
             if route.is_rest and route.verb == "GET" and not route.path.parameters:
                 token = _TOKEN if uses_tokens and not _is_public(method.get("markers", ())) else ""
                 return token + shlex.quote(url + route.path.template)

@@ -69,6 +69,7 @@ def dropped_settings(
         tree = ast.parse(inspect.getsource(module))
     except (OSError, TypeError, SyntaxError):  # there is no source, as for a compiled module
         return ""
+    # A list of middleware that is passed to another function, such as `connect`, is not meant for the server.
     of_clients: set[str] = set()
     for function, call in _calls(tree):
         given = _given(call, module, kinds)

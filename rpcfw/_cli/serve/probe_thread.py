@@ -44,7 +44,9 @@ class ProbeThread:
             with probe_errors(self._listen):
                 say(f"probes: http://{self._address.result()}/livez and /readyz")
         except BaseException:
-            self.__exit__()  # closing the loop starts a thread, which can crash an exiting interpreter
+            # Wait for the thread now. Closing its event loop starts another thread, which can crash the interpreter if
+            # that is already exiting.
+            self.__exit__()
             raise
         return self
 

@@ -34,7 +34,8 @@ def add_protocols(server: Server, options: ServerSettings, target: str) -> None:
     if options.expose is not None and any(isinstance(one, BuiltinProtocol) for one in server.protocols):
         problem = f"--expose cannot be used because {target} already configures HTTP or gRPC"
         raise CommandError(f"{problem}; use expose=[...] there", Exit.USAGE)
-    # A browser option must not turn on HTTP, which serves every method, beside a protocol that hides some.
+    # An option such as --cors-origin normally enables HTTP, which serves every method. If the server already has a
+    # protocol that hides some methods, select that protocol instead. Its class has the name of its option.
     if not (options.http or options.http_listen or options.grpc or options.grpc_listen):
         limited = (one for one in server.protocols if getattr(one, "serves_all", None) is False)
         names: Any = {cls.__name__.lower(): True for one in limited for cls in type(one).__mro__}
@@ -59,14 +60,22 @@ def reserved_addresses(options: ServerSettings, reserve: Callable[[Endpoint], st
     return {f"{name}_listen": reserve(at) for name, at in addresses.items() if at is not None}
 
 
+def _given_arguments(options: ServerSettings) -> dict[str, Any]:
+    """Return the protocol arguments that the user has set."""
+    given = {key: value for key in (*_SHARED, *_HTTP_ONLY) if (value := getattr(options, key))}
+    if options.expose is not None:  # an empty list also counts, because it exposes nothing
+        given["expose"] = options.expose
+    return given
+
+
 def _selected(options: ServerSettings) -> dict[str, dict[str, Any]]:
     """Return the arguments of each protocol to serve."""
-    given = {key: value for key in (*_SHARED, *_HTTP_ONLY) if (value := getattr(options, key))}
-    given |= {} if options.expose is None else {"expose": options.expose}  # an empty list exposes nothing
+    given = _given_arguments(options)
     has_grpc = options.grpc or options.grpc_listen is not None
     has_http = options.http or options.http_listen is not None
     has_mcp = options.mcp or options.mcp_listen is not None
     has_other = has_grpc or has_mcp
+    # The options for browsers imply HTTP, unless another protocol is selected.
     has_http = has_http or (not has_other and bool(options.cors_origins or options.allowed_hosts))
     shared = {key: value for key, value in given.items() if key in _SHARED}
     if not has_http and (unused := [key for key in given if not has_other or key not in shared]):
@@ -108,8 +117,9 @@ def _create(name: str, arguments: dict[str, Any]) -> HttpProtocol:
     """Create a protocol. Raises CommandError with the name of the option that is invalid."""
     cls = _class_of(name)
     checked: dict[str, Any] = {}
+    # Add one argument at a time to find the invalid one. The earlier ones stay, because it may depend on them.
     for key, value in arguments.items():
-        checked[key] = value  # an argument may depend on an earlier one
+        checked[key] = value
         try:
             cls(**checked)
         except ValueError as error:

@@ -117,9 +117,9 @@ def _peers(options: PeerOptions) -> list[str]:
         if count > 1:
             raise CommandError(f"--peers contains {address} {count} times; list each member once", Exit.USAGE)
     if len(peers) % 2 == 0:
-        spared = len(peers) // 2 - 1
+        tolerated = len(peers) // 2 - 1
         say(
-            f"note: {len(peers)} peers tolerate no more failures than {len(peers) - 1} ({spared}); use an odd "
+            f"note: {len(peers)} peers tolerate no more failures than {len(peers) - 1} ({tolerated}); use an odd "
             "number of peers"
         )
     return peers

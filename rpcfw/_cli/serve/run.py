@@ -67,7 +67,8 @@ class RunOptions(ServerSettings):
         worker: In a worker, its number, starting at 1.
         variables: In a worker, the environment variables that the supervisor adds.
         waits_until_ready: Whether a worker must be ready before it listens.
-        disabled_services: The services that it does not wait for, because the others have set them to NOT_SERVING.
+        disabled_services: The services that a new worker does not wait for, because other workers have set them to
+            NOT_SERVING.
     """
 
     target: str
@@ -136,7 +137,8 @@ def serve(
     if options.configuration is not None:
         from rpcfw._cli.configured import override
 
-        # A server cannot change its limits or middleware later, and a factory may even start it.
+        # Install a hook that `Server` applies in its constructor. Limits and middleware cannot be changed later, and
+        # the application's factory may even start the server.
         overrides.append(functools.partial(override, options.configuration["limits"]))
     try:
         # import before starting the event loop, because the module may run its own
@@ -291,8 +293,9 @@ async def _server(
     except ValueError as error:
         raise CommandError(str(error), Exit.USAGE) from error
     stores = (wrap._store for wrap in served.middleware if isinstance(wrap, IdempotencyCache))
+    # Only worker 2 warns, so that the warning appears once, and only if there are several workers.
     if options.worker == 2 and any(isinstance(store, MemoryIdempotencyStore) for store in stores):
-        say(  # the second worker reports for all of them
+        say(
             "warning: each worker has its own IdempotencyCache, so an idempotency key can run once per worker; "
             "use IdempotencyCache(store=RedisIdempotencyStore(url)), or a single worker"
         )

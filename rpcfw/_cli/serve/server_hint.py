@@ -36,7 +36,8 @@ def hint_of(server: Server) -> str:
     sample = sample_call(service_schema(spec), _address(server.endpoint))
     if server.endpoint.is_grpc:  # gRPC has its own names for methods and parameters
         sample = shlex.join(["rpcfw", "describe", _address(server.endpoint)])
-    tls, login = tls_options([str(endpoint) for endpoint in server.listen]), _login_options(server.middleware)
+    tls = tls_options([str(endpoint) for endpoint in server.listen])
+    login = _login_options(server.middleware)
     lines = [sample + tls + login]
     if not all(protocol.has_reflection for protocol in server._host.shared_protocols):
         lines = ["use a client that has the interface, because reflection is off"]
@@ -48,7 +49,7 @@ def hint_of(server: Server) -> str:
 
         for protocol in server.protocols:
             if isinstance(protocol, Mcp):
-                urls = [url + protocol.path * url.startswith("http") for url in protocol.endpoints]
+                urls = [url + protocol.path if url.startswith("http") else url for url in protocol.endpoints]
                 lines += [f"MCP: {', '.join(urls)}", f"tools: {', '.join(protocol.tools)}"]
             elif isinstance(protocol, HttpProtocol) and protocol.endpoints:
                 options = tls if protocol.listen is None else tls_options([str(protocol.listen)])
@@ -109,8 +110,8 @@ def _login_options(middleware: Iterable[Any]) -> str:
     """
     middleware = list(_each(middleware))
     logins = [wrap for wrap in middleware if isinstance(wrap, Login)]
-    known_by = [authenticate for login in logins for authenticate in login.authenticators]
-    if any(not isinstance(one, ClientCertificates) for one in known_by):
+    authenticators = [authenticate for login in logins for authenticate in login.authenticators]
+    if any(not isinstance(one, ClientCertificates) for one in authenticators):
         return _TOKEN_OPTION
     if logins or all(map(is_built_in, middleware)):
         return ""

@@ -64,7 +64,7 @@ class Shutdown:
         self._server: rpcfw.Server | None = None
         self._has_lifespan = False
         self._ends_at: float | None = None
-        self._code = 0
+        self._forced_exit_code = 0
         self._is_closed = False
         self._ending: list[asyncio.Task[None]] = []
 
@@ -102,7 +102,7 @@ class Shutdown:
 
     def patience_s(self) -> float:
         """Return the timeout for application cleanup: the remaining grace period, but at least `PATIENCE_S` seconds."""
-        left_s = 0.0 if self._ends_at is None or self._code else self._ends_at - monotonic()
+        left_s = 0.0 if self._ends_at is None or self._forced_exit_code else self._ends_at - monotonic()
         return max(left_s, PATIENCE_S)
 
     async def finished(self) -> None:
@@ -115,8 +115,8 @@ class Shutdown:
         Args:
             code: The exit code to use if the threads do not finish in time.
         """
-        if self._code and not code:
-            end_now(self._code)
+        if self._forced_exit_code and not code:
+            end_now(self._forced_exit_code)
         self._is_closed = True
         if self._ends_at is not None:
             left_s = self._ends_at - monotonic()
@@ -166,9 +166,9 @@ class Shutdown:
 
         If this method is called again, the process exits immediately.
         """
-        if self._code or self._is_closed or not self._has_lifespan or self._server is None:
+        if self._forced_exit_code or self._is_closed or not self._has_lifespan or self._server is None:
             end_now(code)
-        self._code = code
+        self._forced_exit_code = code
         _after(CANCELLED_S + PATIENCE_S, end_now, code)
         self._on_loop(self._run, self._server.close)
 
@@ -225,6 +225,7 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
     """Limit how long the interpreter waits for other threads at exit. Must be called from the main thread."""
 
     def joined() -> None:
+        # The threads have ended in time, unless `_end_stuck` is running this hook from a timer's thread.
         if _running_hooks.acquire() and threading.current_thread() is threading.main_thread():
             if sys.platform != "win32":
                 signal.signal(signal.SIGURG, signal.SIG_DFL)

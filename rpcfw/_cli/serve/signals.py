@@ -93,7 +93,7 @@ class SignalListener:
         self._written.setblocking(False)
         self._handlers: dict[signal.Signals, Any] = {}
         self._wakeup_fd = -1
-        self._others: list[int] = []
+        self._loop_wakeup_fds: list[int] = []
         self._pid: int | None = None
         self._forking = threading.local()
         self._thread = threading.Thread(target=self._listen, name="rpcfw-signals", daemon=True)
@@ -117,6 +117,7 @@ class SignalListener:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        # After a normal exit, keep listening, because the interpreter may still wait for other threads.
         if error is None:
             if sys.platform == "win32":  # its event loop resets the wakeup descriptor when it closes
                 self.take_over()
@@ -129,7 +130,7 @@ class SignalListener:
         self._written.close()
         self._thread.join()
         self._received.close()
-        for descriptor in self._others:
+        for descriptor in self._loop_wakeup_fds:
             os.close(descriptor)
 
     def take_over(self) -> bool:
@@ -141,12 +142,13 @@ class SignalListener:
         self._handle()
         own = self._written.fileno()
         other = signal.set_wakeup_fd(own, warn_on_full_buffer=False)
-        if other in (own, -1):
-            return other == -1
-        if sys.platform != "win32":  # which has no other signals to forward
+        if other == own:
+            return False
+        # -1 means that no descriptor was set. Windows has no other signals to forward.
+        if sys.platform != "win32" and other != -1:
             with contextlib.suppress(OSError):
                 # The copy stays valid when the loop closes its own descriptor.
-                self._others.append(os.dup(other))
+                self._loop_wakeup_fds.append(os.dup(other))
         return True
 
     def _before_fork(self) -> None:
@@ -180,9 +182,9 @@ class SignalListener:
     def _listen(self) -> None:
         while numbers := self._received.recv(64):
             others = bytes(number for number in numbers if number not in STOP_SIGNALS)
-            if others and self._others:
+            if others and self._loop_wakeup_fds:
                 with contextlib.suppress(OSError):
-                    os.write(self._others[-1], others)
+                    os.write(self._loop_wakeup_fds[-1], others)
             for number in numbers:
                 if number in STOP_SIGNALS:
                     self.callback(signal.Signals(number))

@@ -76,10 +76,14 @@ def run_workers(options: RunOptions) -> None:
             start_logging(options.log_level, options.log_format)  # logs problems with the registries
         addresses = reserved_addresses(options, lambda endpoint: _reserved(endpoint, options.workers, held))
         options = dataclasses.replace(options, **addresses)
-        # The application may enable statistics itself, but must also run without a writable temporary folder.
-        with contextlib.suppress(*(() if options.metrics or options.statistics_token_file else (OSError,))):
-            if sys.platform != "win32":  # there, the only worker serves the metrics page itself
+        # Always try to create the folder for the workers' sockets, because the application may enable statistics
+        # itself. A failure is only fatal if an option requires the folder.
+        if sys.platform != "win32":  # on Windows, the only worker serves the metrics page itself
+            try:
                 options = dataclasses.replace(options, sockets=str(held.enter_context(sockets())))
+            except OSError:
+                if options.metrics or options.statistics_token_file:
+                    raise
         supervisor = Supervisor(options, held, "" if options.reload else _folder_for_copies(held))
         if options.listen:
             supervisor.reserve(options.listen)
@@ -142,13 +146,13 @@ class Supervisor:
         self._metrics = options.metrics if options.sockets else ""
         self._sockets = Path(options.sockets)
         self._workers: set[WorkerProcess] = set()
-        self._served: set[int] = set()
+        self._served: set[int] = set()  # the numbers of the workers that have served at least once
         self._failed_starts = 0
         self._watch = SourceWatch() if options.reload else None
         self._code = 0
-        self._ending = asyncio.Event()
+        self._ending = asyncio.Event()  # shutdown has begun, so no worker is restarted
         self._starting = asyncio.Lock()
-        self._stopping = asyncio.Event()
+        self._stopping = asyncio.Event()  # the workers have been ordered to stop
         self._requested_at: float | None = None
         self._group = WorkerGroup()
         group: Any = self._group  # implements the part of Server that `Registrations` uses
@@ -158,7 +162,7 @@ class Supervisor:
         self._failure: BaseException | None = None
         self._leaving: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()  # the supervisor exits when these have ended
-        self._keepers: dict[int, asyncio.Task[None]] = {}  # by worker number
+        self._keepers: dict[int, asyncio.Task[None]] = {}  # the `_keep_running` task of each worker number
         self._outdated = asyncio.Event()  # a rolling restart was requested
         self._has_unfinished_restart = False  # if so, the code on disk may never become ready
         self._directory = _working_directory()
@@ -228,9 +232,14 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         crashes, keeper = 0, asyncio.current_task()
         while serving or (not self._ending.is_set() and self._keepers[number] is keeper):
-            started_at, changes = loop.time(), self._watch.changes if self._watch else 0
-            worker = serving or await self._start(number)
-            ready, serving = serving is not None or await self._wait_until_serving(worker), None
+            started_at = loop.time()
+            changes = self._watch.changes if self._watch else 0
+            if serving is None:
+                worker = await self._start(number)
+                ready = await self._wait_until_serving(worker)
+            else:  # a rolling restart has already started the first worker
+                worker, ready = serving, True
+                serving = None
             following = loop.create_task(self._follow_status(worker))
             try:
                 code = await worker.ended()
@@ -251,8 +260,8 @@ class Supervisor:
                 self._check_exit(worker, code)
                 return
             self._failed_starts = 0 if ready else self._failed_starts + 1
-            is_lost = self._failed_starts >= MAX_FAILED_STARTS and not self._group.is_serving
-            if not ready and (is_lost or len(self._served) < self._count):
+            cannot_recover = self._failed_starts >= MAX_FAILED_STARTS and not self._group.is_serving
+            if not ready and (cannot_recover or len(self._served) < self._count):
                 say(f"{worker} {exit_reason(code)} during startup; stopping")
                 self._code = code if code > 0 else Exit.FAILED
                 self._stop(self._grace_s)
@@ -299,7 +308,8 @@ class Supervisor:
             if self._metrics:
                 with contextlib.suppress(FileNotFoundError):  # the worker has already exited
                     (self._sockets / f"{number}{_REPLACEMENT}").replace(self._sockets / str(number))
-            async with self._starting:  # includes a worker that is being started after a crash
+            # The lock waits for a worker that is just being restarted after a crash, so that it is retired too.
+            async with self._starting:
                 outdated = [old for old in self._workers if old.number == number and old is not worker]
                 self._start_keeper(number, worker)
             for old in outdated:
@@ -357,8 +367,9 @@ class Supervisor:
 
     async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
         path = str(self._sockets / f"{number}{suffix}") if self._metrics else self._options.metrics
-        has_crashed = number in self._served and not suffix  # a rolling restart must report invalid settings
-        variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" * has_crashed}
+        # After a crash, a worker may use the last good settings. A rolling restart must report invalid ones instead.
+        has_crashed = number in self._served and not suffix
+        variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" if has_crashed else ""}
         options = dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
         # A worker that listens gets its share of connections, so it must not take them from one that can serve them.
         is_suspect = self._has_unfinished_restart and self._group.has_ready_service
@@ -424,7 +435,9 @@ class Supervisor:
 
     async def _follow_status(self, worker: WorkerProcess) -> None:
         """Record a worker's status updates. If the worker hangs, print a warning, or kill it after the timeout."""
-        loop, missed, hangs = asyncio.get_running_loop(), 0, False
+        loop = asyncio.get_running_loop()
+        missed = 0
+        hangs = False
         reading = loop.create_task(worker.line())
         try:
             while True:
@@ -444,7 +457,8 @@ class Supervisor:
                     continue
                 if (line := reading.result()) is None:
                     return
-                reading, missed = loop.create_task(worker.line()), 0
+                reading = loop.create_task(worker.line())
+                missed = 0
                 if hangs:
                     hangs = False
                     self._group.set_hanging(worker, hangs)

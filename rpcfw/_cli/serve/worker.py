@@ -21,10 +21,11 @@ from concurrent.futures import Future
 import rpcfw
 from rpcfw._cli.output import reporting, say
 from rpcfw._cli.serve.hangup import survive_hangups
+from rpcfw._cli.serve.readiness import until_ready
 from rpcfw._cli.serve.run import RunOptions, serve
 from rpcfw._cli.serve.shutdown import Shutdown
 from rpcfw._cli.serve.source_watch import own_files
-from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement, until_ready
+from rpcfw._cli.serve.steering import HANDSHAKES_S, steer_to_replacement
 from rpcfw._cli.serve.worker_messages import HEARTBEAT_S, Order, PortRequest, Sources, WorkerStatus
 from rpcfw.transport.forks import close_on_fork
 from rpcfw.transport.private_port import connect_to_parent
@@ -42,7 +43,8 @@ def main(descriptor: str, options_json: str) -> None:
     reporters: list[asyncio.Task[None]] = []
 
     async def before_listening(server: rpcfw.Server) -> None:
-        _send_heartbeats(link)  # a readiness check may block the event loop
+        # Start the heartbeats now, so that the supervisor notices if a readiness check blocks the event loop.
+        _send_heartbeats(link)
         await until_ready(server.health, options.disabled_services, options.worker)
 
     async def claim(server: rpcfw.Server) -> Sequence[str]:

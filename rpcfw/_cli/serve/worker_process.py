@@ -38,19 +38,23 @@ class WorkerProcess:
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
         """Start a worker process. Do not call this method concurrently, because it temporarily blocks signals."""
         command = (sys.executable, "-P", "-m", "rpcfw._cli.serve.worker")
-        options_json, environment = json.dumps(dataclasses.asdict(options)), os.environ | options.variables
+        options_json = json.dumps(dataclasses.asdict(options))
+        environment = os.environ | options.variables
         if sys.platform == "win32":
             with contextlib.closing(PrivatePort()) as port:
                 process = await asyncio.create_subprocess_exec(
                     *command, port.address, options_json, env=environment
                 )
                 link = await port.accept(asyncio.ensure_future(process.wait()))
+            # If the worker exited before it connected, an unconnected socket makes `line` report that exit.
             return cls(number, process, link or socket.socket())
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         with theirs, blocked():
             process = await asyncio.create_subprocess_exec(
-                *(*command, str(theirs.fileno()), options_json),
+                *command,
+                str(theirs.fileno()),
+                options_json,
                 # with --reload, a debugger may need the terminal
                 stdin=None if options.reload else asyncio.subprocess.DEVNULL,
                 env=environment,

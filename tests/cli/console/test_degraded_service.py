@@ -15,8 +15,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 import rpcfw
 from rpcfw._cli.call.inventory import take_inventory
 from rpcfw._cli.console.departures import GONE_S, Departures
-from rpcfw._cli.console.rates import ErrorCounts, Rate, Timeline, Window
+from rpcfw._cli.console.error_counts import ErrorCounts
+from rpcfw._cli.console.rates import Rate, Window
 from rpcfw._cli.console.rules import RuleSources
+from rpcfw._cli.console.timeline import Timeline
 from rpcfw._cli.output import CommandError
 from rpcfw._core.observers.observer import Side
 from rpcfw.config import TrafficRules, open_source

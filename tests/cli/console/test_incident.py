@@ -9,8 +9,10 @@ import time
 import pytest
 
 import rpcfw
-from rpcfw._cli.console.rates import ErrorCounts, Occurrences, Rate, Timeline
+from rpcfw._cli.console.error_counts import ErrorCounts, Occurrences
+from rpcfw._cli.console.rates import Rate
 from rpcfw._cli.console.rules import RuleSources
+from rpcfw._cli.console.timeline import Timeline
 from rpcfw.config import TrafficRules, open_source
 from rpcfw.grpc import Grpc
 from rpcfw.telemetry import Statistics

@@ -6,7 +6,7 @@ import pytest
 
 import rpcfw
 from rpcfw._cli.bench import generator
-from rpcfw._cli.bench.load import Plan
+from rpcfw._cli.bench.load import LoadPlan
 from rpcfw._cli.metadata import read_metadata
 from rpcfw.auth import bearer_token, followed_file
 from rpcfw.generic import schema_from
@@ -73,6 +73,9 @@ async def test_a_running_benchmark_sends_the_new_token(file, monkeypatch):
     async with rpcfw.serve(Rotating()) as server, rpcfw.connect(server.endpoint) as client:
         schema, metadata = await schema_from(client, "shop.Orders"), read_metadata([], file).values
         target = generator.BenchTarget(str(server.endpoint), schema, "ping", {}, metadata)
-        async with asyncio.timeout(30), generator.Generator(target, Plan(in_flight=1, seconds=60)) as load:
+        async with (
+            asyncio.timeout(30),
+            generator.Generator(target, LoadPlan(in_flight=1, seconds=60)) as load,
+        ):
             await load.warm_up(60)
     assert load.stopped
