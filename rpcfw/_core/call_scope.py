@@ -82,8 +82,8 @@ class CallScope:
                 raise
         can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
         if can_shield:
-            # The server does not cancel the call while `shielded` is positive. It is a count, because the exit code of
-            # several scopes can run at once if the handler outlives its call.
+            # While `shielded` is positive, only a forced cancellation, as at the end of the grace period, interrupts
+            # the call. It is a count, because several scopes can exit at once if the handler outlives its call.
             context.shielded += 1
         try:
             while exits:

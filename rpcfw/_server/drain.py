@@ -112,7 +112,7 @@ class Drain:
                 running,
             )
         self._executors.kill_if_busy()
-        # Cancelled work waits for its thread to finish. Cancelling it a second time ends that wait.
+        # Cancelled work waits for its thread to finish. A second cancellation limits that wait.
         self._background.stop()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ENDING_S):

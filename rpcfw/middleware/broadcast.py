@@ -40,7 +40,7 @@ class Broadcast:
         ```
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, *methods: str, result: Literal["first", "all"] = "first") -> None:
         for name in methods:

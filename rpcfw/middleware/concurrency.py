@@ -44,7 +44,7 @@ class ConcurrencyLimit:
         ```
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, max_running: int, *, queue: int = 0, max_wait_s: float = 1.0) -> None:
         check_number(max_running, "max_running")

@@ -39,7 +39,7 @@ class ErrorCodes:
             type, and other callers only the code.
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, codes: Mapping[Any, Code], *, expose: Collection[type[Exception]] = ()) -> None:
         _check(codes, expose)

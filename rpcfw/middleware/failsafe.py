@@ -35,7 +35,7 @@ class Failsafe:
         ```
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, result: Any | Callable[[Call, RpcError], Any] = None) -> None:
         self._result = result

@@ -32,7 +32,7 @@ class Forking:
         ```
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, forks: int = 2, *, only_idempotent: bool = True) -> None:
         check_number(forks, "forks")

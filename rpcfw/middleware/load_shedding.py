@@ -40,7 +40,7 @@ class LoadShedding:
         ```
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler with load shedding. Call durations are measured separately for each wrapped handler."""

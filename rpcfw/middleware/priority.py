@@ -25,7 +25,7 @@ class PropagatePriority:
         ```
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, default: Priority | None = None) -> None:
         if default is not None:

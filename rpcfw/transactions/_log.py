@@ -205,7 +205,7 @@ class SqlLog:
             query = (
                 "SELECT id, application FROM rpcfw_instances WHERE application = :application OR id = :relay"
             )
-            rows = {
+            rows: dict[str, str] = {
                 row[0]: row[1] for row in await connection.fetch(query, {"relay": self._relay, **self._own})
             }
             if (holder := rows.pop(self._relay, None)) is None:

@@ -123,7 +123,7 @@ class TypeVersion:
         return [*self._dropped(*trees)]
 
     def _dropped(self, sent: Any, kept: Any, shown: Any) -> Iterator[_Loss]:
-        """Yield the losses in one part of a message, by comparing three forms of it.
+        """Return the losses in one part of a message, by comparing three forms of it.
 
         Args:
             sent: The part as it is stored.
@@ -134,9 +134,10 @@ class TypeVersion:
             with contextlib.suppress(ValueError, TypeError):  # it may be a `pydantic.Json` field
                 sent, kept = json.loads(sent), json.loads(kept)  # replace both or neither
         if type(sent) is list and type(kept) is list:
-            yield from self._dropped_in_list(sent, kept, shown if type(shown) is list else [])
-        elif type(sent) is dict and type(kept) is dict:
-            yield from self._dropped_in_map(sent, kept, shown if type(shown) is dict else {}, samples=[])
+            return self._dropped_in_list(sent, kept, shown if type(shown) is list else [])
+        if type(sent) is dict and type(kept) is dict:
+            return self._dropped_in_map(sent, kept, shown if type(shown) is dict else {}, samples=[])
+        return iter(())
 
     def _dropped_in_list(self, sent: list[Any], kept: list[Any], shown: list[Any]) -> Iterator[_Loss]:
         """Compare lists as maps from positions to items, because a class may be encoded as a list of its fields."""

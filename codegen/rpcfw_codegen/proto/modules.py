@@ -70,9 +70,8 @@ class _Module:
         self._routes = Routes(warnings)
         self._comments = _comments(protos[file.name])
         self._imports: set[str] = set()
-        self._hidden: dict[
-            str, str
-        ] = {}  # the aliases of the module-level names that a class attribute hides
+        # The aliases of the module-level names that a class attribute hides.
+        self._hidden: dict[str, str] = {}
         self._bound: list[str] = []  # the source lines that map the name of each message to its class
 
     def text(self) -> str:

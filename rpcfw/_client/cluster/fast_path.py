@@ -57,7 +57,7 @@ async def call_at_node(
         if fast_path is not None and call.route is None and method.kind is _UNARY:
             nodes, pick = fast_path
             node: Node = nodes[0] if pick is None else pick(nodes, call)
-            connection = node.channel.sole  # None unless the node has exactly one connection
+            connection = node.channel.sole  # None unless the pool size is 1 and its connection is open
         if connection is None:
             result = await self.call_with_routing(call, recover)
         else:

@@ -372,9 +372,8 @@ def offered_by(channel: object) -> Mapping[str, Any]:
     return next((hello.services for hello in hellos if hello), {})
 
 
-def version_in(offered: Mapping[str, Any], service: str) -> str:
+def version_in(offered: Mapping[str, tuple[str, object]], service: str) -> str:
     """Return a service's version from the result of `offered_by`, or an empty string if it is not listed."""
-    version: str
     version, _methods = offered.get(service, ("", None))
     return version
 

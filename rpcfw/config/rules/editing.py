@@ -174,7 +174,7 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
             return document, stored
         _replace(table, names, rule)
         _remove_empty_tables(section, path, source)
-        # An edit must not make a valid document invalid, but a document that is already invalid can be edited.
+        # An edit must not make a valid document invalid, unless it amends a rule from another source.
         problem = _problem(changed, source)
         if problem and not _problem(document, source) and not _is_amendment(kind, value):
             raise problem

@@ -46,7 +46,7 @@ class IdempotencyKeys:
         ```
     """
 
-    _is_built_in = True  # lets a server skip the copy of each result that custom middleware needs
+    _is_built_in = True  # marks rpcfw's own middleware; see `_core.checks.built_in`
 
     def __init__(self, *, rng: random.Random | None = None) -> None:
         self._rng = rng or new_rng()

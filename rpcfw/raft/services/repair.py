@@ -125,7 +125,7 @@ class Repair:
         # This member would replay the log on top of the defaults in its own code, which may have changed since the
         # log began. Without state comparisons nothing would detect that, so any snapshot is safer.
         if not (self._agreement.compares_state or own.is_settled or self._machine.applied):
-            return ranked  # nothing would detect that the defaults have changed since the log began
+            return ranked
         if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
             return better
         # Members that stop together take their last snapshots at different entries. Copy the latest, so that a new

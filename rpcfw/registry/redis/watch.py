@@ -111,7 +111,7 @@ class RedisFollower:
         if self._back_at is None:
             self._back_at = now
         if self._epoch and epoch != self._epoch:
-            # The epoch is an ID that only changes when Redis loses all its data.
+            # The epoch is an ID that changes when Redis loses its data, or after all leases have expired.
             self._lost |= {key: (entry, now + self._grace_s) for key, (entry, _) in self._known.items()}
         elif now < (until := self._back_at + self._grace_s):
             # Redis has only just recovered, so servers may not have had a chance to renew their leases.

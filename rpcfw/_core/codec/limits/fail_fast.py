@@ -228,9 +228,8 @@ class _SchemaCopy:
             return schema
         if not isinstance(kind := schema.get("type"), str):  # it maps names or tags to schemas
             return {key: self._copied(part, config) for key, part in schema.items()}
-        if kind == "function-wrap" and not _is_built_into_pydantic(
-            schema
-        ):  # the function may need all errors
+        # A user's wrap validator may need all errors.
+        if kind == "function-wrap" and not _is_built_into_pydantic(schema):
             self.is_complete = False
             return schema
         if schema.get("custom_init"):  # for a dict, the model's own validator runs instead of the copy

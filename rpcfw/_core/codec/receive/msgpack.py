@@ -60,8 +60,8 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
         return _without_values_in_errors(node, quick) if holds_secrets(node) else quick
 
     costs = cost_model(node)
-    # The memory guard is only around the fallback of the C decoder. That decoder requires every field, so defaults
-    # cannot make a small message large.
+    # A small message only needs the memory guard if the C decoder gives up. That decoder requires every field, so
+    # defaults cannot make the result large. A large message is always checked.
     limited = counting_messages(node, guarding_small(costs, decode))
     small = finished(limited)
     any_size = guarding_large(costs, small)
