@@ -366,6 +366,7 @@ class _BlockingProxy(BlockingStub):
 
     @property
     def __rpcfw_handle__(self) -> Handle:
+        """The reference behind this proxy. `handle_of` recognizes all kinds of proxy by this attribute."""
         return self._stub.__rpcfw_handle__
 
     def __repr__(self) -> str:
@@ -384,7 +385,7 @@ class _BlockingProxy(BlockingStub):
         return self
 
     def __reduce__(self) -> NoReturn:
-        self._stub.__reduce__()
+        self._stub.__reduce__()  # raises an error, because a reference cannot be pickled
 
     def __enter__(self) -> Self:
         self.__rpcfw_handle__.check(self.service.name)
@@ -404,7 +405,10 @@ class _BlockingProxy(BlockingStub):
         return super()._stream(method, arguments)
 
     async def __rpcfw_forward__(self, call: Call) -> Any:
-        """Run a call from a third party that this reference was passed on to. The call may be on another event loop."""
+        """Run a call from a third party that this reference was passed on to. The call may be on another event loop.
+
+        `_server/references/objects.py` finds this method by its name, and calls it in place of the blocking methods.
+        """
         method = call.method
         handle = self.__rpcfw_handle__
         here = asyncio.get_running_loop()

@@ -274,9 +274,12 @@ def service_from_schema(schema: Schema) -> ServiceSpec:
 
 
 class _Replicated(Marker, schema_name=REPLICATED):
-    """Marks a method that its schema describes as replicated."""
+    """Marks a method that its schema describes as replicated.
 
-    _is_enforced = True
+    `is_replicated_method` looks for this marker, so a generic stub's calls are treated like those of a typed stub.
+    """
+
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
 
 def _method(

@@ -57,8 +57,10 @@ class Health:
         self._statuses = dict.fromkeys(services, Status.SERVING)
         self.ended = False
         self._unready: frozenset[str] = frozenset()  # the Raft members without a majority
-        self._failing: dict[object, str] = {}  # the names of the readiness checks that fail
+        # `_server/readiness.py` maps each failing readiness check to its name here.
+        self._failing: dict[object, str] = {}
         self._custom: dict[str, Status] = {}  # the names that are not services
+        # The server sets `_max_watches` and `_dispatcher` afterwards, in `_protocols/dispatcher/host.py`.
         self._watches, self._max_watches = 0, MAX_WATCHES
         self._dispatcher: Any = None
         self._changed = Notifier()
@@ -183,12 +185,17 @@ class Health:
         """Record whether a Raft member on this server has a majority.
 
         This affects health checks but not heartbeats, so clients still reach the member and follow its redirects.
+
+        `Server` passes this method to each of its Raft members as a callback.
         """
         self._unready = self._unready - {member} if is_ready else self._unready | {member}
         self._changed.notify()
 
     def _not_ready(self) -> list[str]:
-        """Return the services that were set to NOT_SERVING, or all services while a readiness check fails."""
+        """Return the services that were set to NOT_SERVING, or all services while a readiness check fails.
+
+        A worker process of ``rpcfw run`` includes this list in its status reports.
+        """
         return self.services() if self._failing else self.unhealthy()
 
     def _to_avoid(self) -> list[str]:
@@ -203,6 +210,8 @@ class Health:
         last = name.rpartition(".")[2]
         known = [each.rpartition(".")[2].lower() for each in self._statuses]
         is_service = last[:1].isupper() or difflib.get_close_matches(last.lower(), known, cutoff=0.8)
+        # A capitalized name, or one close to a known service, is taken for a typo. Probe names and gRPC's own names are
+        # always allowed.
         return not is_service or last.lower() in _PROBES or name.startswith("grpc.")
 
     def _known(self) -> str:

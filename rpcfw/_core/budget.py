@@ -104,6 +104,8 @@ class EarlyMemory:
         """Record a received message of `size` bytes, which allows the connection to preallocate more memory.
 
         Return True if the message was large and the connection may now preallocate the maximum amount.
+
+        The native `FrameReader` then expects another large message, and keeps its next read short.
         """
         self._earned += size
         return size >= LARGE_BYTES and self._earned >= _MAX_PREALLOCATED_BYTES

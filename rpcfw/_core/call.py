@@ -213,6 +213,10 @@ class CallRouting(Protocol):
     """One version of the routing rules of a service. `rpcfw.config.rules.routing` implements this interface.
 
     A node is one server of the service. The parameter `known` is the same as `Candidates.known`.
+
+    Attributes:
+        uses_versions: Whether any rule selects servers by their version.
+        forces_canary: Whether the canary rule has `force`.
     """
 
     uses_versions: bool
@@ -281,7 +285,7 @@ Handler = Callable[[Call], Awaitable[Any]]
 attach_rules: ContextVar[Callable[[Handler], Handler] | None] = ContextVar("rpcfw_attach_rules", default=None)
 """Wraps a handler so that each call gets the current traffic rules.
 
-It is set while a client builds its middleware, for middleware that stores calls and sends them later.
+It is set while a client builds its middleware, for `Failback`, which stores calls and sends them later.
 """
 
 
@@ -364,6 +368,8 @@ def chain(middleware: Sequence[Middleware], handler: Handler) -> Handler:
             raise TypeError(
                 f"the middleware {name} returned {handler!r}, not a handler; did you forget a `return` statement?"
             )
+        # A sync handler must return an awaitable. An async one that always returns None is still correct for methods
+        # without a result, so it is checked on each call instead.
         if returns_nothing(handler):
             if not inspect.iscoroutinefunction(handler):
                 raise TypeError(f"{_no_result(name)}; use `return handler(call)`")

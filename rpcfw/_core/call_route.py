@@ -84,7 +84,10 @@ class CallRoute:
 
 
 class ExactRoute(CallRoute):
-    """A pinned route that routers cannot exclude, because only its node has the data for the call."""
+    """A pinned route that routers cannot exclude, because only its node has the data for the call.
+
+    `transactions/_link.py` uses it while it searches for the server that has a step's database.
+    """
 
     __slots__ = ()
 

@@ -18,9 +18,15 @@ from rpcfw._core.results import context_of, detach_error
 
 Exit = Callable[[Any, Any, Any], Awaitable[object]]
 passed_guards: ContextVar[bool | None] = ContextVar("rpcfw_passed_guards", default=None)
-"""Whether the current call has passed its guards, or None if none has started."""
+"""Whether the current call has passed its guards, or None if no guard has started.
+
+`IdempotencyCache` reads this after an error, because it must not store a guard's rejection as the call's outcome.
+"""
 call_thread: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_call_thread", default=(None, None))
-"""The `ServerContext` of a call, and the executor of the thread that its dependencies have reserved."""
+"""The `ServerContext` of a call, and the executor of the thread that its dependencies have reserved.
+
+`_server/servicers/calls.py` reads this to run a servicer's sync method in the same thread as its sync guards.
+"""
 _manager_of: Final = contextlib.asynccontextmanager(lambda generator: generator)
 """Returns an async generator as a context manager."""
 
@@ -74,7 +80,8 @@ class CallScope:
         if not exits:
             return
         context: Any = self.call.server_context
-        if hasattr(context, "before_commit"):  # the rest of the request may still be invalid
+        # Only an HTTP call with a form has this method. It waits for the rest of the form, which may still be invalid.
+        if hasattr(context, "before_commit"):
             try:
                 await context.before_commit()
             except BaseException as problem:

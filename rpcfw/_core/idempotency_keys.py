@@ -49,7 +49,10 @@ def is_replicated_service(service: ServiceSpec) -> bool:
 
 
 def is_lost_call(error: RpcError) -> bool:
-    """Return whether a handler's error comes from a downstream call that was interrupted, and may have run."""
+    """Return whether a handler's error comes from a downstream call that was interrupted, and may have run.
+
+    The dispatcher and `IdempotencyCache` then add the detail ``"outcome": "unknown"`` to the error.
+    """
     is_lost = error.code is Code.UNAVAILABLE or isinstance(error, ReferenceLost)
     is_deliberate = error.origin is Origin.LOCAL or "retry_after_s" in error.details
     return is_lost and not is_deliberate and error.executed is None

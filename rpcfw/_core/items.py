@@ -65,7 +65,10 @@ class StreamStart:
                 waiter.get_loop().call_soon_threadsafe(self.wake, error)
 
     def withdraw(self) -> bool:
-        """Prepare for another attempt. Return False if a caller already relies on the current one."""
+        """Reset the start before a stream is retried, and return whether the retry is allowed.
+
+        A retry is not allowed once `wait_started` has reported the start, because the caller could then miss items.
+        """
         if self.is_set and self.waiter is not None:
             return False
         self.is_set = False
@@ -101,7 +104,7 @@ class Items(AsyncGenerator[Any, None]):
     def __init__(self, batches: Batches) -> None:
         self._batches = batches
         self._buffered: deque[Any] = deque()
-        self._over = False
+        self._over = False  # whether the stream has ended; `ReplyStream.__del__` reads this
 
     @property
     def cancel_safe(self) -> bool:
@@ -130,7 +133,10 @@ class Items(AsyncGenerator[Any, None]):
             raise
 
     def _interrupted(self) -> None:
-        """Handle the cancellation of a pending read. The stream can still be read afterwards."""
+        """Handle the cancellation of a pending read. The stream can still be read afterwards.
+
+        `ReplyStream` overrides this hook to notify its call.
+        """
 
     async def aclose(self) -> None:
         """Close the stream and discard any unread items."""

@@ -151,6 +151,7 @@ class ErrorCodec:
                 for each in node.fields
             ]
             self.plan = plan_of_arguments(error.__name__, specs, REQUIRED, reveal=False, stored=stored)
+        # A stored error is decoded again, and its validators or serializers may then need the real values of secrets.
         self._needs_secrets = stored and self.plan is not None and reads_secrets(node_of(self.plan.type))
 
     def values(self, error: Exception) -> tuple[Any, ...]:

@@ -28,7 +28,11 @@ ResponseChange = tuple[int | Part | None, Sequence[tuple[str, Any]]]
 response_log: ContextVar[tuple[object, list[ResponseChange]]] = ContextVar("rpcfw_response_log")
 """The `ServerContext` of a call that may be replayed, and the changes to its response."""
 replay_guards: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_replay_guards", default=(None, None))
-"""The `ServerContext` of a call, and an async function that must admit it before it receives stored changes."""
+"""The `ServerContext` of a call, and an async function that runs the call's guards.
+
+A replay skips the handler, and with it the guards. So `_server/served_methods.py` provides this function, which
+`IdempotencyCache` calls before it applies the stored changes.
+"""
 
 
 def record_change(context: Any, change: ResponseChange) -> None:
@@ -41,9 +45,11 @@ def record_change(context: Any, change: ResponseChange) -> None:
 
 def change_response(context: Any, status: int | Part | None, headers: Sequence[tuple[str, Any]]) -> None:
     """Apply a `ResponseChange`, as far as the protocol of the context supports it."""
+    # A string is not a status but a `Part`, which means that the pairs are a grpcio servicer's metadata.
     if isinstance(status, str):
         add_metadata_pairs(context, status, headers)
         return
+    # The contexts of HTTP, gRPC and MCP calls and of replicated commands handle the change themselves.
     if hasattr(context, "_set_response"):
         context._set_response(status, headers)
         return
@@ -63,7 +69,7 @@ def change_response(context: Any, status: int | Part | None, headers: Sequence[t
 
 def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
     """Send gRPC headers or add trailers. Other protocols add reply metadata, and keep the earlier values of a name."""
-    if hasattr(context, "add_trailers"):
+    if hasattr(context, "add_trailers"):  # only a `GrpcCall` has this method
         (context.send_headers if part == "headers" else context.add_trailers)(pairs)
         return
     added = as_mapping(pairs)

@@ -193,6 +193,7 @@ class _Declared(Policy):
 
     def _fill_record(self, rules: Rules, node: Record, builder: Builder) -> None:
         is_table = is_mapped(node.cls)
+        # Without a rule, every row fails the test, so `results.settle` takes the path that checks the row's session.
         if is_table and not self.accepts_stand_ins:
             return
         is_stored = self.checks_scalars and isinstance(node, Model) and not is_table

@@ -44,6 +44,7 @@ def encode_copy(declared: Any, result: Any) -> bytes:
     encode = in_one_buffer(plan.encode)
     result = with_declared_scalars(node)(result)  # a Decimal in a `float` field could not be decoded
     masked = copy = encode(result)
+    # The search for the mask finds secrets that the type does not declare, such as one in a model's `Any` field.
     if holds_secrets(node) or (node.holds(PydanticClass) and b"**********" in masked):
         reveal = functools.partial(in_one_buffer(plan_of(declared, reveal=True, stored=True).encode), result)
         if _needs_secrets(declared, result, masked, reveal):

@@ -70,7 +70,10 @@ class DeferredArguments(msgspec.Struct, eq=False):
         return self._values
 
     def take_error(self) -> RpcError:
-        """Return the reason why decoding has failed, and forget it, because its traceback refers to this object."""
+        """Return the reason why decoding has failed, and forget it, because its traceback refers to this object.
+
+        `dispatcher/deferral.py` calls this to replace the generic error that middleware has seen.
+        """
         error, self._error = self._error, None
         assert error is not None
         return error

@@ -24,6 +24,7 @@ def resolve_aliases(options: Any, **names: str) -> None:
     before = options.alias_values or [None] * len(names)
     for (older, name), previous in zip(names.items(), before, strict=True):
         value, older_value = getattr(options, name), getattr(options, older)
+        # The caller has set the alias. That is a conflict unless the current name is unchanged or has the same value.
         if older_value not in (None, previous):
             if value not in (fields[name].default if previous is None else previous, older_value):
                 raise TypeError(

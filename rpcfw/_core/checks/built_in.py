@@ -9,5 +9,6 @@ def is_built_in_class(middleware: object) -> bool:
 
 
 def is_built_in(middleware: object) -> bool:
-    """Return whether a middleware is built in. For `only_for`, so must be those that it wraps, which are `scoped`."""
+    """Return whether a middleware is built in, including any middleware that it wraps."""
+    # The result of `only_for` lists the middleware that it wraps in `scoped`.
     return is_built_in_class(middleware) and all(map(is_built_in, getattr(middleware, "scoped", ())))

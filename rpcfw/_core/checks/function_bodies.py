@@ -47,6 +47,7 @@ def _returns_nothing(code: CodeType) -> bool:
     for step in dis.get_instructions(code):
         if step.opname == "RETURN_VALUE":
             is_none = before is not None and before.opname in _CONSTANT_LOADS and before.argval is None
+            # A jump can arrive here with another value, as in `return value or None`.
             if not is_none or step.is_jump_target:
                 return False
             ends += 1

@@ -23,6 +23,7 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
     # A count can be written as 1e9, or as `math.inf`, which becomes `most`. A duration can be None, which means no
     # limit. `for_none` maps field names to the value to use instead of None.
     for field in dataclasses.fields(cls):
+        # The types are strings, because the classes are defined with `from __future__ import annotations`.
         if field.type in ("int", "float", "float | None") and field.repr:  # aliases have repr=False
             value = getattr(options, field.name)
             if value is None and field.name in for_none:

@@ -155,6 +155,7 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
         for place, each in enumerate(parameters)
         if each.node.declared is bytes
     ]
+    # `decode_parts` takes the first name that matches the end of a buffer, and one name may end with another.
     binaries.sort(key=lambda binary: -len(binary[0]))
 
     def build_encoder() -> Convert:

@@ -64,7 +64,8 @@ class Plan:
         decode_small: A faster `decode` for messages of up to `GUARDED_BYTES`.
         read: The type to decode if it differs from `type`, as for a list of items.
         decode_unlimited: The decoder of `decode_stored`, if it differs from `decode_small`.
-        open_stream: Only set for stream items with references. Returns an encoder, and a callback for the items sent.
+        open_stream: Only set for stream items with references. Returns an encoder and a callback for one stream.
+            The sender passes the callback the number of items in each sent batch, and None when the stream ends.
     """
 
     type: Any

@@ -64,6 +64,7 @@ def read_message(custom: MessageType, data: Any) -> Any:
     try:
         message = _message(custom.descriptor, reader_of(custom.descriptor, True)(data))
     except Exception as error:
+        # Fall back to `json_format` if the data may still be valid, or is small enough to parse again for its error.
         if not (isinstance(error, UncommonError) or _is_small(data, _SMALL_DOCUMENT)):
             raise ValueError(f"invalid {custom.name}: {error!s:.300}") from None
         message = custom.from_json(data)

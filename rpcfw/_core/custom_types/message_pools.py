@@ -7,7 +7,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 GENERATED: Final[dict[str, Callable[[], Any]]] = {}
-"""A function that returns the descriptor, for the full name of each imported message that rpcfw has generated."""
+"""Maps the full name of each message that rpcfw has generated to a function that returns its descriptor.
+
+`_protocols/protobuf/messages.py` adds the entries when a generated module is imported.
+"""
 
 
 class TypeFinder:

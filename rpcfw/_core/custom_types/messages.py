@@ -185,7 +185,10 @@ def _fields_by_key(descriptor: Any) -> dict[str, Any]:
 
 
 def _known(descriptor: Any, data: Any) -> Any:
-    """Return JSON without unknown fields. Protobuf's option for this also ignores invalid enums and messages."""
+    """Return JSON without unknown fields. `descriptor` is None for a scalar, which is returned unchanged.
+
+    Protobuf's `ignore_unknown_fields` is no substitute, because it also ignores invalid enums and messages.
+    """
     if descriptor and descriptor.file.name == "google/protobuf/wrappers.proto":
         return known_value(descriptor.fields[0], data)
     if descriptor and descriptor.full_name == _ANY and type(data) is dict:

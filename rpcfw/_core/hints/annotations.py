@@ -65,8 +65,11 @@ def class_hints(
 
 
 def is_as_written(cls: type) -> bool:
-    """Return whether another library that reads a class's annotations finds the same types as `class_hints`."""
-    class_hints(cls)
+    """Return whether another library that reads a class's annotations finds the same types as `class_hints`.
+
+    If not, `codec.receive.targets` gives msgspec a copy of the class with resolved annotations.
+    """
+    class_hints(cls)  # only called to fill `_resolved`
     bindings = class_bindings(cls, getattr(cls, "__parameters__", ()))
     return not any(
         definer in _resolved or (definer is not cls and is_typed_dict(cls) and bindings.get(definer))

@@ -133,6 +133,7 @@ class _Attempts(RetryableHandler):
 
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
         """Make one attempt at a call and report it to the observers."""
+        # `traffic` is None if all observers have skipped the call, in which case they skip its attempts too.
         return (self._unobserved if call.traffic is None else self._observed)(call, recover)
 
 

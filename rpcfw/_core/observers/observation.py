@@ -78,6 +78,7 @@ class Observers:
 
 
 _NOBODY = Observers((), Side.SERVER)
+"""An empty group, as the default of `Observation.observers`."""
 
 
 def check_observers(observers: Sequence[Observer]) -> None:
@@ -127,7 +128,7 @@ class Observation(ObservedCall):
             self._notify_items(self.items_received, is_sent=False)
 
     def replied(self) -> None:
-        """Hook called when a large reply has been queued for sending. Does nothing by default."""
+        """Do nothing. The dispatcher calls this hook after queuing a large reply, so `CountedCall` can stop timing."""
 
     def end(self, error: BaseException | None = None) -> None:
         """Notify the observers that the call has ended. Further calls have no effect."""

@@ -46,6 +46,7 @@ class ServerObservers(Observers):
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if Side.SERVER in observer.sides]
         super().__init__(with_skipping(subscribed), Side.SERVER)
+        # `Tracing` has this attribute. `_server/servicers/spans.py` checks the result to avoid a second span per call.
         self.creates_spans = any(hasattr(type(observer), "_creates_spans") for observer in subscribed)
         self.counting, self.timing, others = counting_of(subscribed)
         self.counters: dict[Hashable, CallCounter | None] = {}
@@ -60,12 +61,13 @@ class ServerObservers(Observers):
         if len(others) == 1:
             self.skips_served = skips_served_of(others[0]) if skips(others[0]) else lambda metadata: False
         elif others:
-            self.skips_served = lambda metadata: False  # each of them decides when it is notified
+            self.skips_served = lambda metadata: False  # each `SkippingObserver` decides in its `begin`
             self._notified = Observers(with_skipping(others), Side.SERVER)
             self._notified._logged = self._logged  # one rate limit for the errors of an observer
 
     def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
         """Return the object that reports a small unary call to the observers."""
+        # On the fast path, only the observers in `skipping` are notified. `self` is the group of all observers.
         observers, counter = self.skipping, None
         if not self.has_fast_path:
             observers = self

@@ -46,7 +46,7 @@ class Deadlines:
         """The connection's context. Otherwise the timer would keep the context of the call that set it."""
         self._is_reading = False
         self.next_look = math.inf
-        """The time at which the timer fires."""
+        """The time at which the timer fires, or `math.inf`. Callers read it to skip `watch` for a later deadline."""
 
     def watch(self, deadline: float) -> None:
         """Make sure that the timer fires no later than the given deadline.

@@ -1,7 +1,8 @@
 """Checks whether code is running on a given event loop, without a system call.
 
 On Python 3.11, `asyncio.get_running_loop` calls `getpid` every time to detect a fork. It is cheaper to check that the
-loop is running and that the current thread is the one in which the loop was last seen.
+loop is running and that the current thread is the one in which the loop was last seen. Stubs need this
+check for every call; see `_protocols/calls/stub.py`.
 """
 
 from __future__ import annotations

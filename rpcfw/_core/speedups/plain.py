@@ -51,6 +51,7 @@ class Counts:
     served: int
     max_running: int
     stopped: bool
+    """Whether the dispatcher has cancelled its running calls to shut down."""
 
 
 class CallCounts:
@@ -94,10 +95,12 @@ class Splitter:
     _peek: memoryview
     """The beginning of `_scratch`."""
     _body: memoryview | None
+    """The separate buffer of a large body that is being received, or None."""
     _after_large: bool
     """Whether a large message has just ended. Another may follow, so the next read is limited to `_peek`."""
     _closed: bool
     _greeted: bool
+    """Whether `_greet` has accepted the first bytes of the connection."""
     max_frame_bytes: int
 
     def _split(self, data: bytes, handlers: OnFrames) -> int:
@@ -200,6 +203,7 @@ class Receiver:
             return
         self.heard_at = self._loop.time()
         self._poller.heard()
+        # The writer sizes its batches by the number of incoming frames. `links` counts the open connections.
         self.writer.expect(nbytes // self._frame_bytes, alone=self._resources.links == 1)
         frames = self._reader.received(nbytes, self._handlers)
         if frames:
@@ -246,7 +250,9 @@ class WriteBatcher:
     scheduled: bool
     congested: bool
     _sent: int
+    """The number of frames written since the last read. `FrameWriter.expect` resets it."""
     _vectored: bool
+    """Whether `FrameWriter` has queued a large body, so that the buffers must be written without joining them."""
     _closed: bool
     _loop: Any
     _context: Any
@@ -285,7 +291,7 @@ class WriteBatcher:
         if self._closed:
             self.queue.clear()
             return
-        self._poller.expect()
+        self._poller.expect()  # may start busy polling for the peer's response
         queue, self.queue = self.queue, []
         if self._vectored:
             self._vectored = False
@@ -324,7 +330,10 @@ class Pool:
 
 
 class NodeLoad:
-    """The load statistics of a server, which the load balancer uses on every call."""
+    """The load statistics of a server, which the load balancer uses on every call.
+
+    The subclass `rpcfw.balancer.statistics.Statistics` documents the attributes.
+    """
 
     __slots__ = ("_bucket_ends", "consecutive_failures", "decay_s", "in_flight", "peak_s", "seen_at", "successes",
                  "total_s")  # fmt: skip
@@ -356,6 +365,7 @@ def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
     # nodes differ only in latency and calls in progress. Latencies measured within `same_s` seconds of each other are
     # compared without decay.
     first, second, one, two = pair
+    # A latency of 0 means that the server has not been measured yet.
     load, other = one.peak_s, two.peak_s
     if (
         load
@@ -397,7 +407,10 @@ def record_success(statistics: Any, now: float, latency_s: float) -> None:
 
 
 class Stub:
-    """The base class of client proxies for a service, with the attributes that are read on every call."""
+    """The base class of client proxies for a service, with the attributes that are read on every call.
+
+    The subclass in `_protocols/calls/stub.py` sets the attributes.
+    """
 
     __slots__ = ("_client", "_default_timeout_s", "_handler", "_loop", "_metadata", "_naming",
                  "_reply_metadata", "_route", "_thread", "_timeout_s")  # fmt: skip
@@ -436,7 +449,8 @@ class Caller:
 
 def state_of(thing: Any, plain: type) -> tuple[dict[str, Any] | None, dict[str, Any]]:
     """Return an object's `__dict__` and slot values, for use in `__getstate__`."""
-    # `plain` is the pure Python base class of the object.
+    # `plain` is the pure Python version of the object's base class. It supplies the names of the base's attributes,
+    # because the C version has no `__slots__` in which `copy` and `pickle` could find them.
     cls: Any = type(thing)
     slots = {name: getattr(thing, name) for name in slots_of(cls, plain) if hasattr(thing, name)}
     return getattr(thing, "__dict__", None), slots

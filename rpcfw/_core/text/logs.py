@@ -47,7 +47,8 @@ def _needs_escaping(error: BaseException) -> bool:
             text = "".join([str(current), *getattr(current, "__notes__", ())])
         except Exception:
             return True
-        if not text.isprintable() or isinstance(current, SyntaxError):  # which also prints the parsed text
+        # The traceback of a SyntaxError also shows the parsed source, which is not part of `text`.
+        if not text.isprintable() or isinstance(current, SyntaxError):
             return True
     return False
 

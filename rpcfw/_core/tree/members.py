@@ -266,7 +266,7 @@ class DataclassChooser:
 
     def choose(self, data: dict[object, object]) -> int:
         """Return the index in `Node.members` that a map belongs to. Raises ValueError."""
-        if self._aliases:  # the JSON of a pydantic dataclass has them
+        if self._aliases:  # the JSON of a pydantic dataclass uses aliases as its keys
             data = data | {name: data[alias] for alias, name in self._aliases.items() if alias in data}
         if self._tag is not None:
             tag = data.get(self._tag)

@@ -1,7 +1,7 @@
 """Decides how each field of a pydantic model is written in msgpack and protobuf.
 
-rpcfw reads most fields straight from the instance, which is much faster than pydantic's serializer. That is only called
-for the *written* fields: those with a serializer of their own, or with a type that msgpack does not have.
+rpcfw reads most fields straight from the instance, which is much faster than pydantic's serializer. pydantic only
+serializes the *written* fields: those with a serializer of their own, or with a type that msgpack does not have.
 """
 
 from __future__ import annotations

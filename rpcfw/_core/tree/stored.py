@@ -36,11 +36,16 @@ def annotations_in(declared: object) -> Iterator[Any]:
 def record_of(annotation: object) -> Record | None:
     """Return the node of a class with fields, or None for any other annotation, including a wrapper of such a class."""
     node = node_of(annotation)
+    # `node_of` also returns a `Record` for a wrapped class, so check that the annotation itself is the class.
     return node if isinstance(node, Record) and class_kind_of(class_of(annotation)) else None
 
 
 def stored_fields(record: Record) -> Sequence[Field]:
-    """Return the fields of a class. A pydantic dataclass is described like a standard one, without its aliases."""
+    """Return the fields of a class. A pydantic dataclass is described like a standard one, without its aliases.
+
+    Release 0.4.0 did not distinguish the two kinds of dataclass, and its stored descriptions must still match.
+    """
+    # A `Model` is a `PydanticClass` too, so this is true for every class except a pydantic dataclass.
     if isinstance(record, Model) or not isinstance(record, PydanticClass):
         return record.shape.fields
     hints = class_hints(record.cls, record.arguments)
@@ -63,12 +68,16 @@ def _key_of(annotation: object) -> object:
 
 
 def _inside(annotation: object) -> Sequence[object]:
+    """Return the annotations that are directly inside an annotation."""
+    # A third-party type with its own pydantic schema counts as one part, even if it has arguments or a wrapper.
     if described_of(annotation):
         return ()
     if isinstance(annotation, NewType):
         return (annotation.__supertype__,)
     if is_alias(annotation):
         return (aliased(annotation),)
+    # A registered class, an array or a `_pb2` message is one part too. `custom_of` also recognizes them inside
+    # `Annotated`, but such a wrapper must reach the last line, which lists the wrapped type as a further part.
     if class_of(annotation) is not Annotated and custom_of(annotation):
         return ()
     if record := record_of(annotation):

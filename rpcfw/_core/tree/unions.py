@@ -172,7 +172,7 @@ def _has_enclosing_member(union: Node) -> bool:
 def _reachable(start: Node, through: tuple[type[Node], ...]) -> list[Node]:
     """Return the nodes below `start` that are only nested in root models and in some kinds of node."""
     found = list(start.children) if isinstance(start, through) or _is_root_model(start) else []
-    for node in found:
+    for node in found:  # also visits the nodes that the loop appends
         if isinstance(node, through) or _is_root_model(node):
             found += [child for child in node.children if child not in found]
     return found

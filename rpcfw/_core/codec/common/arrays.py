@@ -166,6 +166,7 @@ def _without_data(message: memoryview, held: dict[bytes, Buffer]) -> Buffer:
         if len(message) - at < _LARGE_BYTES:
             break
         start = at
+        # `width` is the size of the length field, and `values` is only nonzero for a list or a map.
         width, size, values = LAYOUTS[message[start]]
         content = start + 1 + width
         size += int.from_bytes(message[start + 1 : content], "big")

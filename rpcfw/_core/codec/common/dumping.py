@@ -33,7 +33,10 @@ def dump(serializer: Any, value: object, *, marks: bool = False, **options: obje
 
 @functools.cache
 def lost_secret() -> object:
-    """Return the placeholder for a mask that cannot be paired with its secret."""
+    """Return the placeholder for a mask that cannot be paired with its secret.
+
+    `packing._reveal` raises an error for this object, so that a request never carries a mask in place of a secret.
+    """
     from pydantic import SecretStr
 
     return SecretStr("unknown")

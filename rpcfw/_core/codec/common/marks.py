@@ -124,6 +124,7 @@ def _layout(head: int) -> tuple[int, int, int]:
 
 
 LAYOUTS = tuple(map(_layout, range(256)))
+"""The result of `_layout` for each possible first byte of a msgpack value."""
 
 
 def expose_marks(data: bytes) -> bytes | None:

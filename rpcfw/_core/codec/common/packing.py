@@ -73,6 +73,7 @@ def packer_of(model: Model, skipped: frozenset[str] = frozenset(), *, writes_ext
     written = {name: mode for name, mode in written_fields(model).items() if name not in skipped}
     if model.shape.is_wrapper:
         return functools.partial(serialize, mode=written["root"]) if written else lambda value: value.root
+    # Register a model that needs no conversion, so that the C extension reads later instances without this packer.
     if not written and not model.shape.allows_extra and not skipped and len(_direct) < _MAX_CACHED:
         _direct.setdefault(model.cls, _direct_model(model))
     return _Packer(model, dict(written), writes_extra).pack

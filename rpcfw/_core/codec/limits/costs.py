@@ -198,6 +198,7 @@ class CostModel:
         """Complete a cost, and raise the highest prices that `at_most` uses."""
         inner = [*cost.parts(), *(each for each, _ in cost.fields.values())]
         cost.is_recursive = any(each.is_recursive for each in inner)
+        # A cost that has parts, but no alternative members, belongs to a list, a map or a record.
         if repeats and inner and not cost.members:
             self.per_container = max(self.per_container, cost.size + cost.defaults)
         elif repeats:
@@ -207,7 +208,8 @@ class CostModel:
         if isinstance(node, Anything) or (repeats and node.cls is int):
             self.has_ints = True
         has_many_classes = sum(bool(member.shape) for member in cost.members) > 1
-        if isinstance(node, Anything) or _wire_of(node) or has_many_classes:  # it is decoded without a type
+        # These values are decoded without a type, so a sender can put any number of containers in their place.
+        if isinstance(node, Anything) or _wire_of(node) or has_many_classes:
             self.per_container = max(self.per_container, _CONTAINER_BYTES)
 
     def _fill(self, cost: Cost, node: Node, repeats: bool) -> None:
@@ -308,6 +310,7 @@ def validated_parts(node: Node) -> Iterator[Node]:
 
 
 def _has_hook(node: Node) -> bool:
+    """Return whether msgspec decodes a type as built-in data first, and passes that data to a Python hook."""
     return is_foreign(node) or sees_input(node)
 
 
@@ -332,7 +335,7 @@ def _has_discriminator(node: Record, name: str) -> bool:
 
 def _creates_members(cls: Any) -> bool:
     """Return whether a class is an enum that creates a member for an unknown number."""
-    missing = getattr(cls, "_missing_", None)  # a Literal has none
+    missing = getattr(cls, "_missing_", None)  # a Literal has no such method
     return (
         missing is not None and missing.__qualname__ != "Enum._missing_" and issubclass(cls, int | enum.Flag)
     )

@@ -85,7 +85,11 @@ def python_validator(node: Node) -> Callable[..., Any]:
 
 
 def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Callable[..., Any] | None:
-    """Return a `python_validator` that first passes the input of each list, tuple and set to `guard`, if possible."""
+    """Return a `python_validator` that first passes the input of each list, tuple and set to `guard`.
+
+    `send.rows` uses this to stop before pydantic consumes an iterator in a row. `reads_dicts` says whether the rows are
+    dicts. The result is None if the guard cannot be installed.
+    """
     copy = _SchemaCopy(adapter_of(node), guard=guard)
     # pydantic passes a dict to a model's own `__init__`, which calls the original validator.
     return copy.build().validate_python if (copy.is_complete if reads_dicts else copy.is_possible) else None

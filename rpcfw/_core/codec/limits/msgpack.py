@@ -47,7 +47,7 @@ def guarding_large(model: CostModel, decode: Convert) -> Convert:
     """Wrap a decoder so that it checks the messages of more than `GUARDED_BYTES`, if they can exceed a limit."""
     if model.per_container or model.enums:
         return _guarded(model, decode, range(GUARDED_BYTES + 1, sys.maxsize))
-    if per_value := max(model.per_value, _INT_BYTES if model.has_ints else 0):  # a flat list of floats, say
+    if per_value := max(model.per_value, _INT_BYTES if model.has_ints else 0):  # as for `list[float]`
         return _guarded(model, decode, range(MIN_DECODED_BYTES // per_value + 1, sys.maxsize))
     return decode
 

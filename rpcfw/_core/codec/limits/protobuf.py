@@ -106,6 +106,7 @@ def size_guard(descriptor: Descriptor, declared: object = Any) -> SizeGuard:
             raise MessageTooLarge(str(error)) from None
 
     can_expand = guard.has_lists or guard.model.has_models or guard.model.per_value or guard.model.enums
+    # `sys.maxsize` means that no message of this type needs the check, so `parser_of` omits it.
     return unchecked_bytes(guard.model) if can_expand else sys.maxsize, check
 
 
@@ -146,6 +147,7 @@ class _Guard:
         self.has_lists = bool(level) or any(field.is_repeated for field in fields)
         self.model = _widened(cost_model(node or node_of(Any)), fields, FIELD_BYTES)
         self._descriptor = descriptor
+        # This is empty unless the type has proto2 groups, which `check` must count in another way.
         self._tags = _first_bytes(fields) if any(field.type == field.TYPE_GROUP for field in fields) else b""
         self._root = functools.cache(
             lambda: _Rearranger(FIELD_BYTES).cost(descriptor, _contents([self.model.root]))
@@ -248,6 +250,7 @@ def counting_messages(node: Node, decode: Convert) -> Convert:
 
 def count_message(descriptor: Descriptor, data: Any, *, is_json: bool) -> None:
     """Count a message for `counting_messages` before it is parsed. Raises ValueError."""
+    # There are no totals if the input is too small to exceed a limit, or is not decoded by `counting_messages`.
     if (totals := _totals.get()) is None:
         return
     try:

@@ -78,7 +78,8 @@ def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) ->
     except _UnsupportedError:
         return decode
     parts = [part for _, part in shape.fields] if is_arguments else [shape]
-    if not any(part.cls or (part.item and part.item.cls) for part in parts):  # msgspec is as fast
+    # The C decoder is only faster than msgspec for classes and lists of classes.
+    if not any(part.cls or (part.item and part.item.cls) for part in parts):
         return decode
     quick: Convert = choice.records.Decoder(shape, decode)
     if (trial := _without_user_code(shape)) == shape:
@@ -106,7 +107,10 @@ def _without_user_code(shape: Shape) -> Shape:
 
 @per_node
 def model_shape(model: Model) -> Shape | None:
-    """Return the shape of a pydantic model, or None unless the C extension can validate it without the user's code."""
+    """Return the shape of a pydantic model, or None unless the C extension can validate it without the user's code.
+
+    `_protocols/protobuf/compiled.py` uses the shape to decode the model from protobuf.
+    """
     try:
         shape = _ModelReader(iter(range(_MAX_PLACES))).shape_of(model)
     except _UnsupportedError:
@@ -157,7 +161,7 @@ def _union_of(parts: list[Shape]) -> Shape:
         scalars |= part.scalars
         item = item or part.item
         record = record if record.cls else part
-    if record.cls and scalars & _DICT:  # both are maps
+    if record.cls and scalars & _DICT:  # a class and a dict are both maps on the wire
         raise _UnsupportedError
     return record._replace(scalars=scalars, item=item)
 
@@ -310,6 +314,8 @@ class _ModelReader:
 
         cls, fields = schema["cls"], _checked(schema["schema"]).get("fields", {})
         config = _checked({"type": "config", **schema.get("config", {})})
+        # The C decoder fills an instance directly, without pydantic. So reject a model that runs its own code when it
+        # is created or freed, or that does not store its fields in the usual way.
         attributes = {name for base in cls.__mro__ for name in vars(base)}
         if (
             schema.get("custom_init")
@@ -320,7 +326,7 @@ class _ModelReader:
             or not isinstance(cls.__pydantic_validator__, SchemaValidator)  # a plugin observes validation
             or _serializes_defaults(cls)
             or not 0 < len(fields) <= MAX_FIELDS
-            or not attributes.isdisjoint(fields)  # they may be descriptors
+            or not attributes.isdisjoint(fields)  # a class attribute of that name may be a descriptor
             or not all(inspect.ismemberdescriptor(getattr(cls, name, None)) for name in _empty_state())
         ):
             raise _UnsupportedError

@@ -47,7 +47,7 @@ def has_constraints(node: Node) -> bool:
 
 def _is_rule(note: Any) -> bool:
     """Return whether an item of `Annotated` metadata is a constraint or a validator."""
-    if hasattr(note, "when_used"):  # it affects serialization only
+    if hasattr(note, "when_used"):  # only pydantic's serializers have this attribute
         return False
     if hasattr(note, "metadata") and hasattr(note, "annotation"):
         return bool(note.metadata)  # pydantic's Field may only have a description
@@ -76,6 +76,7 @@ def constraints_validator(node: Node, is_complete: NodeTest) -> Convert:
 def with_validators(node: Node, convert: Convert, applied: Node | None = None) -> Convert:
     """Return `convert` inside the validator functions of a type's own metadata, except those that `applied` has."""
     skipped = applied.notes if applied else ()
+    # Validators such as `AfterValidator` keep their function in `func`. Constraints such as `Gt` have none.
     notes = [note for note in node.notes if _is_rule(note) and hasattr(note, "func") and note not in skipped]
     if not notes:
         return convert

@@ -61,6 +61,7 @@ class UnsetFields(SchemaWalker):
         super().__init__(schema)
         self.validated = set[str]() if validated is None else validated
         self._defaults: dict[tuple[int, bool], _Default] = {}
+        # Collect the classes that are members of unions, because `_default_of` must keep their tags in the data.
         unions = (part for part in nested_schemas(schema) if "choices" in part)
         self._members = {
             self.resolve(each)[1].get("cls") for union in unions for each in member_schemas(union)
@@ -264,7 +265,10 @@ def _paired_items(result: object, data: list[Any]) -> _Pairs:
 
 
 def _moved(models: Iterable[object], data: list[Any]) -> list[tuple[object, object]]:
-    """Pair models with their data by their scalar fields, if a validator has reordered or removed some of them."""
+    """Pair models with their data by their scalar fields, if a validator has reordered or removed some of them.
+
+    An empty list means that the order is unchanged, or that the models cannot be paired in this way.
+    """
     if len(data) < 2 or not all(type(item) is dict for item in data):
         return []
     # These errors mean that a serializer has changed values too.
@@ -336,7 +340,10 @@ class DefaultsMap(NamedTuple):
 
 
 class ModelDefaults(UnsetFields):
-    """Follows a core schema as `UnsetFields` does, except into unions and tuples, where that depends on the value."""
+    """Builds the `DefaultsMap` of a model from its core schema, and stores it in `root`.
+
+    The map omits unions and tuples with several item types, because it can only describe one type for each place.
+    """
 
     def __init__(self, schema: Schema) -> None:
         super().__init__(schema)

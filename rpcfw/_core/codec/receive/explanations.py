@@ -46,6 +46,7 @@ def abridged(error: Exception) -> Exception:
     Formatting an entry takes a kilobyte of memory, and calls `repr` on all of its input.
     """
     invalid: Any = error
+    # `error_count` identifies pydantic's `ValidationError` without importing pydantic, which is optional.
     if not hasattr(error, "error_count") or invalid.error_count() <= _MAX_SHOWN_ERRORS:
         return error
     if invalid.error_count() <= _MAX_LISTED_ERRORS:

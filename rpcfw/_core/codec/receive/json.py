@@ -35,6 +35,7 @@ _LONG_BYTES_WITH_VALIDATORS = 4096
 
 
 def _fields_of_model(value: object) -> object:
+    """Return a model's values for `_check_range` to visit, or None to skip any other unknown object."""
     if class_kind_of(type(value)) != "model":
         return None
     return [*vars(value).values(), getattr(value, "__pydantic_extra__", None)]

@@ -111,6 +111,8 @@ class Literals:
     def _if_suspect(self, data: bytes, coarse: bytes, has_digits: bool) -> bytes:
         """Rewrite a document if both filters find a literal that may need it."""
         # `find` is faster than `in`.
+        # The three cases are a time with nanoseconds, a Decimal that may be NaN or infinity (perhaps hidden by an
+        # escape sequence), and a number with a fraction or an exponent.
         if not (
             (has_digits and self._has_times)
             or (self._may_be_nan and (coarse.find(b'"nnn') >= 0 or data.find(b"\\") >= 0))

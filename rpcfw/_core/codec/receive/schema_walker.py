@@ -135,6 +135,7 @@ def _has_tags(schema: Schema, value: dict[object, object]) -> bool:
         return False  # required fields distinguish dataclasses
     for name, field in field_schemas(schema).items():
         tags = literal_values(field)
+        # Try the plain name, then the name of an unset field. The default `tags[0]` lets an absent field pass.
         if tags and value.get(name, value.get(PREFIX + name, tags[0])) not in tags:
             return False
     return True

@@ -374,6 +374,7 @@ def _union_reader(node: Node, dialect: DataDialect) -> Convert:
     select = selector_of(node, PREFIX).select
     chooser = DataclassChooser(node) if joins_dataclasses(node) else None
     converters = [converter_of(member, dialect) for member in node.members]
+    # If no member matches, prefer one whose validator may convert the data. Otherwise, the first reports the error.
     fallback = next((place for place, member in enumerate(node.members) if sees_input(member)), 0)
     is_nullable = node.is_nullable
 

@@ -180,6 +180,7 @@ def _in_batches(write: Convert) -> Convert:
 
 
 def _may_be_unknown(node: Node) -> bool:
+    """Return whether a type can hold objects that pydantic cannot serialize without the fallback `_in_model`."""
     has_extra = isinstance(node, Model) and node.shape.allows_extra
     return has_extra or isinstance(node, Anything) or is_unknown_to_pydantic(node)
 

@@ -255,6 +255,7 @@ class Reducer(Walker, Policy):
                 super().fill(rules, node, builder)
 
     def _rules_of_special(self, node: Node) -> Rules:
+        """Return the rules for a type that `_special` converts. Empty rules mean that every value is converted."""
         if is_encoded(node) or serializers_of(node):
             return {}
         if is_datetime(node):
@@ -375,6 +376,7 @@ class Reducer(Walker, Policy):
         return reduce
 
     def _named(self, node: Node) -> Convert:
+        """Return the function for an untagged union, which sends each value together with the name of its member."""
         select = selector_of(node).select
         names = member_names(node)
         reducers = [self.of(member) for member in node.members]
@@ -470,7 +472,10 @@ def _has_open_member(node: Union, reducer: Reducer) -> bool:
 
 
 def is_sent_as_it_is(node: Node, value: object) -> bool:
-    """Return whether all objects in a value have exactly their declared classes, and need no conversion."""
+    """Return whether all objects in a value have exactly their declared classes, and need no conversion.
+
+    The dispatcher uses this to decide whether a raised error must first be converted to its declared class.
+    """
     return is_exact(Reducer().expected(node), value)
 
 

@@ -131,6 +131,7 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
 
 
 def _may_iterate(node: Node) -> bool:
+    """Return whether pydantic may iterate over the input for a type, which would consume a generator."""
     if isinstance(node, Record):
         return node.class_kind == "named tuple" or node.shape.allows_extra
     return isinstance(node, Items | Positions)

@@ -117,6 +117,7 @@ def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | No
     inner = node.bare
     promised = _return_type(note)
     is_json = parse is not None
+    # If a plain serializer declares a return type with classes, its output is limited to their declared fields.
     filters = holds_messages(promised) and not _is_wrap(note)
     arguments = [_info(is_json)] if _takes_info(note) else []
     if _is_wrap(note):

@@ -75,6 +75,8 @@ def given_fields(node: Record, value: object) -> dict[str, object]:
         return {field.attribute: item for field, item in zip(node.fields, value[len(head) :], strict=False)}
     if isinstance(value, Mapping):
         given = _entries(node, value)
+        # A mapping may lack all declared fields if it is empty, if its keys become extra fields, or if it only has a
+        # Struct's tag.
         may_be_empty = not value or shape.allows_extra or (shape.tag and [*value] == [shape.tag[0]])
     elif class_kind_of(type(value)):
         attributes = {field.attribute: getattr(value, field.attribute, ABSENT) for field in node.fields}

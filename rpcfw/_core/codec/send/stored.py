@@ -119,7 +119,7 @@ class RestorableModel:
         self._restore = _restorer(model)
         # A model serializer applies to all fields or to none.
         self._is_whole = bool(decorators_of(model.cls).model_serializers)
-        self._untyped = {  # no validator can reverse their serializers
+        self._untyped = {  # the fields with `Any` that have no validator to reverse a serializer
             field.name
             for field in model.fields
             if is_open(field.node)
@@ -149,6 +149,7 @@ class RestorableModel:
         if changed == set():
             return data
         doubtful = self._serialized - self._safe
+        # No search is needed if one serializer covers all fields, or if only one field can have caused the failure.
         if self._is_whole or (changed is None and len(doubtful) == 1):
             return self._skipping(self._safe - (changed or set()))(value)
         if changed is None:
