@@ -75,6 +75,7 @@ class AsgiApp:
         transactions = options.pop("transactions", None)
         server = (serve if transactions is None else transactions.serve)(*self._implementations, **options)
         server._host.is_mounted = True
+        # The server attaches a copy of `http` if another server already uses it; see `for_server`.
         attached: Any = server.protocols[0]
         return server, attached
 

@@ -34,7 +34,7 @@ class Background:
 
     Attributes:
         shutting_down: Set when the server starts to shut down.
-        warning: A message to log when work is first started.
+        warning: A message to log when work is first started. `AsgiApp` sets it if shutdown will not wait for work.
     """
 
     def __init__(self, threads: int) -> None:
@@ -63,7 +63,10 @@ class Background:
         task.add_done_callback(self._on_done)
 
     def track(self, task: asyncio.Task[None]) -> None:
-        """Make the shutdown wait for a task that calls share, such as a batch."""
+        """Make a graceful shutdown wait for a task that was created elsewhere, and cancel it after the grace period.
+
+        Use this for work that can outlive the call that started it, such as a batch of a `batched` method.
+        """
         if task not in self._tasks:
             self._tasks[task] = None
             task.add_done_callback(lambda _: self._tasks.pop(task, None))
@@ -153,7 +156,9 @@ def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwa
 
 def _start_after(context: ServerContext | None, start: Callable[[], None]) -> None:
     """Call `start` when the call succeeds, or now if there is no call in progress."""
-    # `is_held` means that the handler continues after its call has ended, because a retry waits for its result.
+    # Code can outlive its call, and its work then starts at once. The exception is a handler that `IdempotencyCache`
+    # keeps running for a retry (`is_held`). That handler may still fail, so the cache starts the work after it
+    # succeeds.
     if context is None or (context.ended and not (context.after_reply and context.after_reply.is_held)):
         start()
     else:
@@ -181,6 +186,8 @@ async def wait_for_shutdown() -> None:
 def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Background]:
     """Return the context of the current call, if there is one, and the parts of the server that runs this code."""
     call = serving()
+    # `ServerContext.locate` returns the real context and its dispatcher, even if a middleware has wrapped the context.
+    # Background work has no current call, so `after_reply` stores its dispatcher in `_working_for` instead.
     locate = None if call is None else getattr(call.server_context, "locate", None)
     context, dispatcher = (None, _working_for.get()) if locate is None else locate()
     if dispatcher is None or not isinstance(dispatcher.background, Background):

@@ -40,7 +40,7 @@ class Drain:
     Attributes:
         protocols: the protocols served in addition to the native one.
         before: hooks that run while the server still accepts calls, for example to deregister or transfer leadership.
-        on_idle: called when only the server's calls to itself remain.
+        on_idle: called when only the server's calls to itself remain. `Transactions` then stops starting such calls.
         cut: set this event to stop waiting immediately.
     """
 

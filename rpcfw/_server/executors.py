@@ -148,6 +148,7 @@ class Executors:
 
             if is_exiting():  # the event loop may still be running in another thread
                 raise RpcError(Code.UNAVAILABLE, "the server's process is exiting")
+            # The deadlines move to shared memory when the first pool is created.
             if isinstance(self._deadlines, list):
                 self._deadlines = RawArray("d", self._deadlines)
             self._processes = ProcessPool(self._max_processes, self._deadlines)
@@ -180,6 +181,7 @@ class Executors:
             self._slots.release()
 
         try:
+            # Convert the deadline from the loop's clock to `time.monotonic`, which the pool's processes read.
             self._deadlines[slot] = deadline - asyncio.get_running_loop().time() + time.monotonic()
             while (work := next_work(result)) is not None:
                 future = self._submit(work, slot)

@@ -39,7 +39,8 @@ class _CheckedGuard(Guard):
             raise InterfaceError(problem)
 
         # Any class could later become a base of a service, so a misplaced guard on a method only shows when it is
-        # called.
+        # called. A direct call is allowed outside a handler, if the current call has the same guard, or if the function
+        # is a remote method after all.
         def check(instance: object = None, *_: Any) -> None:
             if (
                 (call := serving())

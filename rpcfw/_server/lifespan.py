@@ -28,6 +28,7 @@ _GeneratorManager: Any = contextlib._AsyncGeneratorContextManager
 _STARTUP_NOTE = "during lifespan startup"
 _SHUTDOWN_NOTE = "during lifespan shutdown"
 _MIN_EXIT_S = 0.2
+"""The time that a context manager gets to exit, even if the previous ones have used up the shared limit."""
 
 
 def is_manager(value: object) -> bool:
@@ -198,7 +199,7 @@ class Lifespan:
             )
 
     def _remaining_s(self) -> float:
-        """Return the time for the next exit. All share one limit, but each gets a moment to release its resources."""
+        """Return the timeout for the next context manager's exit. All context managers share `_patience_s`."""
         now = asyncio.get_running_loop().time()
         self._exit_began_at = min(self._exit_began_at, now)
         return max(round(self._patience_s - (now - self._exit_began_at), 3), _MIN_EXIT_S)

@@ -124,6 +124,7 @@ class ServiceRegistration:
         You can call this before the server starts.
         """
         given = [*self._endpoints, Endpoint.parse(endpoint)]
+        # The trial registration below needs a service name, so "*" is a placeholder if the server has no services.
         names = [spec.name for spec in self._server.specs] or ["*"]
         # This only creates a context manager. Nothing is registered, because it is not entered.
         refused = self._registry.register(Registration(names[0], given[0]))
@@ -150,7 +151,10 @@ class ServiceRegistration:
             await self._registry.close()
 
     def _update(self) -> None:
-        """Replace the registrations in the background, after the server's services have changed."""
+        """Replace the registrations in the background, after the server's services have changed.
+
+        Only the command line calls this, in `_cli/serve/registrations.py`.
+        """
         if self._task is not None:
             self._wakeup.set()
 

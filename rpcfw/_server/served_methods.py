@@ -110,6 +110,7 @@ def serve_methods(
             if code is not None:
                 codes[code] = method.path
         check_start_hooks(implementation)
+        # `from_servicer` sets this attribute. Interceptors run inside the handler, which a replay never reaches.
         if getattr(implementation, "_grpcio_interceptors", None) and any(
             cache._scope is None for cache in caches
         ):
@@ -134,6 +135,7 @@ def guarding_replays(
     # The transaction middleware supplies its own handler, because the guards of a step may use its database session.
     for wrap in middleware:
         run_guards = getattr(wrap, "replay_guards_of", lambda _: None)(method) or run_guards
+    # The guards of a replay bypass the middleware after the cache, but `ErrorCodes` must still translate their errors.
     run_guards = chain([wrap for wrap in middleware[place:] if isinstance(wrap, ErrorCodes)], run_guards)
 
     async def check(call: Call, *, has_changes: bool = False) -> None:
@@ -161,6 +163,7 @@ def guarding_replays(
             try:
                 result = await handler(call)
             except Exception as error:
+                # The cache also replays errors, and the guards must run before a caller sees one.
                 if getattr(error, "executed", None) is not False:
                     await check(call)
                 raise
@@ -183,7 +186,10 @@ def has_several_issuers(middleware: Sequence[Middleware]) -> bool:
 
 
 def memory_of(middleware: Sequence[Middleware]) -> str:
-    """Return the ID of the middleware's idempotency store, or an empty string if there is none."""
+    """Return the ID of the middleware's idempotency store, or an empty string if there is none.
+
+    The server sends this ID to clients in its handshake.
+    """
     return next((wrap.memory for wrap in middleware if isinstance(wrap, IdempotencyCache)), "")
 
 

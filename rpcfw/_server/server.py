@@ -144,8 +144,10 @@ class Server:
         self.grace_s = grace_s
         self._transports = dict(transports or default_transports())
         self._listen = listenable(listen, self._transports)
+        # The command line (`app_loader`) may replace the default address, but not an explicit request for a free port.
         self._has_default_address = any(url is DEFAULT_LISTEN for url in listen)
         self._own_lifespans = sources_of(lifespan)
+        # `rpcfw run` only enters services that are context managers if the user has passed no lifespan.
         # `Transactions.serve` always passes a lifespan of its own, so it overwrites this flag.
         self._has_user_lifespan = bool(self._own_lifespans)
         self.implementations = implementations
@@ -170,6 +172,7 @@ class Server:
             if hasattr(type(one), "_add_services"):
                 cast(Any, one)._add_services(self.specs)
         self.health = Health(spec.name for spec in self.specs)
+        # Middleware can have a lifespan too, as `IdempotencyCache` and `TrafficRules` do.
         sources = [
             cast(Any, wrap).server_lifespan for wrap in middleware if hasattr(type(wrap), "server_lifespan")
         ]
@@ -320,11 +323,15 @@ class Server:
         self.protocols = self._drain.protocols = (*self.protocols, *own)
 
     def _add_builtin(self, implementation: Any) -> None:
-        """Serve a service that authenticates its own callers. It bypasses the middleware, and is not registered."""
+        """Serve a service that authenticates its own callers. It bypasses the middleware, and is not registered.
+
+        `telemetry/statistics.py` adds its service with this method.
+        """
         served = services_of([implementation])
         self._methods.extend(serve_methods(served, (), self._executors, self.limits.connection))
 
     def _wrap_callbacks(self, handler: Handler, peer: str) -> Handler:
+        """Add the observers and `callback_middleware` to a handler that calls the objects of a client."""
         observers = ClientObservers(self._observers)
         return observers.around_calls(
             chain(self._callback_middleware, observers.around_attempts(handler, peer))
@@ -388,7 +395,11 @@ class Server:
             raise
 
     def _raft_monitors(self) -> list[Any]:
-        """Return the monitors of the running Raft members that this server serves."""
+        """Return the monitors of the running Raft members that this server serves.
+
+        Readiness, telemetry and `rpcfw run` use them. `rpcfw.raft` is a higher layer, so its services are recognized by
+        an attribute instead of by their class.
+        """
         services = (each for each in self.implementations if hasattr(type(each), "_raft_monitor"))
         return [monitor for each in services if (monitor := each._raft_monitor) is not None]
 
@@ -464,6 +475,7 @@ class Server:
             raise
 
     def _begin_drain(self, grace_s: float | None = None) -> asyncio.Task[None]:
+        """Start the shutdown unless it has begun, and return its task. Only the first `grace_s` applies."""
         if self._drained is None:
             self._drained = asyncio.get_running_loop().create_task(
                 self._end(self.grace_s if grace_s is None else grace_s)
@@ -491,6 +503,7 @@ class Server:
         await self.drain()
 
     def _report_load(self) -> dict[str, Any]:
+        """Return the status that the server sends to clients with its heartbeats."""
         load: dict[str, Any] = {
             "running": self._dispatcher.running,
             "draining": self._dispatcher.draining,

@@ -47,7 +47,10 @@ class Skeleton(abc.ABC):
 
 @contextlib.contextmanager
 def allow_missing_methods() -> Iterator[None]:
-    """Let servers that are created in the block accept incomplete services. Missing methods answer UNIMPLEMENTED."""
+    """Let servers that are created in the block accept incomplete services. Missing methods answer UNIMPLEMENTED.
+
+    The in-memory servers of `rpcfw.testing` use this, so that a fake only needs the methods that a test calls.
+    """
     token = allows_missing.set(True)
     try:
         yield

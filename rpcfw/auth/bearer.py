@@ -129,6 +129,7 @@ class BearerToken:
             except RpcError as error:
                 if not _is_refused(error):
                     raise
+                # The token is replaced after any kind of call, but only a unary call is retried.
                 if not await self._replace(call, sent) or call.method.kind is not _UNARY:
                     raise
             return await handler(self._with_token(call))
@@ -253,4 +254,5 @@ def _lifetime_s(token: Token, now: float) -> float:
 
 
 def _is_refused(error: BaseException | None) -> bool:
+    """Return whether the server has rejected the credentials before running the method, so that a retry is safe."""
     return isinstance(error, RpcError) and error.code is Code.UNAUTHENTICATED and error.executed is False

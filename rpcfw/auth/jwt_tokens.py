@@ -93,8 +93,9 @@ class JwtTokens(TokenVerifier):
         if not isinstance(scheme, str) or not re.fullmatch(r"[A-Za-z0-9._-]+", scheme):
             raise ValueError(f"scheme must be a single word, such as 'Token', got {scheme!r}")
         self.scheme = scheme
-        # How long keys stay valid without a refresh. Only `of_jwks` and `of_issuer` set this, so it also shows whether
-        # the keys are downloaded.
+        # How long downloaded keys stay valid without a refresh. `of_jwks` and `of_issuer` set it to a positive number.
+        # It stays None for fixed keys, a file or the user's own function, whose keys never expire. Throughout this
+        # class, `if self._keep_s` therefore means "if the keys are downloaded from an identity provider".
         self._keep_s: float | None = None
         self._algorithms = check_algorithms(algorithms)
         self._issuers = [issuer] if isinstance(issuer, str) else issuer
@@ -203,6 +204,7 @@ class JwtTokens(TokenVerifier):
         known = self._known.get(digest)
         if known is None:
             self._check_issuer(token)
+        # There are no keys before the first successful fetch, or after downloaded keys have expired or been withdrawn.
         if self._source is not None and not self._keys:
             # After a failed download, calls fail at once until the next attempt is due.
             if self._keep_s and not self._should_fetch(age_s=0) and self._source.has_failed:
@@ -232,7 +234,7 @@ class JwtTokens(TokenVerifier):
         """Return the caller of a cached token, as a shortcut for `Login`. None means that the full check must run."""
         try:
             credentials = credentials_in(call.metadata_bytes, self.scheme)
-        except RpcError:  # a public method accepts invalid metadata
+        except RpcError:  # invalid metadata is left to `Login.admit`, which ignores it for a public method
             return None
         known = self._known.get(credentials.digest)
         if known is None or credentials.on_behalf_of is not None or wall_clock() >= known.expires_at:
@@ -248,13 +250,21 @@ class JwtTokens(TokenVerifier):
         return known
 
     def _token_owner(self, metadata: bytes) -> Principal | None:
-        """Return the owner of the token in encoded metadata, if the token is cached and has not expired."""
+        """Return the owner of the token in encoded metadata, if the token is cached and has not expired.
+
+        `Login._recognizer` uses this to decide whether a request can be decoded before it is authenticated.
+        """
         known = self._known.get(credentials_in(metadata, self.scheme).digest)
         return known if known is not None and wall_clock() < known.expires_at else None
 
     @property
     def _is_stale(self) -> bool:
-        """Whether downloaded keys are being refreshed late, because the server was idle."""
+        """Whether the downloaded keys are so old that a new token should wait for the refresh in progress.
+
+        Only calls trigger a refresh, so an idle server may still hold a key that the provider withdrew long ago. A busy
+        server refreshes after one interval, and so does not reach the limit of two. After a failed download, the result
+        is False, so that the old keys keep working during an outage.
+        """
         source = self._source
         if not (self._keep_s and self._keys and source and source.is_fetching) or source.has_failed:
             return False
@@ -262,9 +272,11 @@ class JwtTokens(TokenVerifier):
 
     @property
     def _accepted_issuers(self) -> Sequence[str]:
-        """The issuers, which a server counts to find out whether two users can have the same name.
+        """The accepted issuers, which `has_several_issuers` in `_server/served_methods.py` counts.
 
-        A downloaded key set that accepts any issuer may serve several, so it is represented by two placeholders.
+        Users of different issuers can have the same name, so a server with several issuers adds the issuer to
+        idempotency keys. With `issuer=None`, a downloaded key set may serve any number of issuers. "*" and "**" are
+        arbitrary names that make it count as more than one.
         """
         return self._issuers or (("*", "**") if self._keep_s else ())
 
@@ -296,9 +308,12 @@ class JwtTokens(TokenVerifier):
                 raise refused(UNKNOWN_ISSUER)
 
     async def _check_with_new_keys(self, call: Call, token: str) -> Principal:
+        """Wait for the keys to be fetched, then verify a token and return its caller. Raises RpcError."""
         assert self._source is not None
         if (self._keep_s and self._source.has_failed) or (self._is_stale and self._candidates(token)):
-            # Wait only briefly, so that an outage does not stall calls.
+            # Either the last download failed, so the provider may still be down, or an old key may be able to verify
+            # the token. In both cases, wait only briefly and then use the available keys, so that an outage does not
+            # stall calls.
             await asyncio.wait([self._source.begin()], timeout=_RECOVERY_S)
             if principal := self._verify(token):
                 return principal
@@ -306,6 +321,8 @@ class JwtTokens(TokenVerifier):
         try:
             await self._source.wait(call)
         except RpcError:
+            # The fetch failed, so fall back to the old keys if there are any. If no downloaded key has the token's key
+            # ID, the token may be valid with a new key, so report the outage instead of rejecting it.
             if not self._keys or (self._keep_s and not self._candidates(token)):
                 raise
         principal = self._verify(token)
@@ -314,6 +331,7 @@ class JwtTokens(TokenVerifier):
         return principal
 
     def _take(self, given: Key) -> None:
+        """Use the keys that `Refreshed` has fetched. Raises ValueError if none is usable."""
         if self._keep_s:  # the old keys are withdrawn even if none of the new ones is usable
             self._use(())
         self._use(read_keys(given, self._algorithms))

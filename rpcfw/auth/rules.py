@@ -30,10 +30,12 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
         return "@public" if self.is_public else f"@requires({', '.join(map(repr, self.roles))})"
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Add the check for a function that `Login` never sees, such as a provider. `Marker.__call__` calls this."""
         return guarded(function, functools.partial(self._check, function))
 
     def _check(self, function: Callable[..., Any], instance: object = None, *_: Any) -> None:
         """Raise RpcError unless the current callers satisfy this rule, or `Login` is responsible for the function."""
+        # If the current call's method has the same rule, `Login` has already checked it.
         if self.is_public or ((call := serving()) is not None and self in call.method.markers):
             return
         # There can be several callers, because a batch runs for all callers of its items.

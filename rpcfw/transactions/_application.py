@@ -113,7 +113,7 @@ class Transactions:
 
     @contextlib.contextmanager
     def _in_memory(self, store: Store | None) -> Iterator[None]:
-        """Connect all stubs to this object's own server, for a test."""
+        """Connect all stubs to this object's own server. `testing/memory.py` calls this for a test."""
         self._check_stopped()
         before = self._store, self._participant, self._instance
         self._use(store or self._store)
@@ -132,6 +132,7 @@ class Transactions:
         application starts. Recovery reaches the service the same way.
         """
         name = spec_of(interface).name
+        # A link with another name belongs to a service that inherits from this interface, and is replaced below.
         if name in self._links and self._links[name].name == name:
             raise ValueError(f"there is already a stub for {name}; use that one")
         if self._running is not None:
@@ -252,6 +253,7 @@ class Transactions:
 
     @property
     def _reader(self) -> Store | Reserved:
+        """The store for status queries. The reserved connections only exist while this object is running."""
         return self._store if self._running is None else self._instance.pools.status
 
     @contextlib.asynccontextmanager
@@ -262,6 +264,8 @@ class Transactions:
             # effect.
             if self._store.dialect == "sqlite":
                 await connection.execute("DELETE FROM rpcfw_outbox_keys WHERE 0", {})
+            # Only `SqlAlchemyStore` offers a session that the block can commit early. That session does the check
+            # below.
             if committing := getattr(connection, "committing_session", lambda: None)():
                 yield committing
                 return
@@ -298,6 +302,7 @@ class Transactions:
         return sending
 
     def _expect_before_commit(self, session: object, call: ExpectedCall) -> None:
+        """Make a session's commit fail if `call` is never awaited. Only `SqlAlchemyStore` supports this."""
         if expect := getattr(self._store, "_expect_before_commit", None):
             expect(session, call)
 
@@ -336,6 +341,7 @@ class Transactions:
             )
         message_id = message_id if isinstance(message_id, str) else bytes(message_id)
         async with time_limit():
+            # `SqlAlchemyStore` records the message in the session's own schema, if that has the library's tables.
             join_tenant = getattr(self._store, "_join_tenant", None)
             connection = await (join_tenant(session, consumer) if join_tenant else self._store.join(session))
             return await self._participant.claim_message(connection, f"{self.name}/{consumer}", message_id)
@@ -382,6 +388,7 @@ class Transactions:
             await link.client.close()
 
     async def _act(self, message: Message, place: Destination, timeout_s: float) -> str:
+        """Send a follow-up for the coordinator, through the link of the step's service. See `Link.act`."""
         name = message.method.partition("/")[0]
         if name not in self._links:
             raise RpcError(
@@ -417,6 +424,7 @@ class _Steps:
     _is_built_in = True
 
     def __init__(self, application: str, participant: Participant, instance: Instance) -> None:
+        # `telemetry/owners.py` finds this middleware by this attribute.
         self.transactions_name = application
         self._participant = participant
         self._instance = instance
@@ -426,7 +434,10 @@ class _Steps:
         return self._instance.gauges
 
     def replay_guards_of(self, method: MethodSpec) -> Handler | None:
-        """Return a handler that runs a step's guards with its context and session, or None for another method."""
+        """Return a handler that runs a step's guards with its context and session, or None for another method.
+
+        `guarding_replays` in `_server/served_methods.py` runs the handler when `IdempotencyCache` answers a call.
+        """
         step = method.marker(Step)
         return None if step is None else functools.partial(self._participant.check_replay, step=step)
 

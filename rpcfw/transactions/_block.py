@@ -278,6 +278,10 @@ def _reloading_on_error(active: ActiveTransactions) -> Iterator[None]:
 
 
 async def _commit(active: ActiveTransactions, log: SqlLog, state: State) -> Outcome:
+    """Log the commit and return the outcome, which may be an earlier abort.
+
+    Database errors are retried for the transaction's `timeout_s`. After that, this raises OutcomeUnknown.
+    """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(state.timeout_s):
             while True:

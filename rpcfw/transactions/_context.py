@@ -38,6 +38,7 @@ class Aborted(ServiceError, code=Code.ABORTED):
 
     @property
     def _rpcfw_http_status(self) -> int | None:
+        """The status that `http/errors.py` sends for this error, or None for the status of its class."""
         return 503 if self.is_outage else None
 
 

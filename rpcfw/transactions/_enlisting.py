@@ -107,7 +107,10 @@ class _StepCall:
         self.probe_error: BaseException | None = None
 
     async def begin_attempt(self, database: str, server: str, send: Any = None) -> tuple[str, Handler]:
-        """Log the destination of an attempt, and return it. A retry for another shard returns to the first one."""
+        """Log the destination of an attempt, and return the database ID and the handler to send it with.
+
+        If the balancer has selected another shard for a retry, the result describes the first attempt's server instead.
+        """
         async with self._lock:
             place = self.place
             if not self.attempts:
@@ -159,6 +162,7 @@ class _StepCall:
                 branch, _, id = unquote(reply.pop(ORIGIN_KEY, "")).partition(" ")
                 if call.reply_metadata is not None:
                     call.reply_metadata.update(reply)
+            # The reply names this step as its origin, or names none. Either way, it is treated as this step's own.
             if branch in ("", self.event.branch):
                 has_key = self.has_chosen_key or KEY in call.metadata
                 self.block.holds_keys |= has_key
@@ -257,6 +261,7 @@ class Enlisting:
                 own = _StepCall(block, path, step.kind)
                 key = f"{step.kind} {own.event.branch}"
                 self._calls[key] = own
+                # `send_to_node` may never see this step, so log it now, without a destination.
                 if self._may_divert:
                     block.post(own.event)
                 try:
@@ -277,6 +282,7 @@ class Enlisting:
     def send_to_node(self, send: Handler, address: str, call: Call) -> Any:
         """Send one attempt to the server that the balancer has selected."""
         step = call.method.marker(Step)
+        # Record the server's reply to a follow-up for `reply_of`, before a middleware can replace it.
         if (outcomes := _outcomes.get()) is not None and call.method.name == "act":
             return _recorded(send, call, outcomes)
         return send(call) if step is None or step.kind == "inbox" else self._send_step(send, address, call)
@@ -314,6 +320,7 @@ class Enlisting:
             is_unsent = error.executed is False and (
                 error.origin is not Origin.REMOTE or error.code is Code.UNAUTHENTICATED
             )
+            # In these cases the step did not run on this server, so the attempt does not tie it to this database.
             if has_moved or is_unsent or isinstance(error, Redirect):
                 own.attempts -= 1
             own.is_redirected |= isinstance(error, Redirect)

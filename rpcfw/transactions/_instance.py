@@ -98,6 +98,7 @@ class Instance:
 
     def pause(self) -> None:
         """Start no more sinks and follow-ups, so that the server can wait for the running ones."""
+        # A server can shut down without having started, and `running` has then not created the relay.
         if hasattr(self, "_relay"):
             self._relay.is_paused = True
 

@@ -111,6 +111,7 @@ class Link:
             step = method.marker(Step)
             # Comparing by identity distinguishes the default from an explicit timeout with the same value.
             has_limit = step is not None and (step.external or step.timeout_s is not STEP_TIMEOUT_S)
+            # The extra second lets the step reach its own limit first. With 0, the stub keeps its default timeout.
             timeout_s = min(step.timeout_s + 1, MAX_TIMEOUT_S) if step and has_limit else 0
             if timeout_s > DEFAULT_TIMEOUT_S and "timeout_s" not in self._options:
                 longer[method.attribute] = _with_default_timeout(getattr(base, method.attribute), timeout_s)

@@ -125,7 +125,10 @@ class SqlLog:
         self._is_registered = self.has_peers = False
 
     async def start(self) -> tuple[None, list[State]]:
-        """Take the lease on first use, and return this instance's unfinished transactions."""
+        """Take the lease on first use, and return this instance's unfinished transactions.
+
+        The first item is the epoch that the `Log` protocol requires. This log uses its lease instead, so it is None.
+        """
         if not self._is_registered:
             row = {
                 "id": self._own["instance"],
@@ -288,6 +291,7 @@ class SqlLog:
     async def prune(self, keep_s: float) -> bool:
         """Delete a batch of expired rows from each table, and return whether more may remain."""
 
+        # The `Log` protocol requires `keep_s`, but here each row already has its expiry time in `delete_at`.
         async def prune(connection: Connection, table: str) -> int:
             old = f"FROM {table} WHERE delete_at < :now"
             now = {"now": now_ms()}

@@ -39,17 +39,24 @@ class Step(Marker, middleware="transactions.serve(...)"):
     timeout_s: float = 0.0
     formerly: tuple[str, ...] = ()
     _is_internal = True  # exposing a service over HTTP or gRPC does not expose its steps
-    _reports_outages = True  # an undeclared error has a detail for `Aborted.is_outage`
+    # If a step raises an undeclared exception, its caller only receives UNKNOWN. This flag makes
+    # `dispatcher/outcomes.py` add a detail for a timeout or a lost connection, which the caller reports as
+    # `Aborted.is_outage`.
+    _reports_outages = True
 
     @property
     def _is_for_stubs(self) -> bool:
-        """Whether the marker also affects the client, which must log a step before sending it."""
+        """Whether the marker also affects the client, which must log a step before sending it.
+
+        If so, `implementation/combined.py` warns about a marker that is on the implementation but not on the interface.
+        """
         return self.kind != "inbox"
 
     def __repr__(self) -> str:
         return f"@{self.kind}()"
 
     def _contract(self, _: MethodSpec) -> Schema:
+        """Return the entries that `interface/contract.py` adds to the method's schema, for `rpcfw check`."""
         return {"step": {"kind": self.kind, "external": self.external, "formerly": [*self.formerly]}}
 
 
@@ -86,11 +93,14 @@ def after_commit(*, formerly: Sequence[str] = ()) -> Callable[[F], F]:
 
     Calling it stores the arguments and returns None.
     """
+    # The timeout is a placeholder with no effect. A server only enforces it for external steps, and `Link.stub` only
+    # uses a value that would extend the client's default timeout.
     return _declare("after_commit", external=False, timeout_s=1.0, formerly=formerly)
 
 
 def inbox() -> Callable[[F], F]:
     """Declare a method that receives outbox messages. Its changes through `session` apply once for each message."""
+    # The timeout is a placeholder with no effect, as in `after_commit`.
     return _declare("inbox", external=False, timeout_s=1.0, formerly=())
 
 
@@ -134,12 +144,16 @@ def _guarded(function: Callable[..., Any], step: Step) -> Callable[..., Any]:
 
     @functools.wraps(function)
     async def guarded(*arguments: Any, **keywords: Any) -> Any:
-        # One step may call another directly to share code, because both roll back together. That does not hold if a
-        # database step calls an external one. `step_key` is only set in follow-ups, which are never undone.
+        # A step may call another step directly to share code, because both are undone together. Nothing would undo this
+        # step if its caller is an ordinary method, which has no context. The same holds if this step is external and
+        # its caller is a database step, whose rollback cannot reverse outside effects. Follow-ups, which have a
+        # `step_key`, may make such a call, because they are never undone.
         context = current_context.get()
         escapes_undo = context is None or (
             step.external and not context.step_key and current_connection.get() is not None
         )
+        # Inside a `saga()` block, every direct call is an error. Elsewhere, it only matters while this server handles a
+        # call from a saga. An inbox method is exempt there, because it has no undo.
         if current_block.get() is not None or (
             escapes_undo and step.kind != "inbox" and callers_transaction()
         ):
@@ -177,6 +191,9 @@ class _Guards(dict[str, Step]):
 
 
 def _follow(name: str, step: Callable[..., Any]) -> Callable[[F], F]:
+    """Return the decorator for a follow-up of a step. `name` is "compensate", "confirm" or "cancel"."""
+    # `_guarded` has stored the `Step` marker on the function, and its kind determines the valid follow-ups. A function
+    # that is not a step gets the kind "", which allows none.
     if name not in FOLLOW_UPS.get(getattr(getattr(step, _STEP, None), "kind", ""), ()):
         kind = next(kind for kind, names in FOLLOW_UPS.items() if name in names)
         raise InterfaceError(

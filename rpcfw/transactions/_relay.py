@@ -173,6 +173,7 @@ class Relay:
                 if lanes.total() == _BATCH and now() >= search_at:
                     continue
                 if search_s and now() >= search_at:
+                    # Resting four times as long limits searches to a fifth of the time, unless they are very slow.
                     search_at = now() + min(4 * search_s, _MAX_REST_S)
                 search_s = 0.0
                 if turns:
@@ -213,6 +214,7 @@ class Relay:
             # A message only has a `state` if it has a row of notes.
             "DELETE FROM rpcfw_steps WHERE id = :id": [{"id": row.id} for row in delivered if row.state],
         }
+        # A slow key is only hidden for a limited time, so schedule the next write before that time ends.
         for key, (row, slow_at) in self._sending.items():
             self._sending[key] = row, slow_at if slow_at > now_ms() else now_ms(_TURN_S / 2)
 

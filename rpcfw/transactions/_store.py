@@ -94,6 +94,7 @@ class Reserved:
     def __init__(self, store: Store, lease_s: float, connections: int = 1) -> None:
         self.dialect = store.dialect
         self._shared = store
+        # Only `SqlAlchemyStore` can create a separate pool. With a custom store, the connections are shared after all.
         self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
         self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
         # Recent slow commits extend the timeout.

@@ -82,6 +82,7 @@ class TypeVersion:
         starts = {bytes(fields): _Starts(first, int(bytes(latest))) for fields, first, latest in rows}
         own = starts.get(self._fields, _Starts(0, 0))
         newest_instance_at = await self._newest_instance_at()
+        # These collect the classes, as sets of keys, that earlier or later versions have and this version lacks.
         earlier: set[frozenset[str]] = set()
         later: set[frozenset[str]] = set()
         for fields, other in starts.items():
@@ -92,6 +93,8 @@ class TypeVersion:
         predates_all = sent_at < min(starts.values(), default=own).first
         unknown: set[str] = set()
         for keys, dropped, is_added in losses:
+            # Keys may be dropped if a serializer added them, or if the message comes from an earlier version. If the
+            # object also fits a class of a later version, the message must wait for that version anyway.
             is_expected = is_added or predates_all or any(keys <= each for each in earlier)
             if any(keys <= each for each in later) or not is_expected:
                 unknown |= dropped

@@ -43,6 +43,7 @@ def redis_stream(redis: Any, topic: Topic[T], stream: str | None = None) -> Call
         }
         await redis.xadd(stream or topic.name, fields)
 
+    # The relay records finished sinks by `Route.name`, which ignores the name of a local function.
     append.__qualname__ = f"redis_stream({stream or topic.name!r})"
     return append
 

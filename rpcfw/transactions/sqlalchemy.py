@@ -169,6 +169,7 @@ class SqlAlchemyStore:
         ```
     """
 
+    # `Transactions` looks this up by name, to detect a `send` or `is_new` that was never awaited.
     _expect_before_commit = staticmethod(expect_before_commit)
 
     def __init__(
@@ -208,6 +209,7 @@ class SqlAlchemyStore:
         # The text before the names of the library's tables, such as "public.", or None until they have been found.
         self._prefix = "" if self.dialect == "sqlite" and not self._mapped else None
         self._finding = asyncio.Lock()
+        # The names of the database and its schema. `Participant.open` hashes them to tell a database from its copies.
         self._location = ""
         if engine.dialect.driver == "psycopg":
             event.listen(engine.pool, "checkout", _detect_pooler)
@@ -261,13 +263,19 @@ class SqlAlchemyStore:
         return own
 
     def _for_steps(self) -> SqlAlchemyStore:
-        """Return a store with its own pool if the engine's pool is busy, and otherwise this store."""
+        """Return a store with its own pool if the engine's pool is busy, and otherwise this store.
+
+        `Participant.avoid_pool_deadlock` calls this, and explains the deadlock.
+        """
         pool = self.engine.pool
         is_busy = isinstance(pool, sqlalchemy.QueuePool) and pool.checkedout() >= pool.size()
         return self._with_own_pool() if is_busy and self.dialect != "sqlite" else self
 
     def _reserve(self, idle_s: float) -> SqlAlchemyStore:
-        """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`."""
+        """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`.
+
+        `Reserved` calls this, so that user code cannot exhaust the connections of the coordinator and the relay.
+        """
         own = self._with_own_pool()
         own._is_reserved = True
         if self.dialect == "postgresql" and self._prefix:
@@ -327,6 +335,7 @@ class SqlAlchemyStore:
         return _Connection(connection, self._sessions, self._prefix)
 
     def _join_sync(self, session: object) -> SyncConnection:
+        """Return the transaction of a sync `Session`. `Outbox.send_sync` calls this without an event loop."""
         if isinstance(session, AsyncSession):
             raise TypeError("send_sync got an AsyncSession; use `await transactions.send(...)`")
         sync = sync_session_of(session)
@@ -350,7 +359,10 @@ class SqlAlchemyStore:
             )
 
     async def _join_tenant(self, session: Any, consumer: str) -> Connection:
-        """Return the transaction of a session, with the tables of its own schema if it has any."""
+        """Return a session's transaction for `Transactions.is_new`.
+
+        If the session's own schema has the library's tables, the result uses those instead of the store's.
+        """
         connection: Any = await self.join(session)
         schema = (connection._sync.get_execution_options().get("schema_translate_map") or {}).get(None)
         if self._schemas_of_consumers.setdefault(consumer, schema) != schema:
@@ -363,6 +375,7 @@ class SqlAlchemyStore:
         return connection  # type: ignore[no-any-return]
 
     def _is_unreachable(self, error: Exception) -> bool:
+        """Return whether an error is a failed or lost connection, which `Participant` reports as UNAVAILABLE."""
         if isinstance(error, DBAPIError) and error.connection_invalidated:
             return True
         # An error without a statement comes from connecting.
@@ -386,6 +399,7 @@ class SqlAlchemyStore:
                     raise
                 await asyncio.sleep(0.1)
         await self._find_tables()
+        # Insert a row and roll back. If the row can still be deleted afterwards, the rollback had no effect.
         probe = {"id": f"probe-{id(self)}"}
         async with self.engine.connect() as connection:
             self._location = f"{await connection.scalar(text(_LOCATION[self.dialect]))} {self._prefix}"
@@ -402,11 +416,13 @@ class SqlAlchemyStore:
             await self.engine.dispose()
 
     async def _close_idle(self) -> None:
+        """Close the idle connections of this store's own pool. `Reserved` also calls this after a timeout."""
         if self._pool is not None:
             await greenlet_spawn(self._pool.dispose)
 
     @contextlib.asynccontextmanager
     async def _take_turn(self) -> AsyncIterator[None]:
+        """On SQLite, wait until this store has no other open transaction. On other databases, do nothing."""
         if self.dialect != "sqlite":
             yield
             return
@@ -551,7 +567,11 @@ class _Connection:
 
 
 async def _uninterrupted(function: Callable[[], Any]) -> Any:
-    """Open or close a connection. A cancelled caller waits a moment for it, because a driver would leak its socket."""
+    """Run a function that opens or closes a connection.
+
+    A driver would leak its socket if it were interrupted. After a cancellation, the function therefore gets two more
+    seconds, and a connection that it has opened by then is closed.
+    """
     task = asyncio.ensure_future(greenlet_spawn(function))
     try:
         return await shielded(task)

@@ -33,6 +33,7 @@ _VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+_-]*")
 RESERVED = ("service", "with_options")
 """Attribute names that stubs use themselves, and that remote methods therefore cannot have."""
 RELEASE_HOOK = "__rpcfw_on_release__"
+"""The attribute that `on_release` sets. `_server/references/objects.py` finds an object's cleanup hooks by it."""
 _ANCESTORS: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Protocol)
 
 
@@ -192,7 +193,10 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
 
 
 def names_of_extensions(interface: type) -> set[str]:
-    """Return the names of the services that extend an interface, and so inherit its methods."""
+    """Return the names of the services that extend an interface, and so inherit its methods.
+
+    `Login` uses this to apply a rule for an interface to the inherited methods of those services.
+    """
     names: set[str] = set()
     subclasses: list[type] = type.__subclasses__(interface)
     for cls in subclasses:

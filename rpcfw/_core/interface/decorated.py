@@ -12,6 +12,7 @@ from rpcfw._core.interface.guards import unguarded
 from rpcfw._core.interface.spec import Offload
 
 BATCHED = "__rpcfw_batched__"
+"""The attribute that `@rpcfw.batched` sets, so that a server can reject the decorator on a remote method."""
 _BLOCKING = "__rpcfw_blocking__"
 
 

@@ -37,6 +37,8 @@ class Dependency:
     def __repr__(self) -> str:
         return f"Depends({name_of(self.provider)})"
 
+    # A direct call of a method receives this object as the parameter's default, so explain the resulting error. Type
+    # checkers must not see `__getattr__`, or they would accept any attribute.
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> NoReturn:
@@ -115,6 +117,7 @@ def parameters_of(function: Provider, sent: Collection[str] = ()) -> dict[str, i
         text = getattr(parameter.annotation, "__forward_arg__", parameter.annotation)
         if not isinstance(text, str) or isinstance(parameter.default, Dependency):
             continue
+        # A parameter that has no default and is not sent needs a value from the server, so its annotation matters.
         is_missing = parameter.default is parameter.empty and name not in sent
         if is_missing or _may_be_provided(text, inner.__globals__):
             try:

@@ -271,6 +271,7 @@ class Describer:
         members = flattened(written)
         _check_members(node, written, members, place)
         inner = next((each for each in written if each.get("untagged")), None)
+        # A receiver has no members to tell apart if the union is `Any`, or has at most one member besides None.
         if members[0]["kind"] == "any" or (inner is None and _count_values(members) < 2):
             return self._joined(members)
         # A root model or a registered class can itself be an untagged union, to which this union only adds None.
@@ -405,6 +406,7 @@ def _check_members(union: Union, written: list[Schema], members: list[Schema], p
 
 
 def _count_values(members: list[Schema]) -> int:
+    """Return the number of union members other than None."""
     return sum(member["kind"] != "null" for member in members)
 
 

@@ -73,6 +73,7 @@ def _misplaced(signature: inspect.Signature, method: MethodSpec) -> str:
     """Describe the first argument that would bind to the wrong parameter. Raises TypeError if binding fails."""
     names = [parameter.name for parameter in method.parameters]
     by_name = {parameter.name: parameter.name for parameter in method.parameters if parameter.keyword_only}
+    # Each argument's value is its name in the interface, so the result shows which parameter receives which argument.
     bound = signature.bind(*names[: len(names) - len(by_name)], **by_name)
     for taken, given in bound.arguments.items():
         is_one = isinstance(given, str)  # False for values collected by *args or **kwargs

@@ -308,7 +308,10 @@ def is_served(cls: type) -> bool:
 
 
 def is_remote(cls: type, function: Any) -> bool:
-    """Return whether a function defines a remote method of a class, in that class or in a base."""
+    """Return whether a function defines a remote method of a class, in that class or in a base.
+
+    Access rules and guards use this to allow direct calls of a remote method, since they only restrict remote calls.
+    """
     specs = [vars(base)[SERVICE_ATTRIBUTE] for base in cls.__mro__ if SERVICE_ATTRIBUTE in vars(base)]
     names = {*_remote.get(cls, ()), *(method.attribute for spec in specs for method in spec.methods.values())}
     if function.__name__ in names:  # otherwise, the function may have been assigned to any of the names
@@ -322,6 +325,7 @@ def is_remote(cls: type, function: Any) -> bool:
 
 def is_enforced(marker: Marker) -> bool:
     """Return whether a marker changes how a method is served, as opposed to holding data for the user's tools."""
+    # rpcfw sets `_is_enforced` on its markers that need no middleware, such as HTTP routes and MCP tools.
     return bool(marker.middleware) or hasattr(marker, "_is_enforced")
 
 

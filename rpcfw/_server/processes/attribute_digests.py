@@ -130,6 +130,7 @@ def _unpack_records(table: Any) -> object:
     keys, rows = (table, table.values()) if type(table) is dict else ((), table)
     kinds: set[Any] = {*map(type, rows)}
     kind = kinds.pop()
+    # `kinds` is now empty if all rows have the same class. That class must also use the default pickling.
     if not kinds and kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__:
         if kind.__new__ is object.__new__:
             next(iter(rows)).__reduce_ex__(_PROTOCOL)  # raises TypeError if the class keeps its state in C

@@ -105,6 +105,7 @@ def send_items(path: str, start: Callable[[], Any], encode: Callable[[Any], byte
             connection.settimeout(None)  # the service may have set a default timeout
             connection.connect(path)
         opened.callback(_shut_down, connection)
+        # Send nothing yet, and only wait until the server requests the first item.
         if not _exchange(connection, b""):
             return
         items = start()

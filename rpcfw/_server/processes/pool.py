@@ -50,7 +50,7 @@ class ProcessPool(Executor):
     def __init__(self, size: int, deadlines: Sequence[float] = ()) -> None:
         self._max_workers = size
         self._shared = SharedPoolObjects(multiprocessing.get_context("spawn").Barrier(size), deadlines)
-        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()  # None follows the last job
+        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()  # `close` adds None
         self._lock = threading.RLock()  # the garbage collector may call `close` at any time
         self._threads: dict[Worker, threading.Thread] = {}
         self._unfinished = 0

@@ -248,6 +248,7 @@ def _restore(where: _Where) -> _Outcome | None:
         return None
     needs, default = _incomplete.get(where.key, ((), None))
     if where.copy is None:
+        # Even an empty tuple requests a copy of the service. Only None means that nothing is needed.
         return _Outcome(needs=needs)
     if module := changed_module(where.sources):
         text = f"the module {module} has changed since the server started, so a new worker process cannot load it"
@@ -294,6 +295,7 @@ def _run_in_process(
             send_items(
                 where.pipe, functools.partial(function, *arguments), functools.partial(_encoded, codec)
             )
+            # The items went through the pipe. Any result other than None reports success.
             return _Outcome(result=b"")
         result = function(*arguments)
         if isinstance(result, Awaitable):

@@ -158,7 +158,10 @@ class ExportedObjects:
         return exported, kind
 
     def target_of(self, call: Call) -> Any:
-        """Return the object that a call is made on, or None if the call is not made on a reference."""
+        """Return the object that a call is made on, or None if the call is not made on a reference.
+
+        `IdempotencyCache` includes this object in its digest of the call's arguments.
+        """
         found = current_exports.get({}).get(_id_in(call.metadata_bytes))
         return found and found[0].target
 
@@ -167,6 +170,7 @@ class ExportedObjects:
         exported.uses -= 1
         if exported.uses or exported.is_due:
             return
+        # Forget the object at once if it has no hooks, or if they are to be skipped and are not already running.
         if exported.closing is None or not (runs_hooks or exported.closing.locked()):
             self._forget(exported)
             return

@@ -159,6 +159,7 @@ def forward_loss(path: str, target: object, error: BaseException | None) -> None
 def _check_forwarded(error: BaseException | None) -> None:
     """Raise ReferenceLost if an error reply comes from `forward_loss`."""
     if isinstance(error, RpcError) and _LOST in error.details:
+        # The detail is the `executed` of the forwarded call. Unless it is False, the outcome is unknown.
         executed = False if error.details[_LOST] is False else None
         raise ReferenceLost(error.message, origin=Origin.REMOTE, executed=executed) from None
 
@@ -207,6 +208,7 @@ class Proxy(Stub):
 
     @property
     def __rpcfw_handle__(self) -> Handle:
+        """The reference, for `handle_of`. The proxies of `rpcfw.blocking` have this property too."""
         return self._client
 
     def __repr__(self) -> str:

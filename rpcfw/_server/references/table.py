@@ -35,9 +35,10 @@ from rpcfw._server.references.proxies import Handle, call_owner, handle_of, prox
 from rpcfw.errors import Code, ProtocolError, ReferenceLost, RpcError
 
 _TOKEN: Final = re.compile(r"([0-9a-f]{1,16})(?:\.([0-9]{1,9})\.([0-9]{1,19}))?")
-"""A reference's ID, followed by its tunnel number and its object's key unless the receiver owns the object."""
+"""Matches ``id.tunnel.key`` for a new reference, or only ``id`` if the sender returns a reference to its owner."""
 _MAX_TUNNELS: Final = 256
 _MAX_WAITING_CALLS: Final = 65_536
+"""How many calls a tunnel queues at the owner's concurrency limit. It equals a client's default `max_waiting`."""
 _ENDING_POLL_S: Final = 0.02
 
 
@@ -107,12 +108,15 @@ class ConnectionReferences:
         self.exports: dict[int, tuple[Exported, ObjectKind]] = {}
         self.held: dict[int, weakref.ref[Handle]] = {}
         self.returned: list[int] = []
-        self._calls = 0  # the calls in progress that can pass references
+        # The number of delays from `keep` that have not ended. Each belongs to a call that can still pass references,
+        # so the connection counts as in use even if it has no references yet.
+        self._calls = 0
         self._unsettled: set[int] = set()  # the received references whose SETTLE frame has not arrived
         self._released: list[int] = []  # the releases that have not been sent
         self._kinds: dict[int, ObjectKind] = {}
         self._tunnels: dict[tuple[int, int], Tunnel] = {}  # by the action of incoming frames, and the kind
         self._handlers: dict[int, Handler] = {}
+        # This end is the client in the tunnels of `_callers`, and the server in those of `_callees`.
         self._callers: list[ClientConnection] = []
         self._callees: list[ServerConnection] = []
         self._rng = new_rng()
@@ -154,7 +158,11 @@ class ConnectionReferences:
         return f"{number:x}.{kind.number}.{key}", number
 
     def forwarded_key(self, key: int) -> int:
-        """Return the key that identifies a peer's object to third parties. A peer cannot choose it."""
+        """Return the key to send when a proxy from this connection is passed on to a third party.
+
+        The third party treats proxies with equal keys as equal. The peer has chosen `key`, so it is hashed with a
+        secret of this connection. Otherwise, the peer could make its object equal to that of another owner.
+        """
         self._secret = self._secret or self._rng.randbytes(16)
         # The shift leaves 63 bits, which fit in the 19 digits that a token allows.
         return int.from_bytes(hashlib.blake2b(b"%d" % key, digest_size=8, key=self._secret).digest()) >> 1
@@ -179,7 +187,13 @@ class ConnectionReferences:
         return end
 
     def keep_returned(self, kept: dict[int, Callable[[float], None]]) -> None:
-        """Call `keep` for each object with cleanup hooks in `returned`, unless it is already in `kept`."""
+        """Delay the cleanup of this end's own objects that the peer has passed back in the message just decoded.
+
+        The peer may release such an object while the handler still uses it. `keep_received` in `native/references.py`
+        therefore creates one `kept` dict for each incoming call, and passes it here after the arguments and after each
+        batch of stream items. This method adds the result of `keep` under each object's key, once per object. When the
+        call ends, `keep_received` runs those functions. Objects without cleanup hooks need no delay.
+        """
         for number in self.returned:
             exported = self.exports[number][0]
             if exported.closing is not None and exported.key not in kept:
@@ -280,12 +294,15 @@ class ConnectionReferences:
     # Frames
 
     def on_frame(self, action: int, number: int, body: bytes) -> None:
-        """Handle a REFERENCE frame. `number` is its stream field."""
+        """Handle a REFERENCE frame. If it carries the bytes of a tunnel, `number` identifies that tunnel."""
         if (tunnel := self._tunnels.get((action, number))) is not None:
             tunnel.feed(body)
         elif action == Action.TO_OWNER and number in self._kinds:
+            # The peer is opening a tunnel. `_accept` sets `current_exports`, so it runs in a copy of the context.
             self.context.copy().run(self._accept, number).feed(body)
         elif action == Action.SETTLE:
+            # The owner lists the references that it has sent. `resolve` has added the decoded ones to `_unsettled`. The
+            # others never got a proxy that could release them, so release them now.
             sent = list(ids_in(body))
             self._release_soon([each for each in sent if each not in self._unsettled])
             self._unsettled.difference_update(sent)
@@ -294,6 +311,7 @@ class ConnectionReferences:
         elif action != Action.ENDING:
             raise ProtocolError(f"invalid REFERENCE frame with the action {action} for the tunnel {number}")
         elif not self._is_ending:
+            # The action is ENDING, which a server sends from `shut_down`.
             self._is_ending = True
             self._poll_until_closed()
 
@@ -333,6 +351,7 @@ class ConnectionReferences:
         )
 
     def _connect(self, kind: int) -> Handler:
+        """Open a tunnel for calls on the peer's objects of one kind, and return its handler."""
         references = self._references
         if self.lost or len(self._handlers) >= _MAX_TUNNELS:
             reason = self.lost or f"it already has references to objects of {_MAX_TUNNELS} classes"
@@ -352,6 +371,7 @@ class ConnectionReferences:
         return handler
 
     def _accept(self, kind: int) -> Tunnel:
+        """Create this end of a tunnel that the peer has opened to call this end's objects of one kind."""
         references = self._references
         current_exports.set(self.exports)
         connection = ServerConnection(

@@ -62,7 +62,9 @@ def from_servicer(
     body = {
         **methods,
         "__module__": type(servicer).__module__,
+        # `provider_plans.self_of` passes the servicer to guards that take `self`.
         "_grpcio_servicer": servicer,
+        # `serve_methods` checks that `IdempotencyCache` cannot bypass the interceptors.
         "_grpcio_interceptors": interceptors,
     }
     return type(type(servicer).__name__, (interface,), body)()

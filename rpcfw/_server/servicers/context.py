@@ -376,6 +376,7 @@ class ServicerContext:
         if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:
             self._add_metadata("trailers", own)
         number = given.value[0] if isinstance(given, self._grpc.StatusCode) else given
+        # Without a status code, the servicer's details still become the message for an exception other than RpcError.
         explains_failure = message and failure is not None and not isinstance(failure, RpcError)
         if not (number or self._aborted or explains_failure):
             return None

@@ -197,6 +197,7 @@ def _report_replaced(spec: ServiceSpec, method: MethodSpec, markers: Sequence[Ma
 
 def _lost_safeguards(declared: Sequence[Marker], effective: Sequence[Marker]) -> list[Marker]:
     """Return the declared markers that would restrict calls, but do not apply."""
+    # Only `auth.AccessRule` has `is_public`. `@public` requires middleware, but restricts nothing.
     safeguards = [each for each in declared if each.middleware and not getattr(each, "is_public", False)]
     return [each for each in safeguards if each not in effective]
 
@@ -304,6 +305,7 @@ def _offload(found: Sequence[Definition]) -> Offload | None:
                 "%s does not run in another %s; use @rpcfw.in_%s as the outermost decorator of a `def` method",
                 *(found[0].where, offload, offload),
             )
+        # A mode is only inherited if the running method has none of its own, and never from an overridden method.
         return None if has_own_mode or each.is_replaced or not is_valid else offload
     return None
 
@@ -400,6 +402,7 @@ def _dependencies(
 
 def _report_dropped(cls: type, where: str, dependency: Dependency) -> None:
     """Warn that an override omits a dependency, unless its provider is one of rpcfw's that checks nothing."""
+    # `transactions.session` has this attribute, so that a fake step can omit its session.
     if not hasattr(dependency.provider, "_rpcfw_only_provides"):
         logger.warning(
             "%s overrides %s without %r, so that does not run; repeat the parameter if you need it",
