@@ -196,6 +196,7 @@ class AccessLog(Observer):
         logger.handle(record)
 
     def _chosen(self, packed: bytes) -> Mapping[str, str]:
+        """Return the metadata entries that the `metadata` option selects, each as one line of text."""
         known = unpack_metadata(packed)
         return {
             name: as_line(value) if isinstance(value, str) else value.hex()

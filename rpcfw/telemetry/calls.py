@@ -36,7 +36,7 @@ class MethodCounts(CallCounter):
         successes: The durations of successful calls, except those counted by `CallCounter.quick`.
         failures: The durations of failed calls, by code and declared error.
         refused: The number of requests rejected before reaching a handler, by code.
-        streaming: The streaming calls in progress. Their items are included in the totals.
+        streaming: The streams in progress, whose items `traffic` includes. None unless the method is a stream.
     """
 
     __slots__ = (
@@ -128,9 +128,10 @@ class CallMetrics(Observer):
         side: Whether to observe a server or clients.
         target: The server's address and port attributes. Use `None` for clients with several servers, whose calls are
             labelled with the service name.
-        on_first: Called on the first call to each method.
+        on_first: Called on the first call to each method. `MetricStore` uses it to find the running event loop.
     """
 
+    # `statistics.py` substitutes a subclass that also records the causes of errors.
     _counts_type = MethodCounts
 
     def __init__(
@@ -177,6 +178,7 @@ class CallMetrics(Observer):
     def refuse(self, refused: RefusedRequest) -> None:
         """Count a request that the server rejected before dispatching it."""
         counts = self._of(refused.path if refused.known else OTHER)
+        # Count the request as begun and as failed, because `in_progress` is the difference.
         counts.begun += 1
         counts.outcome(refused.code).add(0.0)
         counts.refuse(refused.code)

@@ -223,6 +223,8 @@ class StatisticsService:
         self._token = token
         self._instance = instance
         self._versions = versions
+        # `shared_with_workers` sets this to the worker's own socket. Those of the other workers are in the same
+        # folder.
         self._socket: Path | None = None
         self._began = time.monotonic()
 
@@ -248,7 +250,10 @@ class StatisticsService:
 
 @contextlib.asynccontextmanager
 async def shared_with_workers(server: Server, folder: str) -> AsyncIterator[None]:
-    """Exchange reports with the other workers of a server, through Unix sockets in a private folder."""
+    """Exchange reports with the other workers of a server, through Unix sockets in a private folder.
+
+    `rpcfw serve` uses this because a request from the console reaches only one worker, which must report for all.
+    """
     reporter = next((each.reporter for each in server._observers if isinstance(each, _Incoming)), None)
     if reporter is None or not folder:
         yield

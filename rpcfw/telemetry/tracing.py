@@ -121,6 +121,7 @@ class Tracing(Observer):
             if seen.number:
                 path, attributes["rpcfw.attempt"] = f"{path} attempt", seen.number
             span = self._start(seen, path, get_current(), SpanKind.CLIENT, attributes)
+        # Each attempt sends its own span as the parent. If attempts are not observed, the call sends its span instead.
         if seen.side is Side.ATTEMPT or Side.ATTEMPT not in self.sides:
             self._inject(seen)
         return span
@@ -128,6 +129,7 @@ class Tracing(Observer):
     def end(self, seen: ObservedCall, token: Any) -> None:
         """End the OpenTelemetry span of a finished call or attempt."""
         code = seen.code
+        # The first attempt has no span of its own, so its failure becomes an event on the call's span.
         if seen.number == 1 and code is not None:
             what = {"rpcfw.attempt": 1, "rpc.status_code": code.name, **peer_of(seen.peer)}
             trace.get_current_span().add_event("attempt failed", what)
@@ -212,6 +214,7 @@ class Tracing(Observer):
         )
 
     def _draw(self) -> float:
+        """Return the random number for a sampling decision. `_QuickTracing` overrides this to draw it in advance."""
         return self._rng.random()
 
     def _new_ids(self) -> tuple[int, int]:
@@ -237,6 +240,7 @@ class _QuickTracing(Tracing, Forwarder):
         # fast path and `begin` use the same one. Two draws for one call would distort `sample_ratio`.
         self._next_draw = self._rng.random()
         self._w3c = w3c_propagator(self._propagator)
+        # `_child_id` caches the result of `follows_parent` here, until the tracer has another sampler.
         self._sampler: object = None
         self._follows = False
 

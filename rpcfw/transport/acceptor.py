@@ -55,6 +55,7 @@ class Acceptor:
         self._handshake_timeout_s = handshake_timeout_s
         self._opening: set[asyncio.Task[None]] = set()
         self._paused: asyncio.TimerHandle | None = None
+        # The pending `sock_accept` on Windows. It stays None on event loops that support `add_reader`.
         self._accepting: asyncio.Task[tuple[socket.socket, Any]] | None = None
         self._warned_at: float | None = None
         self._resume()

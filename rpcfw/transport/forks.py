@@ -49,6 +49,7 @@ def _identity(descriptor: int) -> tuple[int, int] | None:
 def _close_in_child() -> None:
     for descriptor, (identity, owner) in list(_sockets.items()):
         loop = None if owner is None else owner()
+        # If the identity differs, the socket was closed, and its number may now belong to an unrelated file.
         if (loop is None or loop.is_running()) and _identity(descriptor) == identity:
             del _sockets[descriptor]
             # Keep the descriptor number occupied, because the inherited socket object may still close it.

@@ -54,6 +54,7 @@ class PrivatePort:
                             break
                         received += part
                 if secrets.compare_digest(received, secret):
+                    # Keep this connection open. The stack closes any that sends a wrong secret or times out.
                     opened.pop_all()
                     return connection
 

@@ -44,6 +44,7 @@ async def connect_to_first(host: str, port: int, attempt: Attempt) -> None:
                 running, timeout=NEXT_ATTEMPT_S if waiting else None, return_when=asyncio.FIRST_COMPLETED
             )
             failures = [ended.exception() for ended in done]
+            # An attempt without an exception has connected.
             if None in failures:
                 return
             errors += [failure for failure in failures if failure is not None]

@@ -57,7 +57,7 @@ class TcpTransport:
         self._connect_timeout_s = connect_timeout_s
 
     def sharing_ports(self) -> Self:
-        """Return a copy of this transport with `reuse_port` enabled."""
+        """Return a copy of this transport with `reuse_port` enabled, for a server whose workers share a port."""
         shared = copy.copy(self)
         shared._reuse_port = True
         return shared

@@ -67,7 +67,7 @@ class TlsTransport:
         self._client_contexts: dict[tuple[TlsConfig, str], FollowingContext] = {}
 
     def sharing_ports(self) -> Self:
-        """Return a copy of this transport with `reuse_port` enabled."""
+        """Return a copy of this transport with `reuse_port` enabled, for a server whose workers share a port."""
         shared = copy.copy(self)
         shared._reuse_port = True
         return shared

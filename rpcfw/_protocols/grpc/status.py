@@ -133,6 +133,7 @@ def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:
     error = RpcError(code, unquote(trailers.get("grpc-message", "")), origin=Origin.REMOTE, executed=executed)
     # Invalid details must not hide the status.
     with contextlib.suppress(ValueError, DecodeError, RecursionError):
+        # gRPC may omit base64 padding. Python requires it, and ignores any excess.
         packed = base64.b64decode(trailers.get("grpc-status-details-bin", "") + "==")
         for detail in status_pb2.Status.FromString(packed).details:
             name = detail.type_url.rpartition("/")[2]

@@ -81,6 +81,7 @@ class AsgiExchange(Exchange):
         path = _route_path(scope, sent, self.root_path)
         if "%2F" in path or "%2f" in path:
             own_root = getattr(getattr(running_uvicorn(), "config", None), "root_path", "").rstrip("/")
+            # Frameworks such as Starlette add "app" to the scope. Otherwise, a parent shows in a changed path.
             has_parent = "app" in scope or sent not in (path, own_root + path)
             if has_parent:
                 # The parent has read %2F as a separator. The gateway compares both readings of the path.
@@ -91,6 +92,7 @@ class AsgiExchange(Exchange):
         self._scope = scope
         self._messages: deque[Message] = deque()
         self._changed = Notifier()
+        # A request is abandoned if the client disconnects before the response has started.
         self._finished = self._paused = self._is_abandoned = False
         self._failure: BaseException | None = None
 

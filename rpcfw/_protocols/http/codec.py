@@ -98,6 +98,7 @@ class OperationCodec:
 
     def _create_readers(self) -> None:
         operation = self.operation
+        # `_server/dependencies.py` sets `provider_defaults` on the handlers of methods that have dependencies.
         self._names = MisplacedNames(operation, getattr(self.method.written, "provider_defaults", ()))
         self._keys = MisplacedKeys(operation)
         has_aliases = any(each.name in operation.aliases for each in operation.body.parameters)
@@ -164,6 +165,7 @@ class OperationCodec:
                     return self._body.from_json(body)
                 if self._is_path_only and not body:
                     values = self.operation.path.plain_values(path_values) if path_values else ()
+                    # `plain_values` returns an empty tuple if a value needs the decoder below.
                     if len(values) == len(path_values):
                         return values
             texts = parse_query(query) if query else {}

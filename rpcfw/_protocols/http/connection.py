@@ -35,11 +35,12 @@ logger = get_logger("rpcfw")
 
 MAX_PIPELINED: Final = 32
 MIN_BODY_RATE: Final = 1024
-"""Each this many bytes of a request body extend the time allowed for it by one second."""
+"""The minimum rate of a request body, in bytes per second. Receiving this much extends its deadline by one second."""
 _READ_AHEAD_BYTES: Final = 64 * 1024
 _WRITE_HIGH_BYTES: Final = 256 * 1024
 _LAST_REQUEST_S: Final = 0.25
 """During shutdown, how long an idle connection stays open, so that a request that is on its way is not lost."""
+# How long a connection stays open after a 408 response, so that the client can read it. See `_close_after`.
 _TIMEOUT_LINGER_S: Final = 1.0
 _STATUS_LINES: Final = {
     status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in http.HTTPStatus
@@ -117,6 +118,7 @@ class Http1Exchange(Exchange):
         if not self.received:
             length = self.headers.get("content-length")
             if self.expects_continue or length is None or int(length) > _READ_AHEAD_BYTES:
+                # A request with neither header has no body, so its connection can still be reused.
                 self.keep_alive = (
                     self.keep_alive and length is None and "transfer-encoding" not in self.headers
                 )
@@ -134,6 +136,7 @@ class Http1Exchange(Exchange):
             if any(name == "content-length" for name, _ in headers):
                 self.is_chunked = False
             elif not self.is_chunked:
+                # In HTTP/1.0, only closing the connection can end a body of unknown length.
                 self.keep_alive = False
             end = b"transfer-encoding: chunked\r\n\r\n" if self.is_chunked else b"\r\n"
             self._connection.write(self._head(status, headers, end))
@@ -264,7 +267,7 @@ class Http1Connection(asyncio.BufferedProtocol):
             self._reject(HttpError(503, "the server has too many open connections; try again later"))
 
     def set_handshake_deadline(self, deadline: float) -> None:
-        """Set the time by which the headers of the first request must arrive."""
+        """Set the deadline for the first headers. `ProtocolDetector` passes its own, so detection time counts."""
         self._first_request_by = deadline
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -457,6 +460,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         now = self._loop.time()
         limits = self.settings.limits
         exchange = self._reader.exchange
+        # While the headers are incomplete, there is no exchange, and more data does not extend the deadline.
         if exchange is None:
             self._read_by = min(self._read_by, self._first_request_by, now + limits.handshake_timeout_s)
         else:
@@ -464,7 +468,7 @@ class Http1Connection(asyncio.BufferedProtocol):
             self._read_by = min(now + limits.stall_s, earned)
 
     def _begin(self, exchange: Http1Exchange) -> None:
-        """Pass a request to the application, followed by the part of its body that has already arrived."""
+        """Make a request the current one and pass it to the application, or send its error if it is invalid."""
         self._current = exchange
         exchange.number = self._begun = self._begun + 1
         try:

@@ -171,6 +171,7 @@ def _read(name: str) -> bytes:
     package = importlib.util.find_spec("swagger_ui")  # importing it would load Jinja and PyYAML
     if package is None or package.origin is None:
         raise FileNotFoundError("swagger_ui")
+    # docs.html and docs.js are part of rpcfw. The other files come from Swagger UI.
     if name.startswith("docs."):
         return Path(__file__).with_name(name).read_bytes()
     return (Path(package.origin).parent / "static" / name).read_bytes()

@@ -22,6 +22,7 @@ FORMS: Final = (URLENCODED, MULTIPART)
 
 _CHARSETS: Final = ("utf-16", "utf-16le", "utf-16be", "iso-8859-1", "latin1", "windows-1252")
 _UTF_16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+# The `wbits` value that selects the gzip format in zlib.
 _GZIP_BITS: Final = 16 + zlib.MAX_WBITS
 _PIECE_BYTES: Final = 64 * 1024
 

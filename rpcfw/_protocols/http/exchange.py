@@ -263,7 +263,7 @@ class HeaderDecoder:
         return headers
 
     def _normalize(self, headers: dict[str, str]) -> None:
-        """Modify newly decoded headers before they are kept. If you override this, also override `_replace`."""
+        """Modify headers before they are cached. HTTP/2 overrides this and `_replace` for its pseudo-headers."""
 
     def _replace(self, name: str, text: str) -> bool:
         """Change the value of a kept header. Return False if the whole list must be decoded instead."""

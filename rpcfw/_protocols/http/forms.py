@@ -149,6 +149,7 @@ class FormCall(HttpCall, eq=False):
     """
 
     reader: MultipartReader | None = None
+    # The name and type of the streamed file, once it has begun. `current_request` passes them to the handler.
     file: File | None = None
     is_buffered: bool = False
     received: asyncio.Event = msgspec.field(default_factory=asyncio.Event)

@@ -83,6 +83,7 @@ class HttpGateway:
         for method in host.dispatcher.methods.values():
             for operation in select(method.spec):
                 if operation.form:
+                    # Report a missing python-multipart at startup, instead of on the first request.
                     multipart_module(method.path)
                 try:
                     self._codecs[operation] = codec_class(operation)(operation, method, by_type)
@@ -126,6 +127,7 @@ class HttpGateway:
                 return
             else:
                 others = self.router.at(exchange.path) or self.router.at(exchange.raw_path)
+                # If only the verb is wrong, the rejection below is attributed to a method that has this path.
                 operation = others[0] if others else None
                 raise _no_route(exchange, others, self._hint)
         except RpcError as error:
@@ -243,6 +245,7 @@ class HttpGateway:
             return BINARY
         if operation.is_proto:
             return (spec.kind.streams_out and negotiate(accept, (JSON, *_STREAM_TYPES))) or JSON
+        # Only the JSON encoder can send one field in place of the result. msgpack would send all of it.
         if operation.result.field:
             offers = tuple(each for each in offers if each not in MSGPACK)
         if spec.kind.streams_out:
@@ -250,6 +253,7 @@ class HttpGateway:
                 return negotiate(accept, (BINARY, *_STREAM_TYPES)) or BINARY
             offers = (EVENT_STREAM, *NDJSON) if operation.result.events else _STREAM_TYPES
         elif request_type != JSON and request_type in offers:
+            # The first offer wins a tie, so the response defaults to the format of the request.
             offers = (request_type, *offers)
         chosen = negotiate(accept, offers)
         if chosen is None:

@@ -18,6 +18,7 @@ from rpcfw.errors import Code, RpcError
 from rpcfw.limiter import PRIORITY
 
 TIMEOUT: Final = "rpcfw-timeout"
+# The key under which `Exchange.memo` caches the encoded metadata.
 METADATA: Final = "metadata"
 RESERVED_METADATA: Final = {"idempotency-key": KEY, "rpcfw-priority": PRIORITY}
 """The headers that stand for reserved metadata keys, which are not valid header names."""

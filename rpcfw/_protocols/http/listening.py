@@ -83,6 +83,7 @@ class HttpProtocol(BuiltinProtocol):
 
     def for_server(self) -> Self:
         """Return this object, or a copy if another server still uses it."""
+        # `_host` only exists after `attach`. The object is also free once its server has shut down.
         is_free = not hasattr(self, "_host") or (
             self._host.connections.closed and self._host.dispatcher.draining
         )
@@ -142,7 +143,10 @@ class HttpProtocol(BuiltinProtocol):
         return CompiledConnection(planner)
 
     def _planner(self, settings: HttpSettings) -> Planner | None:
-        """Return the planner of a listener, or None if `handle` must see every request."""
+        """Return the planner of a listener, or None if `handle` must see every request.
+
+        A planner selects the requests that the compiled core runs. `Http` and `Grpc` override this method.
+        """
         return None
 
     def settings(self, endpoint: Endpoint) -> HttpSettings:

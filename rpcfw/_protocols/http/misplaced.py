@@ -46,6 +46,7 @@ class MisplacedNames:
     def __init__(self, operation: HttpOperation, provided: Iterable[str]) -> None:
         self._operation = operation
         in_query = operation.query.types
+        # These names are never mistaken for a field or a Python name. "access_token" can hold a bearer token.
         taken = {"access_token", *in_query, *(each.name for each in operation.parameters)}
         elsewhere = (*operation.in_body, *operation.path.parameters, *filter(None, [operation.stream]))
         self.not_in_query = {each.name: each for each in elsewhere if each.name not in in_query}
@@ -118,10 +119,11 @@ class MisplacedKeys:
         # body.
         self._has_moved = bool(moved_to_query(operation))
         self._rejects_body = not operation.in_body and any(form_of(each.type) != "value" for each in query)
-        # If the body is one parameter's value, these are its keys, and whether it can have any other key too.
+        # If the body is one parameter's value: the keys of that value, and whether it also accepts unknown keys.
         self._own_keys: set[str] = set()
         self._is_open = False
-        # The name of that parameter, if a value that is wrapped in this name would be accepted as an empty one.
+        # A caller may wrongly wrap that value, as in {"order": {...}}. If all fields are optional, the decoder would
+        # ignore the key and return the defaults. `_wrapper` is then the parameter's name, and otherwise empty.
         self._wrapper = ""
         if body.whole is not None:
             self._describe_whole(body.whole.name, body.whole.type)

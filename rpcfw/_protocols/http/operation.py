@@ -18,7 +18,8 @@ from rpcfw._protocols.http.parts.result import ResultFormat
 class HttpOperation:
     """A verb and a path for a method, with the part of the request that holds each parameter.
 
-    The parameters in its parts have the names that requests use.
+    In `path`, `query`, `body` and `form`, `Parameter.name` is the name that a caller sends. If a REST route reads
+    `page_size` under the alias ``page-size``, the name is ``page-size``, and `aliases` maps it back to `page_size`.
 
     Attributes:
         form: The fields of the form that the request has in place of a `body`, or None.

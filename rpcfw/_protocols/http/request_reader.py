@@ -14,6 +14,7 @@ from rpcfw._protocols.http.exchange import HeaderDecoder
 
 MAX_TARGET_BYTES: Final = 8 * 1024
 MAX_HEADERS: Final = 100
+# httptools accepts any number of leading zeros in Content-Length, but `int` rejects very long strings.
 _MAX_LENGTH_DIGITS: Final = 32
 
 T = TypeVar("T")
@@ -50,6 +51,7 @@ class RequestReader(Generic[T]):
         self.memo: dict[object, object] = {}
         self._events = events
         self._max_header_bytes = max_header_bytes
+        # Up to this size, a request line with its headers cannot exceed either size limit.
         self._unchecked_bytes = min(max_header_bytes, MAX_TARGET_BYTES)
         self._target: list[bytes] = []
         # `on_url` and `on_header` are not methods, which saves a Python call for each header.

@@ -163,6 +163,7 @@ class JsonLinesUpload(Upload):
         media_type, self._charset = content_type
         self._decode_array = codec.decode_array if media_type == JSON else None
         self._is_array = False
+        # The first bytes of the body, or None once they have been checked for a byte-order mark.
         self._first: bytes | None = b""
         self._decoder: codecs.IncrementalDecoder | None = None
         self._line = bytearray()

@@ -10,12 +10,14 @@ import string
 from collections.abc import Iterator
 from typing import Final
 
+# `_unescaped` uses these two tables for `bytes.translate` to change the "%" of each valid escape to "=". For example,
+# "%4F%zz" becomes "=4F%zz". It finds the escapes in a scratch copy, where it marks them with the byte 0x01.
 _HEX_AS_ZERO: Final = bytes.maketrans(
     string.hexdigits.encode() + b"\x01", b"0" * len(string.hexdigits) + b"."
 )
-"""Turns each hex digit into "0", so that every valid escape reads "%00". It also frees byte 1 for use as a mark."""
+"""Maps hex digits to "0", so that every valid escape reads "%00". Maps 0x01 to ".", so that input has no marks."""
 _PERCENT_TO_EQUALS: Final = bytes(ord("%") ^ ord("=") if byte == 1 else 0 for byte in range(256))
-"""Turns byte 1 into the XOR mask that changes "%" to "=", and all other bytes into zero."""
+"""Maps the marked copy to an XOR mask, which changes "%" to "=" at each mark and leaves all other bytes unchanged."""
 
 
 def parse_pairs(data: bytes) -> Iterator[tuple[bytes, bytes]]:

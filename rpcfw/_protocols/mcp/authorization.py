@@ -54,6 +54,7 @@ class ProtectedResource:
         self._middleware = middleware
         logins = [login for method in methods for login in logins_of(middleware, method)]
         verifiers = [each for login in logins for each in getattr(login, "authenticators", ())]
+        # `JwtTokens` has `_issuers`, which is None if no issuer is configured. Other authenticators lack it.
         issuers = [issuer for each in verifiers for issuer in getattr(each, "_issuers", None) or ()]
         self._servers = self._given or [*filter(_URL.fullmatch, dict.fromkeys(issuers))]
         suffixes = ("", self._path, urlsplit(self._url or "").path.rstrip("/"))
@@ -183,6 +184,7 @@ class ProtectedResource:
 
 
 def _is_authenticated(callers: _Callers) -> bool:
+    """Return whether any `Login` has identified the caller. PERMISSION_DENIED counts, as only a role is missing."""
     return any(
         isinstance(each, Principal) or each.code is Code.PERMISSION_DENIED for each in callers.values()
     )

@@ -21,7 +21,10 @@ def parameter_descriptions(docstring: str) -> dict[str, str]:
 
 
 def _google(docstring: str) -> Iterator[tuple[str, str]]:
-    in_flush_section = False  # its entries are not indented, as when a docstring starts with "Args:"
+    # Entries are normally indented, and so belong to the block of their heading. If "Args:" is the first line of a
+    # docstring, dedenting moves them to the left margin, and each becomes a block of its own. This flag is true within
+    # such a section.
+    in_flush_section = False
     for block in _blocks(docstring):
         heading, _, body = inspect.cleandoc(block).partition("\n")
         heading = heading.rstrip()
@@ -35,6 +38,7 @@ def _google(docstring: str) -> Iterator[tuple[str, str]]:
 
 
 def _numpy(docstring: str) -> Iterator[tuple[str, str]]:
+    # The result is the text before the first heading, followed by alternating headings and bodies.
     parts = _NUMPY_HEADING.split(docstring)
     for heading, body in zip(parts[1::2], parts[2::2], strict=True):
         if not _HEADING.fullmatch(heading.rstrip()):

@@ -315,6 +315,7 @@ def _is_tag(node: Node) -> TypeGuard[Choice]:
 
 
 def _accepts_extra(record: Record) -> bool:
+    """Return whether a class explicitly permits unknown fields. pydantic's default of ignoring them does not count."""
     return config_of(record.cls).get("extra") in ("allow", "ignore")
 
 

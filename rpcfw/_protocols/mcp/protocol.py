@@ -141,6 +141,7 @@ class Mcp(HttpProtocol):
         self._reflection = OperationCodec(next(operations_of(reflection.spec)), reflection, {})
 
     def _marker_of(self, method: MethodSpec) -> ToolMarker | None:
+        """Return the tool marker of a method, or None. Tests override this to serve unmarked methods."""
         return method.marker(ToolMarker)
 
     async def start(self, dispatcher: Dispatcher, /) -> None:

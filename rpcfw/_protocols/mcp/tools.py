@@ -92,6 +92,7 @@ class Tool:
 def _check_method(spec: MethodSpec) -> None:
     if spec.kind.streams_in:
         raise TypeError("it takes a stream")
+    # The markers of transaction steps have this attribute. Their package is in a higher layer, and cannot be imported.
     if any(hasattr(each, "_is_internal") for each in spec.markers):
         raise TypeError("only a transaction can call it")
 

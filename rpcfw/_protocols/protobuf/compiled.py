@@ -140,6 +140,7 @@ def layouts_of(
     """
     if choice.records is None:
         return MessageLayouts()
+    # Try both directions first. A model that has validators only gets a layout for encoding.
     with contextlib.suppress(_UnsupportedError):
         layout = build(_Builder(descriptor, declared, direction, decodes=True))
         return MessageLayouts(layout, layout)

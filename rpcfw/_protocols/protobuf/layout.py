@@ -120,6 +120,7 @@ class ProtoFileBuilder:
             values = [value for enum in file.enum_type for value in enum.value]
             named: list[Any] = [*file.message_type, *file.enum_type, *file.service, *values]
             self._taken.update(each.name for each in named)
+            # A pool rejects duplicate names, so the Python interface replaces the imported service of the same name.
             for service in [each for each in file.service if each.name in own]:
                 self.redefined[service.name] = file.name
                 file.service.remove(service)
@@ -127,6 +128,7 @@ class ProtoFileBuilder:
             self.file.name = f"{self.file.name.removesuffix('.proto')}_services.proto"
 
     def _signature(self, method: MethodSpec, name: str) -> dict[str, Any]:
+        """Define the messages of a method, and return the fields of its `MethodDescriptorProto`."""
         self._lock.use("methods", method.path)
         for error in method.raises:
             # Remove the leading dot of the type's absolute name.

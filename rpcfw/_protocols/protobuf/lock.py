@@ -49,7 +49,7 @@ class Lock:
         self.current_uses: dict[str, set[str]] = {}
 
     def use(self, place: str, name: str) -> None:
-        """Record where a class or a method is used. Anonymous types are ignored."""
+        """Record where a named class or a method is used, so that `rpcfw gen` can detect a rename."""
         if place and name:
             self.current_uses.setdefault(place, set()).add(name)
 

@@ -13,7 +13,7 @@ from rpcfw._core.interface import Marker, MethodSpec, Schema
 from rpcfw._imports import import_module
 
 BOUND: Final[dict[type, Callable[[], Any]]] = {}
-"""A function that returns the descriptor, for each generated dataclass."""
+"""Maps each generated dataclass to a function that returns its descriptor, which `packing` needs outside a call."""
 
 
 class ProtoEnum(enum.IntEnum):

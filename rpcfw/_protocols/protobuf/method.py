@@ -68,6 +68,7 @@ class ProtoMethod:
 
     described: ProtoMethod | None = None
     _errors: dict[type[Exception], tuple[str, Codec]] | None = None
+    # The descriptors for JSON. They stay None in subclasses that skip `__init__` and do not set them.
     _request: Any = None
     _response: Any = None
     path: str

@@ -52,10 +52,10 @@ class ModelField(NamedTuple):
     """A field of a model.
 
     Attributes:
-        default: The default as built-in data. If there is no constant default, it is equal to no value.
+        default: The default as built-in data. If there is no constant default, this is `records.ABSENT`.
         is_omitted: Whether the field is absent if it is unset and has its default.
         received: Returns the default as it is read from a message.
-        empty: Returns the value that protobuf sends as an absent field, such as None. It is None if there is none.
+        empty: Returns the value that is sent as an absent field, such as `[]`. None if the field has no such value.
         wraps_none: Whether None is sent as an empty message. A caller without the class lists it in `SET` instead.
         zero: Returns protobuf's zero value as it is read from a message. It is None unless the field is a scalar.
         has_presence: Whether protobuf distinguishes an absent field from its zero value.

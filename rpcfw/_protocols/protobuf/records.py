@@ -44,6 +44,7 @@ def missing() -> Any:
 
 
 def not_none(value: Any) -> Any:
+    """Return the value, or raise TypeError for None, which protobuf would silently treat as an unset field."""
     if value is None:
         raise TypeError("None is not allowed")
     return value

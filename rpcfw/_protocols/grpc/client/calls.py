@@ -55,7 +55,7 @@ class CallOwner(Protocol):
 
     Attributes:
         usual_head: The last valid response headers, their decoded form, and an unused reader for such a response.
-        usual_trailers: The last trailers of a successful call. A server usually repeats both.
+        usual_trailers: The last trailers of a successful call. Like the headers, they usually repeat.
     """
 
     peer: str
@@ -259,8 +259,10 @@ class ClientCall:
 
     def _unreadable(self, error: RpcError) -> RpcError:
         """Return the caller's error for a problem that occurred while reading the response."""
+        # Only errors with the default origin, LOCAL, still need the method's path and their real origin.
         if error.origin is not Origin.LOCAL:
             return error
+        # The header decoders are shared with the server, and raise INVALID_ARGUMENT. Here, the response is at fault.
         code = Code.INTERNAL if error.code is Code.INVALID_ARGUMENT else error.code
         origin = Origin.LOCAL if code is Code.RESOURCE_EXHAUSTED else Origin.CONNECTION
         return RpcError(code, f"{self.codec.path}: {error.message}", origin=origin, executed=True)
@@ -290,6 +292,7 @@ class ClientCall:
             self.fail(source_error(error))
         else:
             self.sender = None
+            # Empty trailers end the request.
             session.send(self.stream, None, b"", ())
 
     async def wait_for_sender(self) -> None:

@@ -75,6 +75,7 @@ class GrpcConnection(PooledConnection):
         self.decoder = HeaderDecoder()
         self.usual_head: Any = None
         self.usual_trailers: RawHeaders = [(b"grpc-status", b"0")]
+        # The time at which `begin` last polled the socket to see whether the server has closed it.
         self._checked_at = 0.0
         self.draining = False
         self.farewell = ""  # the reason in the server's GOAWAY frame
@@ -313,6 +314,7 @@ class GrpcConnection(PooledConnection):
         self._on_closed()
 
     def _closing(self, has_waited: bool) -> Unsent:
+        """Return the error for a request that was not sent, so that the pool tries another connection."""
         why = f": {self.farewell}" if self.farewell else ""
         return unsent_error(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)
 

@@ -42,7 +42,7 @@ _TIMES: Final[dict[str, tuple[Any, Any]]] = {
     "google.protobuf.Timestamp": (well_known.write_timestamp, well_known.read_timestamp),
     "google.protobuf.Duration": (well_known.write_duration, _read_duration),
 }
-"""The functions that write and read each message for time."""
+"""The writer and the reader of Timestamp and Duration messages."""
 
 
 class DynamicMethod(ProtoMethod):

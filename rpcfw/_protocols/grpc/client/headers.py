@@ -16,6 +16,7 @@ from rpcfw.errors import Code, RpcError
 _HEADER_OF: Final = {key: header for header, key in RESERVED_METADATA.items()}
 """The header for each reserved metadata key, such as ``idempotency-key`` for `KEY`."""
 _NAME: Final = re.compile(r"[0-9a-z_.-]+")
+# The headers that belong to HTTP or gRPC. Callers can neither send them as metadata nor read them from a reply.
 _TRANSPORT: Final = frozenset(
     "connection content-length content-type host keep-alive proxy-connection te transfer-encoding upgrade grpc-timeout "
     f"grpc-encoding grpc-accept-encoding grpc-status grpc-message grpc-status-details-bin :status {EXECUTED}".split()

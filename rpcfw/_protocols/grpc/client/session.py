@@ -21,6 +21,7 @@ from rpcfw._protocols.grpc.http2.link import Http2Link, ResetCode
 
 logger = get_logger("rpcfw")
 
+# Just over the five minutes that a gRPC server requires between pings by default.
 MIN_PING_INTERVAL_S: Final = 301.0
 _SILENCE_S: Final = 0.1
 """The silence after which a heartbeat may use a ping, and the delay from which a timer counts as late."""
@@ -63,8 +64,11 @@ class ClientSession(Http2Link):
     ) -> None:
         super().__init__(limits, buffer, is_client=True)
         self.peer_load: dict[str, Any] = {}
+        # The cluster sets this callback to receive load reports. gRPC has none, so it is never called.
         self.on_pong: Callable[[], None] | None = None
         self.may_ping_at = 0.0
+        # `GrpcConnection` stores the newest stream ID in `last_stream`. `_pinged_stream` is its value at the last
+        # ping.
         self.written = self.last_stream = self._pinged_stream = 0
         self.must_write = self._may_ping_early = False
         self._events = events
@@ -83,6 +87,7 @@ class ClientSession(Http2Link):
     def beat(self) -> None:
         """Ping the server if its policy allows a ping."""
         if not self._ping_after(0.0 if self.allows_pings else _SILENCE_S):
+            # No ping was sent, so the cluster's failure detector must not count the silence against the server.
             self._assumed_at = self.loop.time()
 
     def keep_alive(self, interval_s: float | None, timeout_s: float) -> None:

@@ -300,6 +300,7 @@ class Http2Link(asyncio.BufferedProtocol):
     def abort(self, reason: str = "the connection was closed") -> None:
         """Close the connection immediately."""
         self._stop(reason)
+        # `link` only exists once the connection has been made.
         if not self._is_lost and hasattr(self, "link"):
             self.link.abort()
 

@@ -24,8 +24,10 @@ logger = get_logger("rpcfw")
 _SHUTDOWN_PING: Final = b"shutdown"
 _LINGER_S: Final = 1.0
 """How long the server waits for a client to acknowledge a shutdown, or to close its end of a stream or connection."""
+# `on_request` only adds up the sizes of the headers if a request has more than this many.
 _FEW_HEADERS: Final = 16
 _KEPT_HEADERS: Final = (b":method", b":path", b"content-type")
+# `RequestDecoder._normalize` removes or overwrites these headers, so their cached values cannot simply be replaced.
 _NEEDS_FULL_DECODE: Final = frozenset([":scheme", ":authority", "host"])
 
 
@@ -100,6 +102,7 @@ class Http2Exchange(Exchange):
         self.listener = None
         self.received = self.started = self.finished = False
         self._withheld = -1
+        # The bytes of the body that have arrived since `check_timeouts` last extended `_read_by`.
         self._arrived = 0
 
     @property
@@ -184,6 +187,8 @@ class Http2Exchange(Exchange):
         self._connection.widen_window(self._stream)
 
     def pause_body(self) -> None:
+        # From now on, `on_data` does not acknowledge data, so the client stops once its flow control window is used
+        # up.
         self._withheld = max(self._withheld, 0)
 
     def resume_body(self) -> None:
@@ -265,11 +270,12 @@ class Http2Connection(Http2Link):
         self._opened_at = self._active_at = self.loop.time()
         self._handshake_by = self._opened_at + settings.limits.handshake_timeout_s
         self._pinged_at = -math.inf
+        # `check_timeouts` acts at these times. Infinity means that the step is not scheduled.
         self._final_goaway_at = self._abort_at = math.inf
         self._is_leaving = False
 
     def set_handshake_deadline(self, deadline: float) -> None:
-        """Set the time by which the client's settings must arrive."""
+        """Set the deadline for the client's settings. `ProtocolDetector` passes its own, so detection time counts."""
         self._handshake_by = deadline
 
     def connection_made(self, transport: Any) -> None:

@@ -59,6 +59,7 @@ class GrpcDialect:
     def timeout_s(self, headers: Mapping[str, str]) -> float:
         """Return the timeout in a request's `timeout_header`. Raises RpcError if it is invalid."""
         text = headers[self.timeout_header]
+        # grpc-timeout ends with its unit. Connect's header has none, and is always in milliseconds.
         digits, unit = (text[:-1], text[-1:]) if self.timeout_header == "grpc-timeout" else (text, "m")
         if not (digits.isascii() and digits.isdigit() and len(digits) <= 20 and unit in _UNITS):
             code = Code.INTERNAL if self.timeout_header == "grpc-timeout" else Code.INVALID_ARGUMENT
@@ -105,6 +106,7 @@ class Web(GrpcDialect):
     """gRPC-Web, which sends the trailers as the last message."""
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
+        # X-Accel-Buffering stops nginx from buffering the stream.
         exchange.start(200, [*self.headers, ("x-accel-buffering", "no"), *headers])
 
     def end(self, exchange: Exchange, status: GrpcStatus | None, trailers: Headers) -> None:
@@ -138,6 +140,7 @@ class ConnectUnary(GrpcDialect):
     _HEADERS = ("content-encoding", "accept-encoding", "connect-timeout-ms")
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
+        # Only store the headers, because the HTTP status and the compression depend on the outcome of the call.
         exchange.extra_headers = [
             *exchange.extra_headers,
             *(h for h in headers if h[0] != self.encoding_header),

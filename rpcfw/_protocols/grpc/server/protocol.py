@@ -118,8 +118,9 @@ class Grpc(HttpProtocol, GrpcProtocol):
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Start listening, and warn about services that have no protobuf lock file."""
+        # `rpcfw console` calls this method. The `Statistics` observer provides it, and may be added after `attach`.
         if self._expose is None and (method := dispatcher.methods.get("rpcfw.Statistics/read_packed")):
-            codec = proto_method(method.spec)  # for the console; observers can be added after `attach`
+            codec = proto_method(method.spec)
             self._routes[codec.path] = GrpcRoute(method, codec)
         if (http := self._http()) is not None:
             self._forwarded = http._gateway.proto_services
@@ -136,6 +137,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         return ProtocolDetector(self._host, lambda first: self._connection(first, endpoint))
 
     def _accept_only_grpc(self, endpoint: Endpoint) -> asyncio.BufferedProtocol:
+        """Return the connection for a ``grpc://`` or ``grpcs://`` address of the server. `Host` calls this."""
         settings = dataclasses.replace(self.settings(endpoint.transport), application=self._handle_only_grpc)
         return Http2Connection(settings, self._host.dispatcher.settings, _fail_request)
 
@@ -173,6 +175,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         if route is not None and ("encoding" in (query := query_of(exchange)) or "connect" in query):
             dialect = _dialect_of_get(exchange, query, http)
         elif dialect is None:
+            # Only Connect serves this path, so report the unknown Content-Type instead of a 404 from `Http`.
             if route and exchange.method == "POST" and http and not _operation(http, exchange):
                 dialect = _UNKNOWN_CODEC
         elif dialect.is_framed:  # a gRPC-Web client can ask for a base64 response
@@ -184,6 +187,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
                 self._handle_shared_path(exchange, dialect, route, http, operation)
                 return
 
+        # A CORS preflight request has no Content-Type. For a gRPC path, this protocol's own origins must decide.
         is_own_preflight = exchange.method == "OPTIONS" and route and self._has_own_policy
         if http and dialect is None and not is_own_preflight:
             http.handle(exchange)

@@ -60,6 +60,7 @@ def standard_routes(
             GrpcRoute(check, _Adapter(f"{HEALTH}.List", lambda _: ("",), statuses)),
         ]
     if reflection:
+        # Without `expose`, `specs` is the server's own list, and reflection hides nothing.
         files = FileIndex(specs, None if specs is host.specs else {codec.path for codec in codecs})
         routes += [
             GrpcRoute(
@@ -129,9 +130,11 @@ class _ReflectionCall(GrpcCall, eq=False):
     sends_prepared: ClassVar[bool] = False
 
     def _read(self, method: ServedMethod) -> tuple[Any, ...]:
+        """Return no arguments, because `Reflection.list` takes none. `reply` consumes the request stream."""
         return ()
 
     def prepare_reply(self, spec: object, result: Any, source: Any, /) -> None:
+        # Encode nothing, because `reply` only reads the service names from the result.
         pass
 
     def check_reply(self, spec: object, result: Any, source: Any, body: Any, /) -> None:

@@ -137,6 +137,7 @@ class SharedPath:
         """Return whether a body is the request message itself. An invalid body is left to `Http`."""
         parameters = self._route.method.spec.parameters
         message = self._route.codec.descriptor.input_type
+        # Only a parameter that is the whole request message can be sent bare.
         is_whole = self._route.method.spec.marker(ProtoDescriptors) or any(
             hasattr(each.type, "DESCRIPTOR") for each in parameters
         )

@@ -55,6 +55,7 @@ class CompiledConnection(Http1Connection):
         super().connection_made(transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        # Take over a suspended call from the core, so that the base class notifies it of the disconnect.
         self._core.register_waiting()
         self._core.take_incomplete()  # releases its memory
         super().connection_lost(exc)
@@ -230,6 +231,7 @@ class _CompiledCall(HttpCall, eq=False):
         return self._send(body, is_none=result is None)
 
     def require_finish(self) -> None:
+        """End the call in Python, because the core would skip the work passed to `rpcfw.after_reply`."""
         self.needs_python = True
 
     def _add_headers(self, headers: Headers) -> None:

@@ -74,7 +74,7 @@ class RequestPlan:
     Attributes:
         method: The method and its codec, as the core runs them.
         outline: The parsed outline, with the response headers that the policy has added.
-        response_limit: The core sends a shorter body itself. Zero if Python sends every response.
+        response_limit: The size below which the core sends a body itself. Zero if Python sends every response.
         response_start: Returns the status line and the headers of such a response, given the Unix time.
     """
 

@@ -33,7 +33,7 @@ class PathTemplate:
         return PARAMETER.sub(r"{\1}", self.template)
 
     def plain_values(self, texts: Sequence[str]) -> tuple[Any, ...]:
-        """Convert the parameters of a plain path without a decoder. Return nothing if one needs validation."""
+        """Convert the values without a decoder, if `is_plain` is true. Return `()` if a value needs validation."""
         values: tuple[Any, ...] = ()
         for declared, text in zip(self._types, texts):  # noqa: B905  # `strict` is slow
             if declared is int and not (text.isascii() and text.isdigit() and len(text) <= _MAX_PLAIN_DIGITS):

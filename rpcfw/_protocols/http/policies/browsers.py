@@ -159,7 +159,11 @@ def _checked(values: Sequence[str], name: str, pattern: re.Pattern[str], example
 
 
 def check_untyped_body(exchange: Exchange) -> None:
-    """Raise HttpError if a route that ignores Content-Type gets a request that would be forged if it were a form."""
+    """Raise HttpError for a possibly forged cross-site request to a route that ignores Content-Type.
+
+    `ProtoCall` reads a body of any type as JSON. A browser posts plain text without a preflight request, so such a
+    body needs the same check as a form.
+    """
     # Only an open policy needs this check. Any other has already rejected such a request in `allows`.
     is_open = ("access-control-allow-origin", "*") in exchange.extra_headers
     if is_open and _is_forged(
@@ -174,6 +178,7 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool, as_form: bool = F
     """Return whether an untrusted site may have made a browser send a request that modifies data."""
     headers = exchange.headers
     media_type = parse_content_type(headers.get("content-type", ""))[0]
+    # Only a POST that needs no preflight request and comes from another origin can be forged.
     if (
         exchange.method != "POST"
         or media_type not in _SENT_WITHOUT_PREFLIGHT
@@ -188,6 +193,7 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool, as_form: bool = F
     if not is_form and (is_open or "origin" not in headers):
         return False
     has_credentials = bool(scheme or "cookie" in headers or exchange.certificate)
+    # An open policy lets any site send requests, but not with the user's credentials.
     return not ((is_open and not has_credentials) or exchange.parent_allows(origin, has_credentials))
 
 

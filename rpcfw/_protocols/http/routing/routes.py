@@ -22,7 +22,7 @@ from rpcfw._protocols.http.routing.placement import Placement, aliases_of, renam
 from rpcfw.errors import InterfaceError
 
 SKIPPED_ROUTES: Final = "_rpcfw_skipped_routes"
-"""The attribute of a ``_pb2`` service's method that explains its unsupported routes. They only matter to `Http`."""
+"""The attribute in which `grpc/existing.py` stores warnings about a method's unsupported routes. `Http` logs them."""
 _MEDIA_TYPE: Final = re.compile(r"([\w.+-]+/[\w.+-]+( *;[ -~]*[!-~])?)?", re.ASCII)
 
 
@@ -113,6 +113,7 @@ class Route(Marker):
         )
 
     def _contract(self, method: MethodSpec) -> Schema:
+        # Schema files include this entry, so that `rpcfw check` can report changes that break REST clients.
         return _routes_schema(method)
 
 
@@ -133,6 +134,7 @@ class Prefix(Marker):
         return f"@rpcfw.http.prefix({self.path!r})"
 
     def _contract(self, method: MethodSpec) -> Schema:
+        # A prefix changes the paths that schema files record. See `Route._contract`.
         return _routes_schema(method) if method.marker(Route) else {}
 
 

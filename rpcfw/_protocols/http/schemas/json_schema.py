@@ -169,6 +169,7 @@ class Schemas:
         key = (_parts_of(declared).head, repr(declared), mode)
         if key not in self._references:
             reference = self._references[key] = f"#/pending/{len(self._references)}"
+            # Register the definition before building it, so that a recursive type finds its own reference.
             definition = self._definitions[reference] = _Definition(_name_of(declared), mode, {})
             definition.schema = build()
         return {"$ref": self._references[key]}
@@ -261,6 +262,7 @@ class Schemas:
             return self._from_pydantic(serializing_type(node, is_json=True), mode)
         schema = self._of(wrapped, mode)
         for note in node.outer_notes:
+            # pydantic's `Field` holds either a field name, or a `Discriminator` object that holds the name.
             name = getattr(note, "discriminator", None)
             schema = self._discriminated(schema, getattr(name, "discriminator", name))
         return _with_metadata(schema, node.outer_notes)

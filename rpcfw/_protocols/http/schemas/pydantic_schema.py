@@ -95,6 +95,7 @@ class _Generator(GenerateJsonSchema):
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default", "skipped-discriminator"}  # noqa: RUF012  # as in the base class
 
     def field_is_required(self, field: Any, total: bool) -> bool:
+        """Return whether a field is always present. In a response, that includes the fields with defaults."""
         if self.mode == "serialization" and field["type"] != "typed-dict-field":
             return field.get("serialization_exclude_if") is None
         return super().field_is_required(field, total)
@@ -136,4 +137,5 @@ class _Generator(GenerateJsonSchema):
     frozenset_schema = set_schema
 
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> JsonSchemaValue:
+        """Allow any value for a type that pydantic cannot describe, instead of failing the whole document."""
         return {}

@@ -135,6 +135,7 @@ class RuleFields:
 
     def apply(self, message: Any, fields: list[Any], name: str, texts: list[str]) -> None:
         """Set a field from the query string. Raises MessageError if it contradicts the path or the body."""
+        # If the path or the body has already set the field, parse into a scratch message, only to compare the values.
         target = self.new() if self.is_bound(fields) else message
         populate(target, fields, name, texts)
         if target is not message and value_at(target, fields) != value_at(message, fields):
