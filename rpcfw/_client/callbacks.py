@@ -33,7 +33,7 @@ class Callbacks:
         callback_middleware: Wraps the calls that servers make.
 
     Attributes:
-        adapt: Converts each new proxy before the application receives it.
+        adapt: Converts each new proxy before the application receives it. The blocking client sets this.
     """
 
     def __init__(

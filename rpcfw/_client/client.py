@@ -160,6 +160,7 @@ class Client:
         A call passes through traffic rules, call observers, middleware, retries and attempt observers, in that order.
         """
         rng = self._shared.rng
+        # The outermost middleware of a transaction's stub has this hook (`transactions/_enlisting.py`).
         if middleware and hasattr(type(middleware[0]), "send_to_node"):
             bottom = self._with_node_hook(middleware[0].send_to_node, bottom)  # type: ignore[attr-defined]
         if retry is UNSET and middleware is None:
@@ -189,7 +190,10 @@ class Client:
         return NodeHook(cluster, send_to_node)
 
     async def _servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
-        """Return whether each address for a call may be up, and those that the routers prefer."""
+        """Return whether each server for a call may be up, by address, and the addresses that the routers prefer.
+
+        `transactions/_link.py` uses this and `_excluded` to search for the server that has the record of a step.
+        """
         self.attach()
         if self._cluster is None:
             return {self.channels[0].endpoint.address: True}, set()
@@ -406,7 +410,7 @@ def _stack(
     # A `Retry` can be nested in other middleware, so the only way to find it is to build the stack.
     with retries_in_stack() as found:
         handler = chain([*middleware, Retry(rng=rng) if retry is UNSET else retry], bottom)
-    if len(found) == 1:
+    if len(found) == 1:  # only the `Retry` that was appended above
         return handler
     if retry is UNSET:
         return chain(middleware, bottom)

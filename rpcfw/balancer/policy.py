@@ -121,5 +121,5 @@ def pick_weighted(nodes: Sequence[Node], random: Callable[[], float]) -> Node:
     bounds = list(accumulate([node.weight for node in nodes]))
     if bounds[-1] <= 0:
         return nodes[int(random() * len(nodes))]
-    # below the total even after rounding, since random() is at most 1 - 2**-53
+    # The index is valid: `random()` is at most 1 - 2**-53, so the product stays below the total even after rounding.
     return nodes[bisect_right(bounds, random() * bounds[-1])]

@@ -109,6 +109,7 @@ class _Rotation:
         counts[picked] += 1
         self._times = self._times + 1 if nodes is self._offered else 1
         self._offered = nodes
+        # Drop the counts of absent nodes once the list is stable, or once too many of them have accumulated.
         if self._times >= _STABLE_PICKS or len(counts) > 2 * len(nodes) + _STABLE_PICKS:
             self._counts = {node: counts[node] for node in nodes}
         if self._times >= _STABLE_PICKS:

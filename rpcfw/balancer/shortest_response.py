@@ -62,6 +62,7 @@ class ShortestResponse:
             if mean_s is None:
                 mean_s = means[node] = _mean_s(node, now)
             in_flight = node.in_flight
+            # A mean of 0 means no data. Such a node ranks first while it is idle, and last while it has a call.
             if mean_s or not in_flight:
                 expected_s = mean_s * (in_flight + 1)
             else:

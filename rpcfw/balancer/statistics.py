@@ -57,6 +57,7 @@ class Statistics(NodeLoad):
         self.forget()
 
     def __getstate__(self) -> tuple[Any, dict[str, Any]]:
+        # `copy` and `pickle` would otherwise miss the fields that the compiled base class stores in C.
         return state_of(self, plain.NodeLoad)
 
     def succeeded(self, now: float, latency_s: float) -> None:

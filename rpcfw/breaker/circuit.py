@@ -183,6 +183,7 @@ class Circuit:
         recovery = self._recovery
         if self._rng is None:
             self._rng = new_rng()
+        # Start one doubling higher, because the jitter below can halve the time.
         most_s = Backoff(recovery.open_s, recovery.max_open_s).delay_s(self._openings + 1)
         return max(recovery.open_s, most_s / 2 + self._rng.random() * most_s / 2)
 

@@ -41,7 +41,7 @@ class ConsecutiveFailures(Circuit):
             super().leave(now, ticket, failed)
         elif failed:
             self._streak += 1
-            self.needs_successes = True
+            self.needs_successes = True  # the cluster must now report a success, because it ends the streak
             if self._streak >= self._failures:
                 streak, self._streak = self._streak, 0
                 self.open(now, f"consecutive failures: {streak}")

@@ -72,6 +72,7 @@ class RetryBudget(PendingDeposits):
         self._next = -math.inf  # end time of the current bucket
 
     def __getstate__(self) -> tuple[Any, dict[str, Any]]:
+        # `copy` and `pickle` would otherwise miss the field that the compiled base class stores in C.
         return state_of(self, plain.PendingDeposits)
 
     def deposit(self, now: float, calls: int = 1) -> None:

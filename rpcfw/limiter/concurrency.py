@@ -131,6 +131,7 @@ class Concurrency:
         self.running -= 1
         if self.is_awaited:
             interval_s = now - self._left_at
+            # There is no interval if `now` was omitted (NaN), or for the first release since the queue formed (inf).
             if math.isfinite(interval_s):
                 known_s = self._interval_s
                 self._interval_s = known_s + _EWMA_SHARE * (interval_s - known_s) if known_s else interval_s

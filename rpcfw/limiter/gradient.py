@@ -164,6 +164,7 @@ class Gradient:
             kind: A name for calls with similar latency, such as the method path.
         """
         if self._probing:
+            # A probe with too few samples continues past its planned end, until `_give_up_at`.
             if now >= (self._probe_until if self._count >= _PROBE_SAMPLES else self._give_up_at):
                 self._end_probe(now)
             elif now < self._settled_at or now - rtt_s < self._probed_at:

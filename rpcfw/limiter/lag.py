@@ -49,7 +49,7 @@ class LagMeter:
         self.lag_s = 0.0
         self.peak_s = 0.0
         self.due_at = math.inf
-        self._owned = False
+        self._owned = False  # set by `start`: keep measuring even without `touch`
         self._touched = False
         self._timer: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -111,6 +111,7 @@ class Attempts:
         self._began = began  # start time of the latest attempt
         self._first_began = began
         self._failed_at = self._loop.time()
+        # Any member of a replicated service can take a retry, provided that the call is idempotent or has a key.
         self._is_replicated = any(marker.schema_name == REPLICATED for marker in call.method.markers) and (
             call.method.idempotent or KEY in call.metadata
         )
@@ -126,6 +127,7 @@ class Attempts:
         """Return the delay before the next attempt, or `None` if the call must not be retried."""
         rules, route = self._rules, self._call.route
         is_unsent = error.executed is False and error.origin is not Origin.REMOTE
+        # `_paid` means that the failed attempt took a token. Only retries that reach a server cost one.
         if self._paid and is_unsent:
             rules.budget.refund()
         self._paid = False
@@ -134,6 +136,7 @@ class Attempts:
             self._may_have_run = True
         now = self._loop.time()
         hint_s = 0.0
+        # The target of a redirect is unreachable. Do not follow it again, and wait until there may be a new target.
         if is_unsent and route is not None and route.redirects and route.pinned is not None:
             self._unreachable[route.pinned] = error.message
             hint_s = self._redirect_hint_s
@@ -172,6 +175,7 @@ class Attempts:
         wait_s = least_s
         if self._number >= self._max_attempts:
             wait_s += _MIN_DEADLINE_RETRY_S
+        # The first retry is immediate, unless the call has hit a limit or the error requests a delay.
         if self._number > 1 or error.code is Code.RESOURCE_EXHAUSTED or least_s:
             wait_s += self._rules.backoff_s(self._number)
         return wait_s
@@ -295,6 +299,7 @@ class Attempts:
         """Try to follow a redirect by sending the next attempt to the given address. Return `True` on success."""
         route = self._call.route
         redirects = 0 if route is None else route.redirects
+        # A call must stay on its server if only that one knows its outcome, or if the caller has pinned it.
         is_bound = self._store_id or (route is not None and route.pinned is not None and not redirects)
         if is_bound or error.executed is not False or self._call.deadline <= now:
             return False
@@ -321,6 +326,7 @@ class Attempts:
 
     def _prefer_another_node(self, error: RpcError) -> None:
         route = self._call.route
+        # A route is needed to record the tried nodes. A new one also unpins the call from the target of a redirect.
         if route is None or (route.redirects and not self._store_id):
             self._use_route(CallRoute(), 0 if route is None else route.redirects)
         self._mark_tried(error)

@@ -90,7 +90,7 @@ class ConcurrencyLimit:
         return limited
 
     def _release(self) -> None:
-        now = math.nan
+        now = math.nan  # `leave` only needs the time while calls are queued, to estimate their wait
         if self._slots.is_awaited:
             with contextlib.suppress(RuntimeError):  # an abandoned stream may outlive its event loop
                 now = asyncio.get_running_loop().time()

@@ -93,7 +93,7 @@ class Hedge:
         if max_hedges < 1:
             raise ValueError(f"max_hedges must be at least 1, got {max_hedges}")
         self.budget = budget or RetryBudget()
-        self._deposits = budget is None
+        self._deposits = budget is None  # a shared budget is refilled by `Retry`
         self._after_s = after_s
         self._percentile = 0.95 if after_s is None and percentile is None else percentile
         self._max_hedges = max_hedges
@@ -171,7 +171,7 @@ class _HedgedCall(Race):
         super().__init__(handler, call, _is_answer, hedge._ending)
         self._hedge = hedge
         self._delay_s = delay_s
-        self._is_explained = explained
+        self._is_explained = explained  # whether the caller has passed a `CallRoute` to record decisions in
         self._left = hedge._max_hedges
         due = asyncio.get_running_loop().time() + delay_s
         if due < call.deadline:
@@ -195,6 +195,7 @@ class _HedgedCall(Race):
 
     def failed(self, error: RpcError, *, is_first: bool) -> None:
         """Handle a failed attempt by starting the next one immediately, unless the server is overloaded."""
+        # An additional attempt only costs a token if it has reached a server.
         if not is_first and error.executed is False and error.origin is not Origin.REMOTE:
             self._hedge.budget.refund()
         if error.code is Code.RESOURCE_EXHAUSTED or "retry_after_s" in error.details:

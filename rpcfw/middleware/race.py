@@ -116,7 +116,7 @@ class Race:
         self.won = self._answer = None  # break the reference cycle through the errors' tracebacks
 
     def failed(self, error: RpcError, *, is_first: bool) -> None:
-        """Handle a failed attempt while other attempts may still succeed. The default implementation does nothing."""
+        """Handle a failed attempt while others may still succeed. `Hedge` overrides this to reschedule the next one."""
 
     async def _wait_for_others(self, error: Exception) -> bool:
         """Wait for the remaining attempts after the first attempt has failed.
@@ -142,6 +142,7 @@ class Race:
         metadata = self.running.pop(task)
         if not task.cancelled() and (error is None or self._is_answer(error)):
             self.won, self._metadata = task, metadata
+            # Without `_waiter`, the caller's task is still in the first attempt, which only a cancellation can end.
             if self._waiter is None:
                 self._interrupted = True
                 self._caller.cancel()
@@ -165,4 +166,5 @@ def with_route(call: Call) -> Call | None:
 
 
 async def _attempt(handler: Handler, call: Call) -> Any:
+    """Run a handler in a coroutine, which `create_task` requires. A handler may return any awaitable."""
     return await handler(call)

@@ -59,7 +59,7 @@ class RateLimit:
             raise ValueError(f"max_keys must be at least 1, got {max_keys!r}")
         self._all = TokenBucket(rate_per_s, burst)
         self._key = functools.partial(_user_key, key) if per_user else key
-        self._per_user = bool(per_user)
+        self._per_user = bool(per_user)  # the server checks that such a limit comes after authentication
         self._max_keys = max_keys
         self._buckets: OrderedDict[Hashable, TokenBucket] = OrderedDict()
 
@@ -88,6 +88,7 @@ class RateLimit:
         return len(self._buckets)
 
     def _rejection(self, call: Call, reason: str, wait_s: float) -> RpcError:
+        """Return the error for a call over the limit. Traffic rules override this to add the name of their rule."""
         return refusal(call, reason, wait_s)
 
     def _bucket(self, key: Hashable) -> TokenBucket:

@@ -31,6 +31,7 @@ class ToLeader:
             if route.redirects and route.pinned is not None:
                 self._leaders[service] = route.pinned
                 return nodes
+            # This call has already tried the leader, so stop preferring that node until the next redirect.
             if self._leaders.get(service) in route.tried:
                 del self._leaders[service]
         leader = self._leaders.get(service)

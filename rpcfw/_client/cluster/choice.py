@@ -23,7 +23,9 @@ from rpcfw.router.derived import Derived
 class _Rank(msgspec.Struct, frozen=True, order=True):
     """How suitable a node is for a call. Ranks compare field by field, and the lowest is the best.
 
-    A reserve node is one that calls without traffic rules do not use. The later fields are only set for such nodes.
+    Without traffic rules, calls only go to the ready nodes. A rule can also select a "reserve" node: one that is
+    reachable but not ready, because it is stalled, is ejected or has a worse priority. The last three fields order the
+    reserve nodes. Ready nodes keep the defaults, so that the balancer chooses among all of them.
     """
 
     lacks_method: bool
@@ -39,7 +41,7 @@ class RuledNodes:
     Args:
         nodes: All nodes.
         others: The registrations outside the client's subset (`ClusterOptions.subset`), which have no node.
-        ready: The nodes that calls without rules use.
+        ready: The nodes that would receive a call if there were no traffic rules; see `known_nodes`.
         is_oneway: Whether the calls need no reply.
         lacking: The addresses of the nodes that do not have the called method.
 
@@ -96,10 +98,13 @@ class RuledNodes:
         return any(node.address not in self._lacking for node in nodes)
 
     def is_failing(self, nodes: Sequence[Node], among: Sequence[Node], call: Call) -> bool:
-        """Return whether a call should avoid all of `nodes`.
+        """Return whether every node that a traffic rule has selected is a poor choice for a call.
 
-        It avoids a node that it has already tried. It also avoids a stalled or ejected node, unless the best node in
-        `among` is stalled or ejected too.
+        If so, `config/rules/routing.py` skips the rule, provided that it allows failover. `among` has the candidates
+        before the rule was applied, and `nodes` has those that the rule kept.
+
+        A node is a poor choice if the call has already tried it. So is a stalled or ejected node, unless the best node
+        in `among` is stalled or ejected too, in which case skipping the rule would not help.
         """
         tried = call.route.tried if call.route else ()
         has_better = self.best(among)[0] not in self._suspected

@@ -72,9 +72,12 @@ class Cluster(RetryableHandler):
         *,
         wait_for_ready: bool = False,
     ) -> None:
-        if getattr(source, "authoritative", False):  # an optional attribute of registries
+        # The grace period protects against expired leases. An authoritative registry, such as Kubernetes, only removes
+        # servers deliberately.
+        if getattr(source, "authoritative", False):
             options = dataclasses.replace(options, stale_node_grace_s=0.0)
         self.wait_for_ready = wait_for_ready
+        # Pools send each attempt through this function. `NodeHook` replaces it for transactions.
         self.send_to_node: Callable[..., Any] = lambda node, call: node.handler(call)
         self.options = options
         self.balancer = balancer
@@ -122,6 +125,7 @@ class Cluster(RetryableHandler):
         # calls that must wait for an available node.
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
+        # `named` is the target of a redirect, which may be a server that this client does not know.
         named = route.pinned if route is not None and route.redirects else None
         if named is not None and named not in pool.nodes:
             if self._redirect_targets is not None:

@@ -93,7 +93,7 @@ class KnownNodes:
         # A server with several services is retried by the one that connected to it first.
         self._first_attempts = Pacer(lambda: FIRST_ATTEMPTS_PER_S)
         self._retries = RetryPacers(is_urgent=lambda: bool(self._node_changes) and not self._ready)
-        self._refreshes = 0
+        self._refreshes = 0  # lets `Pool` detect that its cached candidates are out of date
         self._owner = owner
         # This is typed with `Any` because `Balancer.pick` declares a protocol, but returns one of our `Node` objects.
         self._pick: Callable[[Sequence[Any], Call], Any] = owner.balancer.pick

@@ -205,6 +205,7 @@ class Node:
         """Return whether a call failed without running because this node does not have its method."""
         if not isinstance(error, RpcError) or error.code is not Code.UNIMPLEMENTED:
             return False
+        # A native connection detects this locally, from the handshake. With gRPC, only the server can report it.
         return error.executed is False and (error.origin is not Origin.REMOTE or self.endpoint.is_grpc)
 
     @property

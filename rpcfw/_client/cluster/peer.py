@@ -114,6 +114,7 @@ class Peer:
         The factor rises from 0.1 to 1.
         """
         warm_up_s = self._options.warm_up_s
+        # `_started_at` is -inf until a heartbeat reports the server's uptime.
         if not warm_up_s or self._started_at == -math.inf:
             return 1.0
         return min(1.0, max(0.1, (now - self._started_at) / warm_up_s))
@@ -197,6 +198,7 @@ class Peer:
                 self._went_down(reason)
             else:
                 short_lived = short_lived + 1 if loop.time() - came_at < self._options.attempt_s else 0
+                # Reconnect at once after a lasting connection. Back off if the server keeps closing new ones.
                 if not short_lived or channel.connections:
                     continue
                 if self._close_reason and short_lived > 1:
@@ -368,6 +370,7 @@ class Peer:
 
 def offered_by(channel: object) -> Mapping[str, Any]:
     """Return the version and the methods of each service in a native server's handshake."""
+    # A `DatagramChannel` has no `connections`, and a gRPC connection has no `hello`.
     hellos = (getattr(each, "hello", None) for each in getattr(channel, "connections", ()))
     return next((hello.services for hello in hellos if hello), {})
 

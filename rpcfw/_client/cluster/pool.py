@@ -239,6 +239,7 @@ class Pool(KnownNodes):
         if self._closed:
             raise unavailable("this client was closed", {"waited_s": 0.0})
         if route is not None and route.pinned is not None:
+            # A redirected call does not wait for an unreachable target, so that `Retry` can ask another node.
             if not may_wait or (route.redirects and self._is_target_unreachable(route)):
                 raise self._pinned_node_error(call, route)
         elif not may_wait:
@@ -289,6 +290,7 @@ class Pool(KnownNodes):
         """Connect to nodes that suit a call better than the reachable ones, and return whether to wait for them."""
         permitted, penalty, is_forced = routing.permitted(nodes.reachable, nodes.known, call)
         if nodes.connecting:
+            # Wait if a connecting node may have the method that the permitted ones lack, or has a better priority.
             lowest = min(node.registration.priority for node in permitted)
             if not nodes.has_method(permitted) or any(
                 node.registration.priority < lowest for node in nodes.connecting

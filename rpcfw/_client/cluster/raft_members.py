@@ -23,6 +23,7 @@ _TIMEOUT_S = 1.0
 _MAX_MEMBERS = 100
 
 
+# One method of Raft's peer service. It is declared again because this layer cannot import `rpcfw.raft`.
 @service("raft.Peer")
 class _Members(Protocol):
     async def members(self) -> list[str]: ...

@@ -1,6 +1,7 @@
 """Detects unresponsive servers sooner than heartbeats would."""
 
-# Time during which the client itself was suspended is not counted.
+# If the client's own process is paused, it cannot read replies, so that time does not count as a server's silence.
+#
 # Missed heartbeats take seconds to reveal a dead peer, and a hung process would receive calls until then. A peer with
 # calls in progress is therefore pinged as soon as it goes silent. If it does not answer, it is marked as stalled, and
 # calls go to other nodes until it responds. The `known_nodes` module handles the peer's pending calls.
@@ -81,6 +82,8 @@ class Silence:
             self._asked_at += late_s
         if heard_at >= self._asked_at:  # the ping was answered
             took_s = heard_at - self._asked_at
+            # Remember a slow answer, so that a busy server gets a longer timeout below. A fast answer is ignored:
+            # twice its time is within `PING_TIMEOUT_S`. The peak decays with each answer.
             self._slowest_s = max(took_s if took_s > CHECK_INTERVAL_S else 0.0, self._slowest_s * _DECAY)
             self._asked_at = math.inf
         if self._asked_at == math.inf:  # no ping is outstanding
@@ -95,7 +98,9 @@ class SilenceWatch:
     """A timer that runs a callback five times per second to check for unresponsive servers."""
 
     # The callback receives the current time and, if this process was just paused, the length of the pause.
-    # After a pause, this timer runs before the delayed tasks, so they can take the pause into account.
+    # After a pause, each peer's heartbeat task (`Peer._exchange_heartbeats`) may be overdue too. Its timer only
+    # resolves a future, so the task resumes one loop iteration after this callback. By then, `Silence` has recorded
+    # the pause, and the task does not mistake it for missed heartbeats.
 
     def __init__(self, callback: Callable[[float, float], None]) -> None:
         self._callback = callback

@@ -43,6 +43,7 @@ class ReplyStream(Items):
             raise
 
     def _interrupted(self) -> None:
+        """Handle a cancelled read. The base class `Items` calls this hook."""
         self._reply.interrupted()
 
     def __del__(self) -> None:
@@ -144,6 +145,7 @@ class _Reply:
             loop.call_soon_threadsafe(self._leave, context=self._context)
 
     def _leave(self) -> None:
+        """Close an abandoned stream in the background, unless it has already ended."""
         creator = self._creator()
         if creator is not None and self._watches_creator:
             creator.remove_done_callback(self._creator_ended)
@@ -210,6 +212,7 @@ class _Reply:
             del outcome  # its traceback references this frame, which would form a cycle
 
     def _give(self, what: Batch | BaseException) -> None:
+        """Pass a batch, an error or the end of the stream to the readers. Each of them also ends `wait_started`."""
         self._given = what
         if isinstance(what, BaseException) and not isinstance(what, StopAsyncIteration):
             self._start.wake(what)

@@ -70,6 +70,7 @@ class Caller(Protocol):
 def caller_for(service: object, client: Caller) -> Caller:
     """Return the client, or for a replicated service a wrapper that adds idempotency keys."""
     if isinstance(service, ServiceSpec) and is_replicated_service(service):
+        # `Client` has this method, but it is not part of the `Caller` protocol.
         return getattr(client, "_replicated_caller", lambda: client)()
     return client
 

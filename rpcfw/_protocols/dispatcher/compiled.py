@@ -22,10 +22,12 @@ from rpcfw._protocols.dispatcher.tasks import HandlerTask, may_nest
 
 def compiled_dispatch(dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop) -> object | None:
     """Return the object through which the compiled core runs a server's calls, or None if it cannot run them."""
-    is_simulated = hasattr(loop, "start_task")  # such a loop starts handlers itself
+    is_simulated = hasattr(loop, "start_task")  # the loop of `rpcfw.testing`, which starts handlers itself
     if choice.compiled is None or is_simulated or may_nest():
         return None
     observers = dispatcher.observers
+    # The core decides from the encoded metadata whether observers skip a call (`skips_served`). It cannot do that for
+    # an observer that has its own `skip` method.
     if observers.skipping and observers.skips_served is None:
         return None
     callbacks = CompiledDispatch(dispatcher)

@@ -66,7 +66,7 @@ class BuiltinProtocol(abc.ABC):
     """The base class of protocols that can share the server's ports.
 
     Attributes:
-        alpn: The protocols to offer in TLS handshakes. A protocol that offers more of them sees connections first.
+        alpn: The names to offer in TLS handshakes (ALPN), such as "h2". `Host.add` also orders the protocols by them.
         listen: The protocol's own endpoint, or None if it shares the server's ports.
         has_reflection: Whether callers may read the interfaces on the protocol's ports.
     """
@@ -82,7 +82,11 @@ class BuiltinProtocol(abc.ABC):
         return dataclasses.replace(endpoint, labels={**endpoint.labels, ALPN: ",".join(self.alpn)})
 
     def for_server(self) -> Self:
-        """Return the object that a new server attaches."""
+        """Return the object that a new server uses in place of this one, which the user has passed to it.
+
+        `attach` stores the state of one server, but a user can pass the same object to several. `Http` and `Grpc`
+        therefore return a copy while another server uses them, and `Mcp` always returns a copy.
+        """
         return self
 
     def _hide_interfaces(self) -> None:  # noqa: B027  # optional
@@ -94,7 +98,7 @@ class BuiltinProtocol(abc.ABC):
 
     @abc.abstractmethod
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
-        """Return an asyncio protocol for a connection that starts with `first`, or None if this protocol does not."""
+        """Return an asyncio protocol for a connection whose first bytes are `first`, or None to decline it."""
 
 
 class GrpcProtocol(BuiltinProtocol):
@@ -136,6 +140,7 @@ class Host:
     connections: ConnectionSet = dataclasses.field(default_factory=ConnectionSet)
 
     def __post_init__(self) -> None:
+        # `Health` subtracts its open watch streams from the dispatcher's running calls, and limits them itself.
         self.health._dispatcher = self.dispatcher
         self.health._max_watches = max(MAX_WATCHES, 2 * self.limits.max_connections)
 
@@ -157,6 +162,8 @@ class Host:
     def add(self, protocol: BuiltinProtocol) -> None:
         """Enable a protocol. Raises InterfaceError if it cannot serve one of the methods."""
         protocol.attach(self)
+        # This puts gRPC first, because only it has ALPN names. It accepts both HTTP/2 and HTTP/1.1, so it must see a
+        # connection before the protocols that only know HTTP/1.1. `with_alpn` also uses the first protocol.
         self.protocols = sorted([*self.protocols, protocol], key=lambda each: -len(each.alpn))
 
     def with_alpn(self, endpoint: Endpoint) -> Endpoint:
@@ -256,6 +263,7 @@ class ProtocolDetector(asyncio.BufferedProtocol):
             self.close()
 
     def shut_down(self) -> None:
+        # The first request may already be on its way, so wait briefly instead of closing the connection.
         self._expires_at = min(self._expires_at, asyncio.get_running_loop().time() + _SHUTDOWN_WAIT_S)
 
     def close(self) -> None:

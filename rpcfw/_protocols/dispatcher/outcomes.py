@@ -99,6 +99,7 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
         "%s failed: %s: %s%s", codec.path, type(error).__name__, error, how_to_declare(error), exc_info=error
     )
     # The caller of a saga step needs to know whether the failure was a timeout or a lost connection.
+    # The markers of steps set this attribute (`transactions/_markers.py`).
     is_step = any(hasattr(marker, "_reports_outages") for marker in codec.spec.markers)
     details = outage_details(error) if is_step else {}
     if not dev:
@@ -118,6 +119,7 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
         error: the original error.
         dev: keep the addresses.
     """
+    # A downstream call was interrupted and may have run, so the outcome of this call is unknown too.
     if is_lost_call(error):
         answer = RpcError(
             answer.code, answer.message, {**answer.details, "outcome": "unknown"}, executed=answer.executed
@@ -191,6 +193,7 @@ def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
     """
     cls = declared.error
     if declared.plan is not None:  # the error has typed fields, rather than only `args`
+        # The default message shows the field values. If a value has undeclared fields, it would reveal them.
         has_own_text = cls.__str__ not in (ServiceError.__str__, Exception.__str__)
         is_exact = type(error) is cls and (has_own_text or is_sent_as_it_is(node_of(cls), error))
         narrowed: Exception = error if is_exact else instance_maker(node_of(cls))(error)

@@ -28,7 +28,7 @@ def result_error(
         codec: the method's codec.
         handler: the handler that returned the result, without middleware.
         error: the exception raised by the codec.
-        result: the method's return value. Omit it for a stream item.
+        result: the method's return value. Omit it for a stream item. The default is `...` because None is a value.
     """
     plan, declared = codec.items_out or codec.result, label(codec.spec.result)
     problem = plan.encoding_error(error, result)

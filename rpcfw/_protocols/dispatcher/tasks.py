@@ -31,7 +31,10 @@ class HandlerTask(asyncio.Task[T]):
         return True
 
     def _context_to_wait_in(self) -> Context | None:
-        """Return the context for a deferred cancellation, or None for the current one. Subclasses override this."""
+        """Return the context for a deferred cancellation, or None for the current one.
+
+        `SimHandlerTask` returns the context of its simulated host, so that nothing runs while that host is paused.
+        """
         return None
 
 
@@ -43,6 +46,7 @@ def has_begun(task: asyncio.Task[Any]) -> bool:
 
 def drop(task: asyncio.Task[Any]) -> None:
     """Cancel a task that has not started, so that its handler never runs."""
+    # Bypass `HandlerTask.cancel`, which would let the handler start first.
     asyncio.Task.cancel(task)
 
 
@@ -59,7 +63,9 @@ def may_nest() -> bool:
 
     If such a handler were started eagerly during a read, it would block further reads on its connection.
     """
-    return bool(asyncio.__dict__.get("_nest_patched"))  # `getattr` formats an error message for a module
+    # nest_asyncio sets this attribute. This check can run for every call, and `getattr` would be slow: for a missing
+    # attribute, a module builds an AttributeError even if there is a default.
+    return bool(asyncio.__dict__.get("_nest_patched"))
 
 
 def task_starter(loop: asyncio.AbstractEventLoop, *, late: bool = False) -> Callable[..., asyncio.Task[Any]]:

@@ -157,7 +157,7 @@ class BusyPoller(PollPause):
         self._turns_left = 0
         self._limit = turns + 1
         self._large_left = 0  # the number of further writes that count as part of a large transfer
-        self._heard = 0
+        self._heard = 0  # the number of reads in the current polling period
         self._written_at = 0.0
         self._long_yields = 0
         self._should_stop = False
@@ -208,6 +208,7 @@ class BusyPoller(PollPause):
         """Extend the busy polling period, because a large message is being sent or received."""
         if not self._turns:
             return
+        # `expect` has moved part of the current record's pause to `left`. Move it back before switching records.
         self._record.pause += self.left
         self.left = 0
         self._record, self._limit = self._large, _LARGE_FACTOR * self._turns + 1
@@ -216,6 +217,7 @@ class BusyPoller(PollPause):
 
     def heard(self) -> None:
         """Record that data was received from the peer, and measure the time since the last write."""
+        # `_written_at` is 0 unless the wait after the last write is being timed.
         if self._written_at:
             self._time_wait()
         if self._active:

@@ -56,7 +56,8 @@ class DatagramChannel:
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.in_flight = 0
-        self.sole = None  # like a `Channel` without a connection
+        # As in a `Channel` without a connection, this keeps calls off the cluster's fast path.
+        self.sole = None
         self._link: DatagramLink | None = None
         self._receiver = _Pongs()
         self._pings = 0
@@ -223,7 +224,7 @@ class Datagrams:
         self._listening.append(listener)
 
     def close(self, *, forget: bool = False) -> None:
-        """Stop listening. With `forget`, also clear `endpoints`."""
+        """Stop listening. A server that has failed to start passes `forget`, which also clears `endpoints`."""
         for listener in self._listening:
             listener.close()
         if forget:

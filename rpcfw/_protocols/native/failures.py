@@ -23,7 +23,7 @@ _MAX_CONTAINERS = 10_000
 
 
 def pack_failure(codec: MethodCodec, error: BaseException, *, dev: bool) -> bytes:
-    """Return the body of the error reply for a handler's exception. Never raises."""
+    """Encode a handler's exception as an error reply, which a pool process returns to its server. Never raises."""
     return pack_caller_error(codec, caller_error(codec, error, dev=dev))
 
 

@@ -171,7 +171,9 @@ class FrameWriter(WriteBatcher):
         self.batch = PARTS
         # The queue is flushed when it has `batch` buffers (`PARTS` per frame), or by a callback if one is `scheduled`.
         self.scheduled = False
+        # Whether the queue has a large body, so that `flush` must not join the buffers.
         self._vectored = False
+        # The chunked messages in progress: in the order of their turns, and by stream ID.
         self._bulk: deque[_ChunkedMessage] = deque()
         self._bulk_of: dict[int, _ChunkedMessage] = {}
         # The borrowed request whose final frame waits until the transport's buffer is empty.
@@ -200,6 +202,7 @@ class FrameWriter(WriteBatcher):
         # If several connections are in use, each writes once per loop iteration. The other connections keep both sides
         # busy, and extra writes would cost more than the calls. A client detects this through its `WritePacer`. A
         # server passes `alone`, which is true if this is its only connection.
+        # `_sent` is the number of frames that the base class has written since the previous read.
         sent, pacer = self._sent, self._pacer
         self._sent = 0
         if frames <= 1 and sent <= 1 and (pacer is None or not pacer.is_timing):  # one call at a time
@@ -392,6 +395,7 @@ class FrameWriter(WriteBatcher):
             bulk, whole = self._bulk.popleft(), False
             while count and not whole:
                 whole = self._take_chunk(bulk, parts)
+                # Stop before the final frame of a borrowed request, which `_may_continue` must copy first.
                 count = 0 if bulk.is_borrowed and self._ends_next(bulk) else count - 1
             if whole:
                 del self._bulk_of[bulk.stream]

@@ -146,7 +146,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._on_congestion = on_congestion
         self._handlers: list[OnFrame] = []
         self.heard_at = self._loop.time()
-        self._frame_bytes = HEADER_BYTES
+        self._frame_bytes = HEADER_BYTES  # the average frame size, which the base class updates on each read
         self._progress = 0
         self._progress_at = 0.0
         self._waits_for_reader = False
@@ -160,6 +160,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._pings = 0
         self._waiting_pongs: dict[int, asyncio.Future[float]] = {}
         self._reason: str | None = None
+        # Returns the load report for a PONG. A server replaces the default, which reports nothing.
         self.load: Callable[[], dict[str, Any]] = dict
         self.peer_load: dict[str, Any] = {}
         self.on_pong: Callable[[], None] | None = None
@@ -444,6 +445,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         """Flush and close the transport. If the peer does not read, abort the transport after `_LINGER_S` seconds."""
         self.writer.congested = False
         if self.references is not None and not self.is_tunnel:
+            # `flush` does nothing while `congested` is set, and the writes of the tunnels can set it again.
             self.references.on_congestion(False)  # flushes the tunnels
             self.writer.congested = False
         self.writer.flush()

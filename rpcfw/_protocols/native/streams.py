@@ -68,7 +68,7 @@ class ItemSender:
         self._window = SendWindow(writer.limits.window_bytes)
         self._batch: list[bytes] = []
         self._clock = exact_clock(loop)
-        self._due_at = -math.inf
+        self._due_at = -math.inf  # when the next batch is due; -inf until the first batch has been sent
         self._scheduled = False
         self._over = self._is_announced = False
         self._on_sent: Callable[[int | None], None] | None = None
@@ -85,6 +85,7 @@ class ItemSender:
         # This is one function because the loop runs for every item, where further Python calls are measurable.
         window, writer, batch, encode = self._window, self._writer, self._batch, self._plan.encode
         if self._plan.open_stream is not None:
+            # The items can hold references, which must be tracked until they are sent; see `LinkedCodecs`.
             encode, self._on_sent = self._plan.open_stream()
             encode = functools.partial(through, encode) if through else encode
         iterator, clock = aiter(items), self._clock
@@ -409,7 +410,7 @@ class _ReceivedBatches:
     """An async iterator over a receiver's batches."""
 
     __slots__ = ("_receiver",)
-    cancel_safe = True
+    cancel_safe = True  # a cancelled read loses no items; see `is_cancel_safe`
 
     def __init__(self, receiver: ItemReceiver) -> None:
         self._receiver = receiver

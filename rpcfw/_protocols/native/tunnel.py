@@ -66,6 +66,7 @@ class Tunnel:
         # Hide the socket, because only the outer session may poll it.
         return default if name == "socket" else self._outer.link.get_extra_info(name, default)
 
+    # `Link` requires the remaining methods. A tunnel has no buffer or socket: the outer session applies backpressure.
     def get_write_buffer_size(self) -> int:
         return 0
 

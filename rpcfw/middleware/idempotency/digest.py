@@ -84,6 +84,7 @@ def digest_of(
         arguments: The values to hash.
         identities: The values that stand for remote objects, by `id()`.
         generated: Whether to include optional fields that a default factory like `uuid4` or a hook may fill in.
+            Their values can differ between attempts. Replicated services pass False.
     """
     # This is one function because the loop runs for every value of every call with a key.
     # `seen` maps `id(value)` to (part, value), because validators can create cycles. Holding the value prevents the

@@ -55,6 +55,7 @@ def key_of(call: Call, metadata: Mapping[str, str | bytes], scope: object = None
 
 def digest_of_call(call: Call) -> bytes:
     """Return a hash of a call's arguments, and of its object if the call is made on a reference."""
+    # Only the native protocol passes objects by reference, so other contexts lack this attribute.
     objects = getattr(call.server_context, "exported_objects", None)
     arguments = given_arguments(call.method, call.arguments)
     if objects is None or not objects.identities:

@@ -123,6 +123,7 @@ class RedisIdempotencyStore:
         loop = asyncio.get_running_loop()
         seen_at = ""  # Redis's time when the call was last seen running
         while True:
+            # The script reads an empty string as "not set". A first attempt has no age.
             age_ms = "" if since is None else _ms(min(loop.time() - since + self._timeout_s, self._keep_s))
             try:
                 state, value = await self._run(records.BEGIN, key, token, age_ms, seen_at)

@@ -139,6 +139,8 @@ class Run:
         if state.waiting and not is_needed:
             return None
         is_shielded = state.is_storing or getattr(owner, "shielded", False)
+        # The end of the grace period always cancels the handler. Before that, it continues if a retry waits for it, if
+        # it is already cleaning up after a cancellation, or if its result is being committed or stored.
         if self._is_stopped or not (state.waiting or self.task.cancelling() or is_shielded):
             self.task.cancel()
         while True:

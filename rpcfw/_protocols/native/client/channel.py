@@ -120,6 +120,8 @@ class Channel(Pool, RetryableHandler):
                 try:
                     return await connection.call(call)
                 except Unsent as error:
+                    # Without `_repeater`, the cluster resends the call. Otherwise, it is resent only once, unless it
+                    # was waiting in the queue of the connection that closed.
                     if self._repeater is None or (unsent and not error.has_waited):
                         raise
                     unsent = error.message
@@ -146,6 +148,7 @@ class Channel(Pool, RetryableHandler):
         return connection
 
     def _connect_for(self, call: Call) -> Awaitable[PooledConnection]:
+        """Return a connection for a call. `SoleChannel` overrides this to apply the call's `wait_for_ready`."""
         return self.connected()
 
     async def _connected_in_time(self, call: Call) -> PooledConnection:

@@ -64,7 +64,7 @@ class ClientConnection(ClientRequests):
         )
 
     async def wait_opened(self) -> None:
-        """Wait for the handshake without a timeout. Cancelling this call leaves the connection open."""
+        """Wait for the handshake of a tunnel, without a timeout. Cancelling this call leaves the connection open."""
         await shielded(self._opened)
 
     def drain(self) -> None:

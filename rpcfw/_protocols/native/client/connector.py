@@ -1,4 +1,4 @@
-"""Opens connections to one endpoint, with exponential backoff. Concurrent calls share one connection attempt."""
+"""Opens connections to one endpoint, with exponential backoff. Concurrent calls wait for the same attempt."""
 
 from __future__ import annotations
 

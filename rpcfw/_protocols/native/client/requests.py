@@ -60,7 +60,7 @@ class ClientRequests(PendingCalls):
     def __init__(self, peer: str, session: Session, on_closed: Callable[[], None], max_waiting: int) -> None:
         """Initialize the connection's state. See `PendingCalls` for the arguments."""
         super().__init__(peer, session, on_closed, max_waiting)
-        self._quiet_s = QUIET_S
+        self._quiet_s = QUIET_S  # read by the compiled `begin`
         self._small_bytes = 0  # the largest body that `begin` sends; set by the handshake
         self.pool: Sequence[Any] = ()  # the channel's open connections, oldest first
         self._binder = Binder(peer)
@@ -161,6 +161,7 @@ class ClientRequests(PendingCalls):
     async def _send(self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded) -> Any:
         """Write a request to the connection, including large and streaming requests, and wait for its result."""
         flags, method, extra = head
+        # `_send_references` calls this method again, with the flag set.
         if codec.has_references and not flags & REFERENCES:
             return await self._send_references(call, codec, (flags | REFERENCES, method, extra), body)
         stream, writer = self.next_stream, self.session.writer
@@ -301,6 +302,7 @@ class ClientRequests(PendingCalls):
         """
         metadata = call.metadata_bytes
         head = with_metadata(metadata, b"")
+        # Metadata with a key is never cached, because `begin` would then send it without this check.
         if has_key(metadata):
             check_server(call, self.peer, self.hello.memory if self.hello is not None else "")
         else:

@@ -137,6 +137,7 @@ class ClientStreams:
 
     def _abandon(self, stream: int, problem: RpcError) -> RpcError:
         """Abort an incoming stream because of an invalid item. Returns the error for the consumer."""
+        # The invalid item came from the server, so INVALID_ARGUMENT would wrongly blame the caller.
         code = Code.INTERNAL if problem.code is Code.INVALID_ARGUMENT else problem.code
         error = RpcError(code, problem.message, origin=Origin.CONNECTION, executed=True)
         self._give_up(stream, problem.code, error)

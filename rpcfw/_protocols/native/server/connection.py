@@ -75,6 +75,7 @@ class ServerConnection(ServerRequests):
 
     def refuse(self, reason: str) -> None:
         """Reject the client and close the connection."""
+        # The client can only read the reason after a HELLO, which must be the first frame.
         self.session.link.write(self._table.hello.pack())
         self.session.fail(Code.RESOURCE_EXHAUSTED, reason)
 

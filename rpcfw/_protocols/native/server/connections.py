@@ -104,7 +104,7 @@ class ServerConnections:
         return self._local.cut_off()
 
     def hang_up(self, *, forget: bool = False) -> None:
-        """Stop listening. With `forget`, also clear `endpoints`."""
+        """Stop listening. A server that has failed to start passes `forget`, which also clears `endpoints`."""
         for listener in self._listeners:
             listener.close()
         if forget:

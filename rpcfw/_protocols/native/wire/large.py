@@ -56,6 +56,7 @@ class LargeBody:
         self.taken = size if taken else 0
         self._store: _Store | None = None
         start = binary_start(bytes(first[:_MAX_HEAD_BYTES]), size) if may_part else 0
+        # `start` is 0 without a trailing binary value, and `_BINARY_HEAD_BYTES` if that value is the whole body.
         if start and (taken or of_arguments or start == _BINARY_HEAD_BYTES):
             self.head = bytes(first[:start])
             # BytesIO adopts these bytes without copying, because nothing else references them, and returns the same

@@ -225,6 +225,7 @@ class FrameReader(Splitter):
         for stream in list(self._assemblies):
             self.drop(stream)
 
+    # `Splitter._split` in the base class calls the next four methods, from Python or from C.
     def _too_long(self, length: int) -> None:
         raise ProtocolError(
             f"the frame is {length:,} bytes, which exceeds the limit of {self.max_frame_bytes:,} bytes; "

@@ -59,6 +59,7 @@ class ReceiveWindow:
         Returns the number of bytes of flow control credit to send back to the sender now, which may be 0.
         """
         self.consumed += cost
+        # Wait until half of the window is consumed, instead of sending a CREDIT frame for every batch.
         if self.consumed * 2 < self.size:
             return 0
         granted, self.consumed = self.consumed, 0
