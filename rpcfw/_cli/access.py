@@ -89,6 +89,7 @@ class ServerOptions:
         )
 
     def _options_to_copy(self, url: str, sent: TypedMetadata) -> str:
+        """Return the options that reach the same server, without secrets, for use in suggested commands."""
         options = [] if url == DEFAULT_ENDPOINT else ["--endpoint", shlex.quote(without_password(url))]
         for name, file in (("--ca", self.ca), ("--cert", self.cert), ("--key", self.key)):
             if file is not None:

@@ -43,6 +43,8 @@ def override(
     ]
     followed = {str(source) for one in rules for source in one._sources}
     _, rule_variables = environment()
+    # Add the middleware if a configured source is not followed yet. Any `TrafficRules` reads the RPCFW_RULES variables,
+    # so those only require a new one if the server has none.
     if set(default_sources()) - followed or (not rules and rule_variables):
         # Rate limits go after authentication, but before an idempotency cache, which would store their rejections.
         at = next(

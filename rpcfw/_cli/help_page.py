@@ -106,6 +106,7 @@ def _report_usage_error(error: Any, *, as_json: bool) -> NoReturn:
     """Report a usage error and exit."""
     from rpcfw._cli.output import Exit, reporting, say, to_json  # --version does not need this module
 
+    # Typer raises this private class if a command group gets no arguments. Its message is the help page.
     if type(error).__name__ == "NoArgsIsHelpError":
         with reporting():  # ignores a closed pipe
             typer.echo(error.format_message())

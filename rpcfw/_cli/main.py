@@ -56,6 +56,7 @@ class _Commands(Mapping[str, Any]):
 
 
 def _build(name: str) -> Any:
+    """Import a subcommand, and convert it to a command object by adding it to a temporary Typer application."""
     definition = pkgutil.resolve_name(f"rpcfw._cli.commands.{_COMMANDS[name]}")
     parent = typer.Typer()
     if isinstance(definition, typer.Typer):

@@ -29,7 +29,7 @@ class ProgressLine:
         self._terminal = sys.stderr.isatty()
         self.every_s = every_s if self._terminal else LOG_S
         self._shown_at_s = clock() if began_s is None else began_s
-        self._shown = 0
+        self._shown = 0  # the length of the line on the terminal, which the next line must overwrite
 
     def due(self) -> bool:
         """Return True and reset the timer if the progress line is due to be redrawn."""

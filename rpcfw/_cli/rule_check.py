@@ -76,6 +76,7 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
                     if info.methods:
                         methods.setdefault(info.name, set()).update(info.methods)
         except (CommandError, RpcError, OSError, ValueError, ImportError) as error:
+            # Once the registry has listed the instances, the rules can be checked without the method names.
             if not is_listed:
                 reason = (
                     "it did not reply in time" if isinstance(error, TimeoutError) else describe_error(error)

@@ -67,6 +67,7 @@ def _parsed(flags: dict[str, Any]) -> dict[str, Any]:
     given: dict[str, Any] = {}
     for key, value in flags.items():
         default = SETTINGS[key].metadata["default"]
+        # An empty flag counts as not given if the option's default is empty too.
         if value is None or value == default == "":
             continue
         given[key] = _pairs(key, value) if default == {} else value

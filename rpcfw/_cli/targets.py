@@ -123,6 +123,7 @@ class TargetServers:
         Raises CommandError if the service does not exist. The error message lists the available services.
         """
         name = name.removeprefix("/")
+        # The schemas of gRPC's standard services are built in, so they work even if the server has no reflection.
         needs_no_reflection = self._is_grpc and not self._built_in.keys().isdisjoint(_candidates(name))
         try:
             known = {} if needs_no_reflection else await self._names(_candidates(name))
@@ -180,6 +181,7 @@ class TargetServers:
                 return ServiceInfo(name, "", [], f"none of its servers could be queried: {error.message}")
             return next((one for one in found if one.name == name), ServiceInfo(name, "", []))
 
+        # If the registry cannot list services, `_names` needs one to look up. Every server has the reflection service.
         return await asyncio.gather(*(info(name) for name in sorted(await self._names([REFLECTION]))))
 
     async def schema(self, service: str) -> Schema:

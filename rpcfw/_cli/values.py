@@ -212,6 +212,7 @@ class ValueReader:
         return values
 
     def _untagged(self, value: object, union: Schema, path: str) -> object:
+        """Convert a value of an untagged union. The module docstring explains when its member's name is added."""
         if named := named_member(value):
             return self._named(*named, union, path)
         member = self._member(value, union)
@@ -265,6 +266,7 @@ class ValueReader:
     def _member(self, value: Any, union: Schema) -> Schema | None:
         """Return the member of a union type that matches a JSON value, or None if no member matches."""
         members = [member for member in union["members"] if self._takes(member, value)]
+        # Use a `Decimal` member if no other member takes the number, or if a float would lose digits.
         if _is_number(value) and (not members or _is_rounded(value)):
             members = [member for member in union["members"] if member["kind"] == "decimal"] or members
         if len(members) > 1 and "discriminator" in union:
@@ -295,6 +297,7 @@ class ValueReader:
         return (value.get(discriminator) if isinstance(value, dict) else next(iter(value), None)) in tags
 
     def _takes(self, member: Schema, value: Any) -> bool:
+        """Return whether a union member accepts this kind of JSON value, without checking its contents."""
         kind = member["kind"]
         if kind == "ref":
             return isinstance(
@@ -318,6 +321,7 @@ class ValueReader:
         return isinstance(value, classes.get(kind, str)) or (kind == "timedelta" and _is_number(value))
 
     def _values_of(self, member: Schema, field: str) -> list[Any]:
+        """Return the values of the discriminator `field` that select a member of a tagged union."""
         definition = self._definitions[member["name"]]
         tag = definition.get("tag")
         if tag is not None and tag["field"] == field:

@@ -82,13 +82,16 @@ class Config(Generic[T]):
         self._tasks: set[asyncio.Task[None]] = set()
         self._entering = asyncio.Lock()
         self._users = 0  # the number of open `async with` blocks
+        # `latest` warns once if a server call reads settings that nothing reloads. A `Config` that is created during a
+        # call is exempt.
         self._warn_if_not_followed = bool(self._given) and serving() is None
         reader = f"{settings.__module__}.{settings.__qualname__} {self._section}"
         self._copies = {index: Copy(source, reader) for index, source in enumerate(self._sources)}
         self._own_files = Copy(OWN_FILES, reader)
         # The raw data of each read, which becomes the source's local copy once it has passed validation.
         self._unsaved: dict[int, Checkpoint] = {}
-        self._skipped: list[ConfigError] | None = None  # if set, unreadable stores are collected here
+        # `rpcfw.config.connect` sets this to a list. Errors of unreadable stores are then collected instead of raised.
+        self._skipped: list[ConfigError] | None = None
 
     @property
     def current(self) -> T:
@@ -184,6 +187,7 @@ class Config(Generic[T]):
         return self._snapshot
 
     async def _load(self, copies: _Documents) -> None:
+        """Read and apply all sources. `copies` has the documents to fall back to, from `_restore`."""
         try:
             for index in range(len(self._sources)):
                 with self._falling_back(index, copies):
@@ -252,6 +256,7 @@ class Config(Generic[T]):
         try:
             return create(own_files)
         except ConfigError as error:
+            # If the previous contents of the files are valid with these documents, the files caused the error.
             if may_keep_files and own_files:
                 with contextlib.suppress(ConfigError):
                     new = create(own_files, rereads=False)
@@ -269,6 +274,7 @@ class Config(Generic[T]):
         self._snapshot = new
         self._applied = dict(documents)
         for index, copy in self._copies.items():
+            # Only save the data of the last read if that version was validated, and not an older one in its place.
             if index in self._unsaved and documents[index] is self._last_read[index]:
                 copy.save(self._unsaved.pop(index))
         self._prune()
@@ -288,6 +294,7 @@ class Config(Generic[T]):
                 _log.exception("a configuration subscriber failed")
 
     async def _follow(self, index: int) -> None:
+        """Apply each change of one source until cancelled. A repeated error message is only logged once."""
         source, reported = self._sources[index], ""
         while True:
             try:

@@ -61,8 +61,10 @@ class Copy:
     """
 
     def __init__(self, source: Source, reader: str) -> None:
+        # Only a store has a cache folder, from the `cache` option of its URL.
         cache = getattr(source, "_cache_folder", None)
         self.is_cache = bool(cache)
+        # A custom source has no `_resume`, so it gets no copy. The supervisor of `rpcfw run` sets the variable.
         folder = hasattr(source, "_resume") and (cache or os.environ.get("RPCFW_WORKER_COPIES"))
         digest = hashlib.sha256(ascii((source.name, reader)).encode()).hexdigest()[:24]
         self._path = Path(folder, f"{digest}.json") if folder else None
@@ -85,7 +87,11 @@ class Copy:
         return document if saved.document is None else saved.document
 
     def save(self, checkpoint: Checkpoint, document: dict[str, Any] | None = None) -> None:
-        """Replace the copy atomically. Pass `document` if only that part is valid. A failure is logged."""
+        """Replace the copy atomically. A failure is logged.
+
+        If you pass `document`, `restore` returns it instead of the parsed checkpoint. Traffic rules use this to save
+        only the valid rules of a source.
+        """
         if self._path is None:
             return
         data = msgspec.json.encode(_Saved(format=1, checkpoint=checkpoint, document=document), enc_hook=str)

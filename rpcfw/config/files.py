@@ -59,6 +59,7 @@ class DiskSource:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.name = os.fspath(path)
         self._path = self._permissions_of = Path(path).expanduser().absolute()
+        # The version of each file that the last successful read used, by file name.
         self._accepted: dict[str, _Content] = {}
 
     def read_now(self) -> dict[str, Any]:
@@ -88,6 +89,7 @@ class DiskSource:
         while True:
             await asyncio.sleep(POLL_S)
             version = self._version()
+            # Report a new version once two checks in a row have seen it.
             if version == previous != reported:
                 reported = version
                 yield
@@ -107,12 +109,15 @@ class DiskSource:
                 for _ in range(_ATTEMPTS):
                     before = _read(path) if path.exists() else None
                     old = before.data if before else b""
+                    # `old` is the data on disk, and `base` is the data to edit. They differ if the file was emptied or
+                    # deleted, because readers then still use the last accepted version.
                     base = old
                     if self.name in self._accepted:
                         if not old.strip():
                             base = self._accepted[self.name].data
                         if before and base is old:
-                            # This raises for a truncated file, which an edit must not make readers accept.
+                            # This raises if the file is truncated. Otherwise, the edit would rewrite the remainder as a
+                            # complete file, and readers would accept it.
                             self._settling_time_s(self.name, before)
                     document = change(parse_document(base, self.name, format))
                     data = dump_document(document, self.name, format, base)
@@ -123,7 +128,10 @@ class DiskSource:
         raise ConfigError(self.name, "", "another program keeps changing the file; try again")
 
     def sibling(self, suffix: str) -> DiskSource | None:
-        """Return a hidden JSON file next to this file, with the same permissions. A folder has none."""
+        """Return a hidden JSON file next to this file, with the same permissions. A folder has none.
+
+        `rules/history.py` stores the history of the traffic rules in that file.
+        """
         if os.path.isdir(path := Path(os.path.realpath(self._path))):
             return None
         sibling = DiskSource(path.with_name(f".{path.name}.{suffix}.json"))
@@ -134,13 +142,21 @@ class DiskSource:
         """Do nothing, because no file stays open."""
 
     def _absence(self) -> str:
-        """Return "missing" or "empty" if the file has no contents, and otherwise an empty string."""
+        """Return "missing" or "empty" if the file has no contents, and otherwise an empty string.
+
+        The traffic rules code uses this to distinguish a lost file from an invalid one (see `rules/loss.py`).
+        """
         if not self._path.exists():
             return "missing"
         return "empty" if self._path.is_file() and not _read_or_describe(self._path).data.strip() else ""
 
     def _size_of_lines(self) -> int:
-        """Return the size to pass to `_is_shorter` later, or 0 for JSON and for a file without a final line break."""
+        """Return the file's size, or 0 if `_is_shorter` should not check this file.
+
+        `rules/history.py` stores the size after each edit. The next `rpcfw rules` command has no accepted version to
+        compare with, so it passes the size to `_is_shorter` to detect truncation. JSON needs no check, because it does
+        not parse if truncated. The check does not work for a file that already lacks a final line break.
+        """
         data = _read_or_describe(self._path).data if self._path.is_file() else b""
         return len(data) if _ends_line(data) and format_of(self.name) != "json" else 0
 
@@ -152,6 +168,7 @@ class DiskSource:
         return len(data) < size and not _ends_line(data) and _was_written_in_place(status)
 
     def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
+        """Return the data and inode number of each accepted file, which `copies.py` saves as a local copy."""
         return {name: (content.data, content.status.st_ino) for name, content in self._accepted.items()}
 
     def _resume(self, checkpoint: dict[str, tuple[bytes, int]]) -> dict[str, Any]:
@@ -161,6 +178,7 @@ class DiskSource:
         return self._accept({name: _Content(checkpoint[name][0], statuses[name]) for name in checkpoint})
 
     def _paths(self) -> dict[str, Path]:
+        """Return the files to read, by their name in messages. Skip backups, and hidden files except .env."""
         if not self._path.is_dir():
             return {self.name: self._path}
         # Kubernetes swaps the link ..data. Resolving it once makes all files come from one version.
@@ -175,6 +193,7 @@ class DiskSource:
         }
 
     def _version(self) -> object:
+        """Return a value that changes when a file does. If the files cannot be listed, this is the error number."""
         try:
             return [(path, _stamp(path.stat())) for path in self._paths().values()]
         except OSError as error:
@@ -205,6 +224,7 @@ class DiskSource:
     def _accept(self, contents: dict[str, _Content]) -> dict[str, Any]:
         files = {name: self._parse(name, contents[name]) for name in sorted(contents)}
         self._accepted = contents
+        # Only a single file has the name of the source itself.
         return files[self.name] if self.name in files else Folder(files, self._checkpoint())
 
     def _usable(self, contents: dict[str, _Content]) -> tuple[dict[str, _Content], float]:
@@ -215,6 +235,7 @@ class DiskSource:
         usable, wait_s, problems = dict(contents), 0.0, list[ConfigError]()
         for name, content in contents.items():
             try:
+                # A ctime of 0 means that the accepted version came from a checkpoint (see `_resume`).
                 is_resumed = name in self._accepted and not self._accepted[name].status.st_ctime
                 # A file may have changed long before this process started. That time counts towards the wait.
                 age_s = max(time.time() - content.status.st_ctime, 0) if is_resumed else 0
@@ -225,6 +246,8 @@ class DiskSource:
                 # An invalid new file may be a renamed one, so keep the files that have disappeared.
                 kept = {name} if name in self._accepted else self._accepted.keys() - contents.keys()
                 usable |= {each: self._accepted[each] for each in kept}
+        # If this is the first read, or no file has a valid change, raise the last problem and log the others.
+        # Otherwise, log them all, so that the valid changes still apply.
         for problem in problems:
             if problem is problems[-1] and (not self._accepted or _data(usable) == _data(self._accepted)):
                 raise problem
@@ -241,8 +264,11 @@ class DiskSource:
             return 0  # truncated JSON never parses
         lost_keys = _keys(self._parse(name, old)) - _keys(document)
         is_cut = _ends_line(old.data) and not _ends_line(new.data)
+        # The file was probably renamed into place, so it is complete. Only wait if it is empty, or if it has lost both
+        # keys and its final line break.
         if new.status.st_ino != old.status.st_ino or not _was_written_in_place(new.status):
-            return SUSPECT_S if (is_cut and lost_keys) or not new.data else 0  # probably renamed into place
+            return SUSPECT_S if (is_cut and lost_keys) or not new.data else 0
+        # The file was written in place, so its writer may not have finished.
         if is_cut and format_of(name) and (lost_keys or old.data.startswith(new.data)):
             raise ConfigError(
                 name, "", "the file looks truncated; if it is complete, end it with a line break"
@@ -281,6 +307,7 @@ def _ends_line(data: bytes) -> bool:
 
 
 def _keys(document: dict[str, Any]) -> set[tuple[str, ...]]:
+    """Return the path of every key in a document, including those in nested tables."""
     tables = {key: value for key, value in document.items() if isinstance(value, dict)}
     return {(key,) for key in document} | {(key, *rest) for key in tables for rest in _keys(tables[key])}
 
@@ -302,6 +329,7 @@ def _reporting(name: str) -> Iterator[None]:
 
 
 def _read_or_describe(path: Path) -> _Content:
+    """Read a file. If it exists but cannot be read, return empty contents with the reason in `problem`."""
     try:
         return _read(path)
     except OSError as error:
@@ -350,7 +378,8 @@ def _replace(path: Path, data: bytes, before: _Content | None, permissions_of: P
                 with contextlib.suppress(PermissionError):
                     os.chown(draft, owner, status.st_gid)
             draft.chmod(stat.S_IMODE(status.st_mode))
-        # Make the mtime differ from the ctime, so that readers do not take this for a write in place.
+        # Readers treat a file whose mtime equals its ctime as written in place (see `_was_written_in_place`). The write
+        # and the rename could get the same timestamp, so set the mtime explicitly.
         os.utime(draft, ns=(time.time_ns(), time.time_ns()))
         if (_read(path).data if path.exists() else None) != (before.data if before else None):
             return False

@@ -31,7 +31,10 @@ _SECRET_NAME = re.compile(
 
 @functools.lru_cache(4096)
 def warn_once(source: str, key: str, reason: str) -> None:
-    """Log a probable error that a correct configuration may also contain."""
+    """Log a probable error that a correct configuration may also contain.
+
+    The cache suppresses the same warning on later reloads.
+    """
     get_logger("rpcfw.config").warning("%s", ConfigError(source, key, reason))
 
 
@@ -226,7 +229,9 @@ class KeyMatcher:
         """Match a mapping, a dataclass, a TypedDict or a union. Unknown keys are left for pydantic to check."""
         value_type = _mapping_value_type(unwrapped(hint))
         fields = _field_types(hint)
+        # Strict checking ends at a dataclass, a TypedDict or a union of classes. A plain mapping has no `fields`.
         matcher = dataclasses.replace(self, is_strict=self.is_strict and not fields)
+        # These fields do not appear in their exact spelling, so another spelling may set them.
         unset = {folded(name): name for name in fields if name not in table}
         heads = {folded(name).partition(".")[0] for name in table if isinstance(name, FlatKey)}
         if any(Any in self.types_at((*key, head)) for head in heads):
@@ -297,6 +302,7 @@ def types_at(hint: Any, key: Key) -> list[Any]:
     found: list[Any] = []
     for kind in _members(hint):
         arguments, origin = arguments_of(kind), class_of(kind)
+        # `__supertype__` identifies a `NewType`.
         if is_alias(kind) or hasattr(kind, "__supertype__"):
             with contextlib.suppress(UnresolvedAnnotation):
                 found += types_at(aliased(kind) if is_alias(kind) else kind.__supertype__, key)
@@ -329,7 +335,11 @@ def _is_table(hint: Any) -> bool:
 
 
 def _keeps_default(field: FieldInfo, empty: object) -> bool:
-    """Return whether an empty table sets nothing. Otherwise, `{}` clears a dict or enables an optional table."""
+    """Return whether to ignore an empty table, so that its field keeps the default.
+
+    `empty` is the value as written: None, `CommentedOut` or `{}`. An explicit `{}` is not ignored if it clears a dict,
+    or if it enables a table whose default is None.
+    """
     if isinstance(empty, CommentedOut) and type(None) in arguments_of(field.annotation):
         return _is_table(field.annotation) and not field.is_required()
     is_unwritten = empty is None or isinstance(empty, CommentedOut)
@@ -346,7 +356,7 @@ def _field_types(hint: Any) -> dict[str, Any]:
             return {}
         if fields := getattr(member, "__pydantic_fields__", None):
             own = {key: field.annotation for name, field in fields.items() for key in names_of(name, field)}
-        elif dataclasses.is_dataclass(member) or hasattr(member, "__required_keys__"):
+        elif dataclasses.is_dataclass(member) or hasattr(member, "__required_keys__"):  # or a TypedDict
             own = dict.fromkeys(getattr(member, "__annotations__", ()))
             with contextlib.suppress(NameError):
                 own = get_type_hints(member)

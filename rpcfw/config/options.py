@@ -103,7 +103,10 @@ class DerivedTable(_Table):
         return self._over(None)
 
     def _over(self, base: Any) -> Any:
-        """Return a copy of an options object with the fields that are set in this table."""
+        """Return a copy of the options object `base` with the fields that are set in this table.
+
+        If `base` is None, the other fields get their defaults. `rpcfw run` passes the server's own `Limits`.
+        """
         values = {name: getattr(self, name) for name in self.model_fields_set}
         values |= {
             k: v._over(getattr(base, k, None)) for k, v in values.items() if isinstance(v, DerivedTable)

@@ -319,9 +319,11 @@ class ConfigSnapshot(Generic[T]):
         key: Key = ()
         try:
             with substitutes(self._model, self.own_files) as files:
+                # pydantic-settings takes the substitute paths as the arguments `_env_file` and `_secrets_dir`.
                 return self._model(**values, **{f"_{option}": paths for option, paths in files.items()})
         except ValidationError as error:
             first = error.errors()[0]
+            # pydantic adds "[key]" to the location if a dictionary's key is invalid, rather than its value.
             key = tuple(part for part in first["loc"] if part != "[key]")
             given, reason = first["input"], first["msg"].removeprefix("Value error, ")
             if first["type"] == "missing":
@@ -337,6 +339,7 @@ class ConfigSnapshot(Generic[T]):
         for secret in sorted(self._secrets, key=len, reverse=True):
             # A short secret is only replaced as a whole word, to keep the message readable.
             edge = r"\b" if len(secret) < 4 else ""
+            # A message may contain the secret as it is, or escaped by `repr`.
             for form in (secret, repr(secret)[1:-1]):
                 reason = re.sub(edge + re.escape(form) + edge, _MASK, reason)
         everything = ", ".join(dict.fromkeys(name for name, _ in self._layers)) or self._model.__name__
@@ -401,6 +404,7 @@ class _ExactEnvironment(settings.EnvSettingsSource):
 
     def decode_complex_value(self, field_name: str, field: Any, value: Any) -> Any:
         decoded = super().decode_complex_value(field_name, field, value)
+        # The base class returns the text itself if decoding is disabled for the field, as with `NoDecode`.
         return value if decoded is value else json.loads(value, parse_float=parse_float)
 
 
@@ -425,7 +429,10 @@ def _preferred_key(name: str, field: FieldInfo) -> str:
 
 
 def _qualified(model: type[BaseModel], prefix: str) -> set[str]:
-    """Return the keys whose variables all start with `prefix`. $USER is not meant for `Field(alias="user")`."""
+    """Return the keys of the fields whose environment variables all start with `prefix`.
+
+    pydantic-settings does not add the prefix to an alias, so `Field(alias="user")` would read the unrelated $USER.
+    """
     return {
         key
         for name, field in model.model_fields.items()
@@ -436,6 +443,7 @@ def _qualified(model: type[BaseModel], prefix: str) -> set[str]:
 
 
 def _has_free_keys(kind: Any) -> bool:
+    """Return whether a type accepts any string as a key, so that a hyphen in a key may be intended."""
     return kind in (Any, dict) or (class_of(kind) in (dict, Mapping) and parts_of(kind)[:1] == (str,))
 
 
@@ -467,6 +475,7 @@ def _check_variable(source: str, name: str, value: Variable) -> None:
 
 
 def _scrubbed(text: str) -> str:
+    """Mask the credentials in URLs and connection strings."""
     for pattern in _CREDENTIALS:
         text = re.sub(pattern, rf"\1{_MASK}", text)
     return text

@@ -130,7 +130,8 @@ def parse_document(data: bytes, name: str, format: str) -> dict[str, Any]:
         if isinstance(document, dict):
             return document
         reason = f"expected keys and values at the top level, got {type(document).__name__}"
-    raise ConfigError(name, "", f"invalid {format.upper()}: {reason}")  # unchained: parsers keep the text
+    # Raised outside the handlers, because a parser's exception holds the text, which may contain secrets.
+    raise ConfigError(name, "", f"invalid {format.upper()}: {reason}")
 
 
 def dump_document(document: dict[str, Any], name: str, format: str, previous: bytes = b"") -> bytes:

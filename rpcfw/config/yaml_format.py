@@ -75,6 +75,7 @@ class _Converter:
         if kind == "int" and re.fullmatch(r"[-+]?(0|[1-9][\d_]*|0x[\da-fA-F]+)", node.value):
             return int(node.value, 0)
         if kind == "float" and ":" not in node.value:
+            # YAML writes .inf and .nan, which Python only parses without the dot.
             return parse_float(re.sub(r"\.(?=inf|nan)", "", node.value.lower()))
         return None if kind == "null" else node.value
 

@@ -70,7 +70,7 @@ class FileRegistry:
         self._listing: Listing | None = None
         self._seen: _FileVersion | None = None
         self._parsed: _FileVersion | None = None
-        self._fault = ""
+        self._fault = ""  # the parse error of the version in `_parsed`, if any
         self.problem = ""
 
     @classmethod

@@ -91,6 +91,7 @@ class LeaseKeeper:
         """The open `register()` blocks of each key. The store should have the registration of the last one."""
         self._pending: OrderedDict[str, Registration] = OrderedDict()
         """The registrations that still have to be written to or deleted from the store, by key."""
+        # The futures of the exiting `register()` blocks that wait for the store to be updated, by key.
         self._leaving: dict[str, list[asyncio.Future[None]]] = {}
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
@@ -107,6 +108,7 @@ class LeaseKeeper:
                 Code.FAILED_PRECONDITION, "the registry is closed; open a new one to register a service"
             )
         try:
+            # Validate now, because the background task would retry an invalid registration until the timeout.
             bytes_of(registration)
             self._check(registration)
         except ValueError as error:

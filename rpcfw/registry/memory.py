@@ -133,6 +133,7 @@ class MemoryStore:
         return None if view is None else frozenset(view)
 
     def _view(self, service: str) -> Iterable[Registration] | None:
+        """Return a live view of a service's registrations, which `MemoryRegistry` publishes without copying."""
         return self._by_service.get(service, {}).values() if self._is_reachable() else None
 
     def services(self) -> frozenset[str]:

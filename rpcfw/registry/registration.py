@@ -67,6 +67,7 @@ class Registration(_Cacheable):
         return f"{self.service}/{self.endpoint.address}"
 
     def _facts(self) -> tuple[Any, ...]:
+        """Return the values that determine equality. Dubbo's `_Provider` overrides this to add its token."""
         url = self.endpoint.address, self.endpoint.weight, *self.endpoint.labels.items()
         return (self.service, url, self.version, self.instance, self.started_at, self.priority)
 

@@ -216,6 +216,7 @@ def _grace_s(timeout_s: float | None, method: MethodSpec) -> float:
 def _call(
     generator: Generator, method: MethodSpec, arguments: tuple[Any, ...]
 ) -> Callable[[Results], Awaitable[object]]:
+    """Return a function that makes one call. It looks up the stub each time, because `_renew_token` replaces it."""
     if not method.kind.streams_out:
         return lambda _: generator._stub._call(method, arguments)
 

@@ -105,6 +105,7 @@ class GeneratorProcesses:
                         reported_s = time.monotonic()
                         self._send(_GO)
                 elif kind == "failed":
+                    # `code` is the code of an `RpcError`, or None for any other error (see `_generate`).
                     message, code, exit_code = content
                     raise CommandError(message, exit_code) if code is None else RpcError(code, message)
                 else:

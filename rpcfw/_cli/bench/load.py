@@ -199,6 +199,7 @@ class Load:
                 await clock.wait(due - now)
                 continue
             last_due = math.floor((now - began) * rate)  # the last call that is due, apart from rounding
+            # Start the calls that are due: at least one, and at most `_MAX_BURST`.
             upto = min(total, number + _MAX_BURST, max(last_due, number) + 1)
             for late in range(number, upto):
                 if len(self._running) < self._plan.in_flight:
@@ -209,6 +210,7 @@ class Load:
             await asyncio.sleep(0)
 
     async def _scheduled(self, due: float) -> None:
+        """Make one call of a fixed-rate test, and measure its latency from the time at which it was due."""
         clock, results = self._clock.now, self.results
         results.delays.record(max(clock() - due, 0.0))
         try:

@@ -84,6 +84,7 @@ async def _is_starting(options: CallOptions) -> bool:
     except RpcError as error:
         return error.code is Code.UNAVAILABLE
     except CommandError:  # the service is unknown
+        # The service may still appear in a registry, but not on a single server that is already running.
         return servers.registry is not None
     return False
 

@@ -120,7 +120,7 @@ class StatusClients:
         descriptors = descriptor_limit() or _ASSUMED_DESCRIPTORS
         self._slots = asyncio.Semaphore(descriptors // 4)
         self._max_kept = descriptors // 2
-        self._kept: set[str] = set()
+        self._kept: set[str] = set()  # the addresses whose connections stay open between queries
         self._failed: set[str] = set()
         self._queries = Pace(QUERIES_PER_S)
         self._retries = Pace(RETRIES_PER_S)  # a separate queue, so that dead servers do not delay the others
@@ -137,7 +137,10 @@ class StatusClients:
 
     @property
     def queued_s(self) -> float:
-        """How long the latest query of a new or responsive server waited for its turn."""
+        """How long the latest query of a new or responsive server waited for its turn.
+
+        The console adds this to the polling interval that it shows.
+        """
         return self._queries.waited_s
 
     async def ask(self, endpoint: Endpoint, listed: Iterable[Registration] = ()) -> ServerState:
@@ -270,7 +273,7 @@ class LiveInventory:
     RpcError if the registry does not support listing services. An unreachable registry is retried.
     """
 
-    max_entries: int | None = None
+    max_entries: int | None = None  # the console's `Fleet` sets a limit
 
     def __init__(
         self,

@@ -133,6 +133,7 @@ def callable_method(schema: Schema, name: str) -> Schema:
 
 
 def _chosen(schema: Schema, method: str | None) -> Schema:
+    """Return a service's schema with only the named method, or with all methods if `method` is None."""
     return schema if method is None else {**schema, "methods": {method: method_in(schema, method)}}
 
 

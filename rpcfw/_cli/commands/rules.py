@@ -293,6 +293,7 @@ def _with_source(location: str, timeout_s: float | None, use: Callable[[Source],
     try:
         return asyncio.run(run())
     except ConfigError as error:
+        # An error with a key concerns a value. An error without one concerns the whole source.
         raise CommandError(str(error), Exit.USAGE if error.key else Exit.FAILED) from None
     finally:
         logging.getLogger("rpcfw.rules").removeHandler(handler)
@@ -306,6 +307,7 @@ def _value_of(words: list[str]) -> Any:
     for word in words:
         name, has_value, text = word.partition("=")
         field, _, inner = name.partition(".")
+        # `labels` and `metadata` require a name after a dot, and no other field may have one.
         if not has_value or bool(inner) != (field in ("labels", "metadata")):
             raise CommandError(
                 f"expected a field such as percent=10 or labels.tag=canary, got {word!r}", Exit.USAGE

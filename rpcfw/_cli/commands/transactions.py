@@ -195,6 +195,7 @@ def _run(database: str, work: Callable[[Store], Awaitable[T]]) -> T:
     try:
         return asyncio.run(run())
     except (SQLAlchemyError, ValueError) as error:
+        # SQLAlchemy keeps the database driver's own exception in `orig`.
         problem = describe(getattr(error, "orig", None) or error)
         raise CommandError(
             f"cannot read the transactions ({problem}); use a URL such as sqlite:///shop.db"

@@ -78,6 +78,7 @@ class Console:
         """Stream the whole state after each change. A slow reader skips states."""
         sent = None
         while True:
+            # `_publish` replaces the dictionary on each change. It has no "services" until the first fleet update.
             if self._state is sent or "services" not in self._state:
                 await self._changed.next_change()
             else:

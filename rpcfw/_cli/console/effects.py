@@ -112,7 +112,10 @@ def _beyond_share(canary: Canary) -> str:
 def routing_warnings(
     name: str, table: TargetRules, entries: Sequence[InventoryEntry], previews: bool
 ) -> Iterator[tuple[RuleKey, str]]:
-    """Yield the rules that leave no instance or are bypassed. `previews` includes bypasses that need metadata."""
+    """Yield a warning for each rule that leaves no instance, and for a rolled-back canary that still gets calls.
+
+    Calls that only reach that canary because of their metadata are previews. They only count if `previews` is true.
+    """
     dry_run = _DryRun(name, table, entries)
     if not dry_run.live:
         return

@@ -39,6 +39,7 @@ class _Pollers(StatusClients):
     def __init__(self, transports: Mapping[str, Transport] | None, token: Callable[[], str]) -> None:
         super().__init__(TIMEOUT_S, transports)
         self._token = token
+        # The recent reports by address, and then by server ID, because several workers can share an address.
         self.windows: dict[str, dict[str, Window]] = {}
         self.errors = ErrorCounts(asyncio.get_running_loop().time())
         self.hints: dict[str, str] = {}
@@ -148,6 +149,7 @@ class Fleet(LiveInventory):
         token: Callable[[], str],
     ) -> None:
         super().__init__(registry, names, TIMEOUT_S, where, transports)
+        # Replace the base class's clients. `_polled` is the same object with its more specific type.
         self._clients = self._polled = _Pollers(transports, token)
         self.timelines: dict[str, Timeline] = defaultdict(Timeline)
         self._departures: dict[str, Departures] = defaultdict(Departures)

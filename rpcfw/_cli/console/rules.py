@@ -39,6 +39,7 @@ class RuleSources:
         self._locks = {name: asyncio.Lock() for name in self.sources}
         self.combined = combine([])
         self._values: dict[RuleKey, Any] = {}
+        # The valid rules of each source, including those that a later source overrides.
         self._written: dict[str, dict[RuleKey, Any]] = {}
         self._markers: deque[tuple[float, RuleKey, Any]] = deque(maxlen=_MAX_MARKERS)
         self._followed: set[str] = set()  # the first read of a source is not a change
@@ -95,7 +96,7 @@ class RuleSources:
         ]
 
     def after(self, rule: RuleKey, value: Any) -> Rules:
-        """Return the rules that `edit` would put into effect."""
+        """Return the rules that `edit` would put into effect. A `value` of `...` removes the rule."""
         written = {name: dict(self._written.get(name, {})) for name in self.sources}
         last = [*self.sources][-1]
         if value is ...:

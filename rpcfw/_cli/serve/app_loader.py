@@ -172,6 +172,7 @@ def _import(target: str) -> ModuleType:
     except Exception as error:
         raise CommandError(f"failed to import {where}: {origin_of(error)}") from error
     found = Path(module.__file__ or "").resolve()
+    # For a file path, check that the import returned that file, and not another module with the same name.
     if name != where and found not in (Path(where).resolve(), Path(where).resolve() / "__init__.py"):
         raise CommandError(
             f"cannot import {where} because the module name {name} is already used by {found}; rename the file"

@@ -121,7 +121,7 @@ def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str
         )
         if keyword.arg is not None and keyword.arg in kinds and not is_nothing:
             given[keyword.arg] = value
-        elif keyword.arg is None and isinstance(value, ast.Name):
+        elif keyword.arg is None and isinstance(value, ast.Name):  # as in serve(**options)
             options = getattr(module, value.id, None)
             if isinstance(options, dict):
                 given |= {name: value for name in kinds if options.get(name)}

@@ -37,6 +37,7 @@ def add_protocols(server: Server, options: ServerSettings, target: str) -> None:
     # An option such as --cors-origin normally enables HTTP, which serves every method. If the server already has a
     # protocol that hides some methods, select that protocol instead. Its class has the name of its option.
     if not (options.http or options.http_listen or options.grpc or options.grpc_listen):
+        # Only protocols that are based on HTTP have `serves_all`.
         limited = (one for one in server.protocols if getattr(one, "serves_all", None) is False)
         names: Any = {cls.__name__.lower(): True for one in limited for cls in type(one).__mro__}
         options = dataclasses.replace(options, **{name: names[name] for name in _TITLES if name in names})
@@ -78,6 +79,7 @@ def _selected(options: ServerSettings) -> dict[str, dict[str, Any]]:
     # The options for browsers imply HTTP, unless another protocol is selected.
     has_http = has_http or (not has_other and bool(options.cors_origins or options.allowed_hosts))
     shared = {key: value for key, value in given.items() if key in _SHARED}
+    # Without HTTP, an option is unused if no other protocol is selected, or if only HTTP supports it.
     if not has_http and (unused := [key for key in given if not has_other or key not in shared]):
         needed = "--http, --grpc or --mcp" if unused[0] in shared else "--http"
         raise CommandError(f"{flag_of(unused[0])} requires {needed}", Exit.USAGE)

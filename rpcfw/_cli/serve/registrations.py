@@ -145,6 +145,7 @@ def _parsed(url: str) -> Endpoint:
 
 
 def _reject_wildcard(endpoint: Endpoint) -> None:
+    # The keys of `LOOPBACK` are the wildcard addresses.
     if endpoint.host in LOOPBACK and endpoint.scheme in NETWORK_SCHEMES:
         raise CommandError(
             f"cannot register the wildcard address {endpoint.address} because clients cannot connect to it; "

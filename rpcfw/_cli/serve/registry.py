@@ -69,6 +69,7 @@ def run(listen: Sequence[str], lease_s: float, options: PeerOptions, limits: Seq
         try:
             runner.run(serve_opened(opened(make), RunOptions("the registry"), on_serving, shutdown))
         except (ValueError, OSError) as error:
+            # Only an error from the server's lifespan is reported as a problem with the data folder.
             if not failed_in(error):
                 raise
             raise CommandError(f"--data {options.data}: {error}", Exit.USAGE) from error
@@ -175,5 +176,6 @@ def _print_usage(endpoints: Sequence[rpcfw.Endpoint]) -> None:
 
 
 def _place(endpoint: rpcfw.Endpoint) -> str:
+    """Return `host:port` for an example URL, with the placeholder HOST in place of a wildcard address."""
     host = "HOST" if endpoint.host in LOOPBACK else endpoint.host
     return f"{f'[{host}]' if ':' in host else host}:{endpoint.port}"

@@ -228,7 +228,7 @@ async def serve_opened(
             registrations,
             _following(server, options),
         ):
-            if not server.endpoints:
+            if not server.endpoints:  # the application's factory may have started the server
                 await _start(server)
             raft_monitors = server._raft_monitors()  # the server only has them while it runs
             shutdown.watch(server, has_lifespan=opened.has_lifespan)
@@ -252,6 +252,7 @@ async def serve_opened(
 
 def _statistics(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:
     """Enable statistics if requested. In a worker, share the server's statistics with the other workers."""
+    # The application may have enabled statistics itself, but only if it has imported their module.
     if not options.statistics_token_file and "rpcfw.telemetry.statistics" not in sys.modules:
         return contextlib.nullcontext()
     from rpcfw.telemetry.statistics import Statistics, shared_with_workers
@@ -306,7 +307,7 @@ async def _start(server: rpcfw.Server) -> None:
     try:
         await server.start()
     except ValueError as error:  # an endpoint that cannot be served, such as TLS without a certificate
-        if failed_in(error):
+        if failed_in(error):  # the application's lifespan raised it, which `serve` reports
             raise
         raise CommandError(str(error), Exit.USAGE) from error
 

@@ -64,7 +64,7 @@ class Shutdown:
         self._server: rpcfw.Server | None = None
         self._has_lifespan = False
         self._ends_at: float | None = None
-        self._forced_exit_code = 0
+        self._forced_exit_code = 0  # 0 until `end_soon` forces an exit
         self._is_closed = False
         self._ending: list[asyncio.Task[None]] = []
 
@@ -166,6 +166,7 @@ class Shutdown:
 
         If this method is called again, the process exits immediately.
         """
+        # Exit now if this is the second request, or if there is no application cleanup to wait for.
         if self._forced_exit_code or self._is_closed or not self._has_lifespan or self._server is None:
             end_now(code)
         self._forced_exit_code = code

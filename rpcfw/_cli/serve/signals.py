@@ -25,6 +25,7 @@ STOP_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGTERM, signal.SIGINT)
 if sys.platform == "win32":
     STOP_SIGNALS += (signal.SIGBREAK,)  # Ctrl-Break, which a parent can send to a single process group
 SAME_REQUEST_S = 1.0
+"""A SIGTERM within this many seconds of the first signal is a duplicate (see `is_force_request`)."""
 
 
 def is_force_request(number: signal.Signals, since_first_s: float) -> bool:
@@ -94,6 +95,7 @@ class SignalListener:
         self._handlers: dict[signal.Signals, Any] = {}
         self._wakeup_fd = -1
         self._loop_wakeup_fds: list[int] = []
+        # The process in which the fork hooks are active. They cannot be unregistered, so None disables them.
         self._pid: int | None = None
         self._forking = threading.local()
         self._thread = threading.Thread(target=self._listen, name="rpcfw-signals", daemon=True)

@@ -252,6 +252,7 @@ class Supervisor:
             if self._keepers[number] is not keeper:
                 return
             if self._watch is not None and not self._ending.is_set():
+                # If no file has changed since the worker started, it exited by itself rather than for a reload.
                 if changes == self._watch.changes:
                     say(f"the server {exit_reason(code)}; it will restart when a file changes")
                     await _first_of(self._watch.next_change, self._ending)
@@ -261,6 +262,8 @@ class Supervisor:
                 return
             self._failed_starts = 0 if ready else self._failed_starts + 1
             cannot_recover = self._failed_starts >= MAX_FAILED_STARTS and not self._group.is_serving
+            # A failed start is fatal during the initial startup. Later, it is only fatal if it keeps happening while no
+            # worker is serving.
             if not ready and (cannot_recover or len(self._served) < self._count):
                 say(f"{worker} {exit_reason(code)} during startup; stopping")
                 self._code = code if code > 0 else Exit.FAILED
@@ -366,12 +369,14 @@ class Supervisor:
         return self._ending.is_set()
 
     async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
+        """Start a worker. `suffix` is `_REPLACEMENT` in a rolling restart, and otherwise empty."""
         path = str(self._sockets / f"{number}{suffix}") if self._metrics else self._options.metrics
         # After a crash, a worker may use the last good settings. A rolling restart must report invalid ones instead.
         has_crashed = number in self._served and not suffix
         variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" if has_crashed else ""}
         options = dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
-        # A worker that listens gets its share of connections, so it must not take them from one that can serve them.
+        # A worker receives connections as soon as it listens. If it may run a new release, it must become ready first,
+        # so that it does not take connections from workers that can serve them.
         is_suspect = self._has_unfinished_restart and self._group.has_ready_service
         options.waits_until_ready = suffix == _REPLACEMENT or (has_crashed and is_suspect)
         options.disabled_services = self._group.disabled_services()
@@ -500,6 +505,7 @@ class Supervisor:
             say(f"{number.name} again: stopping {self._counted()} immediately")
             self._requested_at = now
             self._stopping.set()
+            # An exit code means that an earlier signal already forced the shutdown, or that a worker failed.
             if self._code:
                 self._kill()
                 return

@@ -40,7 +40,7 @@ def main(descriptor: str, options_json: str) -> None:
     link.set_inheritable(False)
     close_on_fork(link)
     reserved: Future[Sequence[str]] = Future()
-    reporters: list[asyncio.Task[None]] = []
+    reporters: list[asyncio.Task[None]] = []  # keeps the task from being garbage collected
 
     async def before_listening(server: rpcfw.Server) -> None:
         # Start the heartbeats now, so that the supervisor notices if a readiness check blocks the event loop.
@@ -60,7 +60,7 @@ def main(descriptor: str, options_json: str) -> None:
     def on_serving(server: rpcfw.Server, hint: str) -> None:
         link.sendall(_status(server, hint).to_line())
         reporters.append(asyncio.create_task(_report_changes(link, server, _status(server, hint))))
-        if not options.waits_until_ready:
+        if not options.waits_until_ready:  # otherwise, `before_listening` has started the heartbeats
             _send_heartbeats(link)
 
     with reporting(debug=options.debug), Shutdown(lambda _: None, supervised=True) as shutdown:

@@ -79,6 +79,7 @@ class Order(_Message):
 
 def message_of(line: bytes) -> PortRequest | Sources | WorkerStatus:
     """Parse a line of JSON from a worker process into the matching message class."""
+    # Messages have no type tag, so the name of the first field identifies the class.
     for kind, field in ((PortRequest, b'{"listen"'), (Sources, b'{"files"')):
         if line.startswith(field):
             return kind.from_line(line)

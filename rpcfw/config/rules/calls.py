@@ -68,10 +68,11 @@ class Subscription:
         self._closed = False
         self._random = new_rng().random
         self._version: Rules | None = None
+        # The rules of each method that has been called, by its path. None means that the method has no rules.
         self._targets: dict[str, _MethodRules | None] = {}
         self._routings: dict[str, _CompiledRouting] = {}
         self._balancers: dict[tuple[str, str], Balancer] = {}
-        self.view: ClientView | None = None
+        self.view: ClientView | None = None  # the client sets this to describe its servers
         self._timer: asyncio.TimerHandle | None = None
         self._reported: dict[RuleKey, str] = {}
 
@@ -100,11 +101,17 @@ class Subscription:
             await follower.release()
 
     def with_timeouts(self, handler: Handler) -> Handler:
-        """Wrap a handler so that calls get their rules, including the timeout."""
+        """Wrap a handler so that calls get their rules, including the timeout.
+
+        Stubs use this wrapper unless `with_options` has set a timeout, because a rule only replaces the default.
+        """
         return lambda call: self._send(handler, call, sets_timeout=True)
 
     def without_timeouts(self, handler: Handler) -> Handler:
-        """Wrap a handler so that calls get their rules, but keep their deadline."""
+        """Wrap a handler so that calls get their rules, but keep their deadline.
+
+        The client wraps its own handler in this. A `RuledCall` already has its rules, so it passes unchanged.
+        """
         return lambda call: (
             handler(call) if isinstance(call, RuledCall) else self._send(handler, call, sets_timeout=False)
         )
@@ -163,9 +170,11 @@ class Subscription:
             call = await _wait_for_rules(follower, call)
             if follower.is_ready:
                 return await self._send(handler, call, sets_timeout=sets_timeout)
-            self._compile(follower.rules)  # earlier rules, for the sources that have not answered
+            # Some sources have not answered yet, so use their rules from a local copy or an earlier client.
+            self._compile(follower.rules)
             if self._rules_of(call.method.service, call.method.name, follower.rules):
                 return await self._apply(handler, call, follower.rules, sets_timeout=sets_timeout)
+        # Attach empty rules, so that `without_timeouts` does not wait for the same call again.
         return await handler(self._attach(call, _MethodRules(None, None, None), sets_timeout=False))
 
     def _attach(self, call: Call, rules: _MethodRules, *, sets_timeout: bool) -> RuledCall:
@@ -189,7 +198,7 @@ class Subscription:
             call.traffic,
             call.wait_for_ready,
             rules=rules,
-            draw=self._random() * 100,
+            draw=self._random() * 100,  # the call goes to a canary if this is below its percentage
         )
 
     def _compile(self, version: Rules) -> None:
@@ -236,7 +245,11 @@ def _inherited_deadline() -> float:
 
 
 async def _wait_for_rules(follower: Follower, call: Call) -> Call:
-    """Wait as `async with` on the client would have, and return the call with a timeout that starts afterwards."""
+    """Wait for the first version of the rules, and return the call to send.
+
+    `async with client` normally does this before any call. Unless there are earlier rules to fall back to, the wait
+    therefore does not count toward the call's timeout. An inherited deadline still applies.
+    """
     loop = asyncio.get_running_loop()
     if follower.has_earlier_rules:
         # Leave half of the time for the call itself, in case the store is down.
@@ -252,9 +265,11 @@ async def _wait_for_rules(follower: Follower, call: Call) -> Call:
 
 async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, call: Any) -> Any:
     """Enforce the routing rules for a client with a single server, which has no cluster to apply them."""
+    # Routing rules do not apply to a broadcast, or to a call that is pinned to one address.
     if call.route.pinned is None and not call.route.every:
+        # If there is no connection yet, connect first, because the server reports its version in the handshake.
         if routing.forces_versions and getattr(view.sole, "connections", None) == ():
-            await view.sole._connected_in_time(call)  # the handshake has the version
+            await view.sole._connected_in_time(call)
         servers = [view.sole_registration(call.method.service)]
         # If the server's version is unknown, rules that select by version are only checked if a rule is forced.
         if servers[0].version or routing.is_forced or not routing.uses_versions:
@@ -265,6 +280,7 @@ async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, ca
 async def _name_timeout(handler: Handler, call: Call, rule: str) -> Any:
     """Send a call, and add the rule's name to the error if the call's own deadline expires."""
 
+    # An error that arrives more than 10 ms before this call's deadline is attributed to some other deadline.
     def name(error: BaseException | None) -> None:
         if (
             isinstance(error, RpcError)

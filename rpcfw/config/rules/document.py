@@ -36,6 +36,7 @@ def is_unprefixed(document: dict[str, Any]) -> bool:
 
 
 def _looks_like_rules(target: str, table: object) -> bool:
+    """Return whether a table only has keys of rules, and either a service-like name or a canary percentage."""
     if not (table and isinstance(table, dict) and {*map(folded, table)} <= TargetRules.model_fields.keys()):
         return False
     return bool(_TYPICAL_TARGET.fullmatch(target)) or "percent" in _child(table, "canary")

@@ -160,7 +160,8 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
             stored = stored_target, kind, existing[0]
         else:
             standard_name = names[-1]
-            stored = stored_target, folded(kind), key and standard_name
+            stored = stored_target, folded(kind), key and standard_name  # None for a rule without a key
+        # `...` disables this check. None cannot do that, because it means that the rule must not exist.
         if expected is not ... and before.get(stored) != expected:
             now = json.dumps(before[stored]) if stored in before else "not set"
             raise StaleRule(

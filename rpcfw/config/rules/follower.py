@@ -83,7 +83,7 @@ class Follower:
         self.is_ready = False
         self.users = 0
         self._on_end = on_end
-        self._ready: asyncio.Future[None] = loop.create_future()
+        self._ready: asyncio.Future[None] = loop.create_future()  # completes when `is_ready` is set
         # An empty context keeps the task from retaining the call that started it. A simulated loop provides its own.
         context = getattr(loop, "own_context", contextvars.Context)()
         self._timer = loop.call_later(FIRST_READ_S, self._time_out, context=context)
@@ -115,7 +115,7 @@ class Follower:
                     group.create_task(self._recorders[index].run(), name="rpcfw rules")
         finally:
             for source in sources:
-                if source not in given:
+                if source not in given:  # a `Source` object belongs to the user who passed it
                     await source.close()
 
     async def _follow(self, index: int, source: Source) -> None:
@@ -130,7 +130,10 @@ class Follower:
             await asyncio.sleep(_RETRY_S)
 
     async def _read(self, index: int, source: Source, copy: Copy, reported: str) -> str:
-        """Apply the rules of one source. Returns the error message if it cannot be read."""
+        """Apply the rules of one source. Returns the error message if it cannot be read.
+
+        `reported` is the result of the previous read, so that the same error is not logged twice in a row.
+        """
         try:
             document = await source.read()
             layer = source.name, document

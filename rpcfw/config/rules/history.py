@@ -92,10 +92,12 @@ class _History(msgspec.Struct):
 
     def record_differences(self, rules: dict[RuleKey, Any]) -> None:
         """Record the differences from the last known rules."""
+        # A new history starts from the current rules, without recording them as changes.
         known = rules if self.rules is None else dict(self.rules)
         for rule in known | rules:
             if known.get(rule) != rules.get(rule):
                 change = Change(0, time.time(), BY_HAND, *rule, known.get(rule), rules.get(rule))
+                # A writer announced this change and has not confirmed it, so it was not made by hand.
                 if (own := self.announced) and (own.rule, own.value) == (rule, change.value):
                     change.time, change.author, self.announced = own.time, own.author, None
                 self._add(change)
@@ -158,6 +160,7 @@ async def reconcile_history(source: Source) -> _History:
 
 async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     """Apply an edit and record it. If only the history fails, log a warning."""
+    # Only the author is known so far. `change` fills in the rule, and the announcement sets the ID and the time.
     own = Change(id=0, time=0, author=author, target="", kind="", key=None, previous=None, value=None)
 
     def change(document: dict[str, Any]) -> dict[str, Any]:
@@ -179,10 +182,12 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
 
     document = await peek(source)
     retained = None if document else await read_retained(source)
+    # Skip an edit that changes nothing. For a lost source, continue, so that the loss is reported below.
     if change(document) == document and not retained:
         return None
     if damage := await _damage(source, history_source, document):
         if retained:
+            # Replace the general advice, which follows the semicolon.
             damage = f"{damage.partition(';')[0]}; {retained.advice}"
         raise ConfigError(source.name, "", f"processes keep its rules, because the {damage}")
     is_announced = False
@@ -266,6 +271,7 @@ async def _damage(source: Source, history_source: Source, document: dict[str, An
         with contextlib.suppress(ConfigError):
             history = _parse(await peek(history_source), history_source)
             if state := source._absence():
+                # An edit is safe if the file had no rules, or if `document` still has its earlier contents.
                 fix = "restore it, or clear it with a comment or {}"
                 return f"file is {state}; {fix}" if history.rules and not document else ""
             if source._is_shorter(history.size):
@@ -282,6 +288,7 @@ async def _is_retained(source: StoreSource, history_source: Source) -> bool:
         if Copy(source, "rules").restore(copy.copy(source)):
             return True
         history = _parse(await peek(history_source), history_source)
+        # Redis can evict the key and keep its history. In other stores, a surviving history suggests a deletion.
         return bool(history.retained or (source._can_evict and history.rules))
     return False
 

@@ -102,6 +102,7 @@ class _Combiner:
     def add_layer(self, name: str, document: dict[str, Any], last_good: dict[str, Any] | None) -> _Accepted:
         """Apply a layer, and return its accepted rules, which are the `last_good` of its next version."""
         before = {} if last_good is None else split(name, last_good)
+        # Only an `_Accepted` has owners. A document from a local copy is a plain dict.
         owners = getattr(last_good, "owners", {}) if before else {}
         files = _valid_files(document)
         try:
@@ -140,7 +141,8 @@ class _Combiner:
 
     def _add_rule(self, name: str, rule: RuleKey, value: Any) -> Any:
         """Apply one rule, and return the value to remember for its layer. Raises ConfigError if it is invalid."""
-        # Find the earlier value that this one amends if it is incomplete.
+        # An incomplete value amends an earlier layer's value. Use the rejected value if the two form a valid rule, and
+        # otherwise prefer the rule in effect.
         rejected = self._rejected.get(rule)
         if rejected and _completes(name, rule, value, rejected.value):
             del self._rejected[rule]
@@ -192,7 +194,11 @@ def explain(layers: Sequence[Layer]) -> list[Setting]:
 
 
 def split(name: str, document: dict[str, Any], problems: list[str] | None = None) -> dict[RuleKey, Any]:
-    """Return a document's rules without validating them. Raises ConfigError if the table itself is invalid."""
+    """Return a document's rules without validating them. Raises ConfigError if the table itself is invalid.
+
+    If you pass `problems`, errors that leave other rules usable are appended to it, such as one invalid file in a
+    folder.
+    """
     if isinstance(document, Folder):
         return _split_folder(document, problems)
     if is_unprefixed(document):
@@ -224,6 +230,7 @@ def _split_folder(folder: Folder, problems: list[str] | None) -> dict[RuleKey, A
             problems.append(str(error))
             continue
         for rule, value in rules.items():
+            # A complete rule replaces that of an earlier file, whereas an incomplete one amends it.
             is_table = isinstance(found.get(rule), dict) and isinstance(value, dict)
             found[rule] = (
                 merged(found[rule], value) if is_table and not _is_valid(file, rule, value) else value
@@ -317,6 +324,7 @@ def _is_typo_of(invalid: RuleKey, old: RuleKey) -> bool:
     old_target, old_kind, _ = old
     if target == old_target:
         return key is None and (not kind or bool(difflib.get_close_matches(kind, [old_kind])))
+    # The rule was moved from a service to one of its methods, or the target has stray whitespace.
     service = target.strip().partition("/")[0]
     if (service, kind, key) == old:
         return True
@@ -325,6 +333,7 @@ def _is_typo_of(invalid: RuleKey, old: RuleKey) -> bool:
 
 
 def _document(rules: dict[RuleKey, Any]) -> dict[str, Any]:
+    """Build a document from single rules. This is the inverse of `split`."""
     services: dict[str, Any] = {}
     for (target, kind, key), value in rules.items():
         table = {kind: value if key is None else {key: value}}

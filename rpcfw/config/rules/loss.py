@@ -1,7 +1,10 @@
-"""Records the rules that this process keeps from a lost source, so that an edit on any machine cannot discard them.
+"""Protects the traffic rules of a lost source from being discarded by the next edit.
 
 A source is lost if its file or key has disappeared, for example after Redis restarted without persistence. Running
 processes keep the last rules, but an edit would start from an empty document and replace them all.
+
+Each process therefore writes the rules that it still uses, its "retained" rules, to the source's history document (see
+`history.py`). Edits on any machine then fail, and `rpcfw rules restore` can write the rules back to the source.
 """
 
 from __future__ import annotations
@@ -22,15 +25,16 @@ _RECORD_S = 5.0
 
 
 class LossRecorder:
-    """Writes the rules of one source to its history while the source is lost, and removes them when it is back.
+    """Keeps a copy of a source's rules in its history document for as long as the source is lost.
 
-    Call `on_read` or `on_failure` after each read, with the document of the rules in effect.
+    `Follower` runs one recorder for each source. After each read, it calls `on_read` or `on_failure` with the source's
+    last valid rules.
     """
 
     def __init__(self, source: Source) -> None:
         self._source = source
         self._read_at = 0.0
-        self._retained: Retained | None = None
+        self._retained: Retained | None = None  # None unless the source is lost
         self._is_due = asyncio.Event()
         self._has_warned = False
 

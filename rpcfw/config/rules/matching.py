@@ -54,6 +54,7 @@ def unmatched(
             continue
         reason = _target_problem(target, instances, methods, is_complete)
         for kind, value in table.model_dump(exclude_defaults=True).items():
+            # Without a `reason`, the target may be a method, which only supports the kinds in `METHOD_RULES`.
             problem = reason
             if (
                 kind not in METHOD_RULES
@@ -80,6 +81,8 @@ def _target_problem(
         each not in methods or any(target in selectors(each, one) for one in methods[each]) for each in owners
     ):
         return ""
+    # If the list of services is incomplete, a longer name such as shop.Orders.V2.place may belong to an unknown
+    # service. All owners are prefixes of the name, so `max` returns the longest.
     if owners and (is_complete or re.sub(r"[./]\w+$", "", name) in owners):
         return f"{max(owners)} has no such method; it has {_listed(methods[max(owners)])}"
 
@@ -144,6 +147,7 @@ def _selector_problem(selector: Selector, instances: Sequence[Any], addresses: s
 
 def version_of(instance: Any) -> str:
     """Return the version of a node or a registration, or an empty string if it is unknown."""
+    # Only a node has `served_version`, which falls back to the version from the server's handshake.
     return str(getattr(instance, "served_version", instance.version))
 
 

@@ -40,7 +40,11 @@ class _Filter(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _Plan:
-    """The nodes that the rules permit, the rules that applied with their node counts, and those that left none."""
+    """The result of applying the routing rules to one call.
+
+    `nodes` has the permitted nodes. `applied` has each filter that took effect, with the number of nodes before and
+    after it. `ignored` has the filters that were skipped because they left no usable node.
+    """
 
     nodes: Sequence[Node]
     applied: list[tuple[_Filter, int, int]] = dataclasses.field(default_factory=list)
@@ -114,6 +118,8 @@ class Routing:
 
         selectors = [each for each in (canary, *rules.route.values()) if each]
         versioned = [each for each in selectors if each.version]
+        # `_client/cluster/pool.py` and `_send_to_sole` in `calls.py` read these flags, mainly to decide whether a call
+        # must wait for a connection.
         self.forces_canary = any(rule.is_forced for rule in self._canary)
         self.is_forced = bool(rules.force) or any(each.force for each in selectors)
         self.uses_versions = bool(versioned)
@@ -165,23 +171,34 @@ class Routing:
     def permitted(
         self, nodes: Sequence[Node], known: Sequence[Node], call: RuledCall
     ) -> tuple[Sequence[Node], int, bool]:
-        """Return the permitted nodes, a penalty for the rules that leave none, and whether one of those is forced."""
+        """Return the permitted nodes, a penalty for the rules that leave none, and whether one of those is forced.
+
+        `_client/cluster/pool.py` compares penalties to decide whether connecting to more nodes would satisfy more
+        rules. `known` has all servers of the service, including those without a connection.
+        """
         plan = self._plan(nodes, known, call, lambda *_: True)
-        # A tag that no known node has is not held against these nodes.
+        # If no known node has the call's tag, other nodes would do no better, so it adds no penalty.
         counted = [rule for rule in plan.ignored if rule not in self._tag or rule.apply(known, call)]
         # Ignoring an exclusion costs more than ignoring every route and the tag and canary filters together.
         penalty = sum(len(self._routes) + 4 if rule in self._exclusions else 1 for rule in counted)
         return plan.nodes, penalty, any(rule.is_forced for rule in plan.ignored)
 
     def can_move(self, nodes: Sequence[Any], known: Sequence[Node], call: RuledCall) -> bool:
-        """Return whether the call may go to one of `nodes` that has not stalled."""
+        """Return whether the call may go to one of `nodes` that has not stalled.
+
+        `_client/cluster/handover.py` checks this before it moves a pending call off an unresponsive node.
+        """
         return any(
             not cast("Any", node).peer.stalled
             for node in self._plan(nodes, known, call, lambda rule, *_: not self._allows_failover(rule)).nodes
         )
 
     def excludes(self, node: Node, *, always: bool = False) -> bool:
-        """Return whether a node is disabled, drained or rolled back. `always` omits nodes that a preview may reach."""
+        """Return whether a node is disabled, has weight 0 from a rule, or belongs to a rolled-back canary.
+
+        With `always`, a rolled-back canary does not count if a route or tag may still send calls to it. The pool uses
+        that to end the ejection of nodes that receive no calls anyway.
+        """
         rules, address = self._rules, node.endpoint.address
         is_rolled_back = rules.canary and not rules.canary.percent and selects(rules.canary, node)
         if always and (self._routes or self._tag):
@@ -204,6 +221,11 @@ class Routing:
         dropped: list[_Filter] = []
 
         def is_usable(rule: _Filter, left: Sequence[Node], nodes: Sequence[Node]) -> bool:
+            """Return whether to apply a rule that reduces `nodes` to `left`.
+
+            Forced rules and exclusions apply even if they remove every node that has the called method. Other rules are
+            skipped in that case.
+            """
             if rule in dropped or (self._allows_failover(rule) and candidates.is_failing(left, nodes, call)):
                 return False
             return (
@@ -226,7 +248,8 @@ class Routing:
             except RpcError as error:  # the client's routers or circuit breakers exclude all of the nodes
                 if not narrowed:
                     raise
-                # An error with `retry_after_s` comes from open circuit breakers, to which most rules do not give way.
+                # Drop the last rule that removed nodes, unless it is forced. An error with `retry_after_s` comes from
+                # open circuit breakers, and then only a canary may be dropped.
                 if (rule := narrowed[-1]).is_forced or (
                     "retry_after_s" in error.details and not self._allows_failover(rule)
                 ):
@@ -234,6 +257,7 @@ class Routing:
                 dropped.append(rule)
         for rule in plan.ignored:
             self._ignore(rule, call)
+        # If the rules excluded every node that has the method, fail here, so that the error names a rule.
         if not (candidates.has_method(plan.nodes) or node.endpoint.is_grpc) and candidates.has_method(
             candidates.reachable
         ):
@@ -272,6 +296,7 @@ class Routing:
             if apply(rule):
                 return plan
         canary = self._rules.canary
+        # No route or tag applied. Unless the call goes to the canary, it goes to the stable nodes without a tag.
         if not (canary and call.draw < canary.percent and apply(self._canary[0])):
             for rule in (*(pending if self._rolled_back else self._stable), *self._untagged):
                 apply(rule)
@@ -393,6 +418,7 @@ class _WeightRule:
 
 
 def _selector(rule: Selector) -> tuple[object, ...]:
+    """Return the fields that determine which nodes a rule selects."""
     return rule.labels, rule.version, rule.addresses
 
 
@@ -402,6 +428,7 @@ def _conditions(route: Route) -> int:
 
 def _serving(nodes: Sequence[Any]) -> list[Node]:
     """Return the nodes that their registered weights allow to receive calls, within each priority."""
+    # `nodes` can also hold registrations, such as those of servers that the client has not connected to.
     groups = grouped((getattr(node, "registration", node).priority, node) for node in nodes)
     return [node for group in groups.values() for node in weighted(group)]
 

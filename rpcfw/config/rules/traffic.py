@@ -42,6 +42,7 @@ class TrafficRules:
         ```
     """
 
+    # Marks this as rpcfw's own middleware, whose behavior is known (see `_core/checks/built_in.py`).
     _is_built_in = True
 
     def __init__(self, *sources: str | os.PathLike[str] | Source) -> None:
@@ -103,9 +104,11 @@ class TrafficRules:
         self._unmatched = found
 
     def _acquire(self) -> Follower:
+        """Return the follower of the running event loop, creating it if necessary, and add one user to it."""
         loop = asyncio.get_running_loop()
 
         def forget(ended: Follower) -> None:
+            # A follower can report its end twice. By the second time, the loop may have a new follower.
             if self._limits.pop(ended, None) is not None:
                 del self._followers[loop]
 

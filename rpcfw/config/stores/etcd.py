@@ -43,6 +43,7 @@ class EtcdSource(StoreSource):
         return next((StoredValue(entry.value, entry.mod_revision) for entry in found.kvs), None)
 
     async def _put(self, data: bytes, version: Any) -> bool:
+        """Write the key in a transaction that compares its revision. In etcd, a missing key has the revision 0."""
         request = {
             "compare": [{**self._target, "target": "MOD", "result": "EQUAL", "mod_revision": version or 0}],
             "success": [{"request_put": {**self._target, "value": base64_of(data)}}],
@@ -58,6 +59,7 @@ class EtcdSource(StoreSource):
 
     async def _was_deleted(self) -> bool:
         # A deleted key is still in the history, unless that has been compacted.
+        # If etcd has lost its data, the key is also missing at the revision where it was last seen.
         request = {**self._target, "revision": self._seen_at}
         with contextlib.suppress(EtcdRefusal):
             return bool((await self._gateway.ask("kv/range", request, RangeResponse)).kvs)

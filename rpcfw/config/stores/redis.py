@@ -23,6 +23,7 @@ from rpcfw.registry.redis import CONNECTION_OPTIONS, client_url
 from rpcfw.registry.redis.store import RedisServer
 from rpcfw.registry.remote import StoreUnavailable
 
+# Redis keys have no version, so these scripts use the SHA-1 of the value, or '' for a missing key.
 _READ = """
 local data = redis.call('GET', KEYS[1])
 local version = data and redis.sha1hex(data) or ''
@@ -52,6 +53,7 @@ class RedisSource(StoreSource):
             return cls(url, key, RedisServer(address, prefix=key, timeout_s=timeout_s, keys=key))
 
     async def _get(self) -> StoredValue | None:
+        # Fetch one byte more than the limit, which is enough to detect an oversized document.
         found = await self._server.run(_GET, (self._key,), str(MAX_BYTES + 1))
         return StoredValue(*found) if found else None
 

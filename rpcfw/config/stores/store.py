@@ -77,8 +77,10 @@ class StoreSource(abc.ABC):
         self._cache_folder = cache and os.path.abspath(os.path.expanduser(cache))
         if cache == "" or os.path.isfile(self._cache_folder or ""):
             raise ValueError(f"cache must be a folder, such as /var/cache/shop, got {cache!r}")
+        # The value that readers use. It is kept while the key is lost, and is None if the key does not exist.
         self._last: StoredValue | None = None
-        self._had_outage = False  # since the key was last seen
+        # Whether the store has been unavailable since the last successful read. If so, a missing key may be lost.
+        self._had_outage = False
         self._checked: object = None  # the last result of `_version`
         # Counts the reads that failed or did not return the checked version. Each makes `changes` yield again.
         self._stale_reads = 0
@@ -105,6 +107,7 @@ class StoreSource(abc.ABC):
         if is_lost:
             reason = "the key has disappeared; write it again, or set it to an empty string"
             raise ConfigError(self.name, "", reason)
+        # Warn about a missing key once: when it is deleted, or at the first read.
         if stored is None and (self._last or not self._was_read):
             state = "does not exist yet; check the URL, or set the key to an empty string"
             if self._last:
@@ -148,7 +151,8 @@ class StoreSource(abc.ABC):
                 notified.clear()
                 try:
                     self._checked = await self._version()
-                    # A failed or overtaken read counts as a change, so that the consumer reads again.
+                    # Include `_stale_reads`, so that the consumer reads again if its last read failed or returned a
+                    # version other than the checked one.
                     state: object = (self._checked, self._stale_reads)
                     wait_s = self._check_s
                 except StoreUnavailable:
@@ -166,7 +170,10 @@ class StoreSource(abc.ABC):
             self._followers.discard(notified)
 
     def sibling(self, suffix: str) -> StoreSource:
-        """Return the JSON document at `KEY.suffix`, for updates only. It shares this source's connection."""
+        """Return the JSON document at `KEY.suffix`, for updates only. It shares this source's connection.
+
+        `rules/history.py` stores the history of the traffic rules in that document.
+        """
         sibling = copy.copy(self)
         sibling.name = f"{self.name} ({suffix})"
         sibling._key, sibling._format, sibling._last = f"{self._key}.{suffix}", "json", None
@@ -180,6 +187,7 @@ class StoreSource(abc.ABC):
         await self._disconnect()
 
     def _notify(self, *_: object) -> None:
+        """Make each `changes()` iterator check the key now. ZooKeeper's callback passes a path, which is ignored."""
         for notified in self._followers:
             notified.set()
 
@@ -224,7 +232,7 @@ class StoreSource(abc.ABC):
 
     @abc.abstractmethod
     async def _put(self, data: bytes, version: Any) -> bool:
-        """Write the key if it has this version, or create it if `version` is `None`. Return the success."""
+        """Write the key if it has this version, or create it if `version` is `None`. Return False on a conflict."""
 
     @abc.abstractmethod
     async def _disconnect(self) -> None:

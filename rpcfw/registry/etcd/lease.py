@@ -32,8 +32,9 @@ class EtcdLeaseStore:
     def __init__(self, gateway: EtcdGateway, prefix: str, lease_s: float) -> None:
         self._gateway = gateway
         self._prefix = prefix
+        # etcd only accepts whole seconds.
         self._ttl_s = max(1, ceil(lease_s))
-        self._id = 0
+        self._id = 0  # the ID of the lease, or 0 if there is none
 
     async def put(self, registration: Registration) -> None:
         """Store a registration, creating a new lease if the previous one has expired."""

@@ -187,6 +187,8 @@ class EtcdFollower:
 
     def _apply(self, message: WatchResponse) -> bool:
         """Update the cached registrations from an etcd watch message. Return `False` if the watch must be reopened."""
+        # A `compact_revision` means that etcd no longer has the requested revision. Reading the range again fixes that,
+        # whereas any other cancellation is an error.
         if message.canceled and not message.compact_revision:
             reason = message.cancel_reason or "no reason given"
             raise EtcdRefusal(f"etcd cancelled the watch of {self._service}: {reason}{fix(reason)}", 0)

@@ -184,6 +184,7 @@ class ApiServer:
         return ApiError(f"status {status}: {message:.500}{fixes.get(status, '')}", status, retry_after_s)
 
     def _tls(self) -> ssl.SSLContext | bool:
+        """Return aiohttp's `ssl` argument. For plain HTTP, this is True, which is aiohttp's default."""
         if self._account is None:
             return True
         try:

@@ -19,6 +19,9 @@ local function whole(number) return string.format('%.0f', number) end
 """
 """Defines `now` in milliseconds, and `whole()`, which formats a number as an integer without an exponent."""
 
+# KEYS[1] to KEYS[4] are the `entries`, `expiries`, `services` and `epoch` keys. ARGV[2] is the owner, which is the
+# random ID of the writing process, and ARGV[3] is the service. `last` is the latest lease expiry of this service, and
+# `latest` is that of all services. A new epoch consists of the owner and the time, which makes it unique.
 _SETTLE = """
 local function settle()
   local last = redis.call('ZREVRANGE', KEYS[2], 0, 0, 'WITHSCORES')[2]
@@ -40,7 +43,7 @@ end
 """
 """Defines `settle()`, which updates the list of services after a change, and creates the epoch if it is missing.
 
-It also makes each key expire one second after its last lease. KEYS and ARGV are as for `PUT`.
+It also makes each key expire 1000 ms after its last lease, so that nothing is left behind if all servers crash.
 """
 
 _PUBLISH = """

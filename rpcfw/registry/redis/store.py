@@ -53,6 +53,7 @@ class RedisServer:
         self._slots = asyncio.Semaphore(_AT_ONCE)
         self._primary: object = None
         """The address that the Sentinels reported last."""
+        # `run` and the configuration's `RedisSource` compare this count to detect a failover during a request.
         self._failovers = 0
 
     async def run(self, script: str, keys: tuple[str, ...], *arguments: str | bytes) -> Any:
@@ -147,6 +148,7 @@ class RedisServer:
         assert self._clients.find_primary is not None
         with self._translated():
             primary = await self._clients.find_primary()
+            # At the first check, compare with the address that redis-py has connected to, if any.
             before = self._primary or cast(Any, self._clients.redis.connection_pool).master_address
             self._primary = primary
             if before not in (None, primary):

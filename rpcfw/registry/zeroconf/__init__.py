@@ -90,12 +90,13 @@ class ZeroconfRegistry:
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._problems = Problems(functools.partial(setattr, self, "problem"))
         self._querying: asyncio.Task[None] | None = None
+        # Set once the servers have had time to answer the first query.
         self._settled = asyncio.Event()
         self._updated = asyncio.Event()
         self._changed: set[str] = set()
         self._publishing: asyncio.TimerHandle | None = None
         self._published_at = 0.0
-        self._overrun_at = -LONGEST_TTL_S
+        self._overrun_at = -LONGEST_TTL_S  # early enough that the first overrun is logged
         self._announcer: Announcer | None = None
         self._lease_keeper: LeaseKeeper | None = None
         self._closed = False
@@ -268,6 +269,7 @@ class ZeroconfRegistry:
             await self._expire_until(min(loop.time() + _ROUND_S, until))
             rounds += 1
             found = len(self._cache) and all(map(self._cache.of, self._hub.watched()))
+            # Stop early if every watched service has a server, and this round found no new one.
             if rounds >= _ROUNDS and found and len(self._cache) == known:
                 break
             if rounds.bit_count() == 1:  # after 1, 2, 4 and 8 rounds

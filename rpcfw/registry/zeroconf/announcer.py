@@ -61,7 +61,10 @@ class Announcer:
         """Whether packets were dropped since the last renewal. If so, a missing announcement is not an error."""
 
     def listen(self) -> None:
-        """Notify waiting tasks that a multicast DNS announcement has been received."""
+        """Wake `_announce`, which waits for this process to receive its own announcement.
+
+        `ZeroconfRegistry` calls this after it has added received announcements to its cache.
+        """
         self._updated.set()
 
     async def put(self, registration: Registration) -> None:
@@ -123,6 +126,8 @@ class Announcer:
             self._network.announce(info)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ECHO_S):
+                    # Wait until the cache has received this announcement. Its entry must have changed, if only in the
+                    # expiry time, and must have the TXT record that was just sent rather than an older one.
                     while (
                         (latest := self._last_announcement(label)) == before
                         or latest is None

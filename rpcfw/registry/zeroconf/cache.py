@@ -167,6 +167,7 @@ class RegistrationCache:
         return {service}
 
     def _warn(self, about: str, text: str) -> None:
+        """Log a warning once for each `about` key, up to `_MAX_WARNINGS` in total."""
         if about not in self._warned and len(self._warned) < _MAX_WARNINGS:
             self._warned.add(about)
             log.warning("%s", text)

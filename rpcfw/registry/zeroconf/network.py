@@ -67,6 +67,7 @@ class MulticastNetwork:
         self._querier = OneShotQuerier(lambda data, source: self.receive(data, source, _nothing), new_rng())
         self._opening = asyncio.Lock()
         self._networks: tuple[IpNetwork, ...] = ()
+        # A token bucket: the number of packets that may still be accepted, as of `_counted_at`.
         self._budget = float(BURST)
         self._counted_at = 0.0
         self.query_received = asyncio.Event()
@@ -229,6 +230,7 @@ def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
     """Return the records in a multicast DNS response, grouped by the DNS label of their registration."""
     announcements: dict[str, Announcement] = {}
     for record in message.answers():
+        # A PTR record only matters if its TTL is 0, which withdraws the registration.
         if isinstance(record, DNSPointer):
             label = label_in(record.alias, f".{TYPE}") if record.name == TYPE else ""
             if label and not record.ttl:

@@ -18,6 +18,7 @@ _USES_TLS = {"tcp": False, "grpc": False, "tls": True, "grpcs": True}
 _SHARED_LABELS = {"zone": "zone", "tag": "dubbo.tag"}
 """Maps endpoint labels to the parameters of a Dubbo URL."""
 _ESCAPES = {ord(each): quote(each) for each in "%&+#;=?\t\r\n"}
+# The gRPC client sends these labels as headers. Each maps to the parameter of a Dubbo URL that supplies its value.
 _HEADER_LABELS = {"tri-service-version": "version", "tri-service-group": "group"}
 
 
@@ -78,7 +79,7 @@ class NativeLayout:
 class _Provider(Registration):
     """A registration with Dubbo's token. The token is not a label, because labels are printed and stored."""
 
-    dubbo_token: str = ""
+    dubbo_token: str = ""  # `_client/cluster/node.py` reads this, because calls must include it
 
     def _facts(self) -> tuple[object, ...]:
         return (*super()._facts(), self.dubbo_token)
@@ -139,6 +140,7 @@ class DubboLayout:
     def read(self, service: str, name: str, data: bytes) -> Registration:
         """Convert the provider's URL to a registration with a gRPC endpoint. Dubbo does not use the node's data."""
         _, address, parameters = _split(name)
+        # An endpoint's weight cannot be negative, so treat such a weight as 0.
         parameters["weight"] = re.sub(r"^-\d+$", "0", parameters.get("weight", "100"))
         labels = {"weight": "weight", **_SHARED_LABELS, **_HEADER_LABELS}
         query = urlencode({label: parameters[key] for label, key in labels.items() if key in parameters})

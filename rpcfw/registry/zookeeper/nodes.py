@@ -24,8 +24,11 @@ class EphemeralNodes:
         """Create a node that replaces all nodes for the same address, including those of a crashed process."""
         name = self._layout.name(registration, secrets.token_hex(8))
         path = f"{self._layout.folder(registration.service)}/{name}"
+        # `create` fails if one of the old nodes disappears after it was listed, so list them again and retry.
         while True:
             old = await self._same_address(registration)
+            # Record the path before the request, so that `remove` deletes the node even if the reply is lost. Keep this
+            # process's earlier nodes that still exist too, because the request may fail to replace them.
             kept = [known for known in self._paths.get(registration.key, ()) if known in old]
             self._paths[registration.key] = [*kept, path]
             if await self._session.create(path, bytes_of(registration), replacing=old):
@@ -52,6 +55,7 @@ class EphemeralNodes:
         return owner != self._session.id
 
     async def _same_address(self, registration: Registration) -> list[str]:
+        """Return the paths of the service's nodes that have this registration's address, from any process."""
         layout, folder = self._layout, self._layout.folder(registration.service)
         address = layout.address(layout.name(registration, ""))
         names = await self._session.children(folder)

@@ -94,6 +94,7 @@ class ZooKeeperSession:
             names: list[str] | None = await self._ask(path, lambda zk: zk.get_children_async(path, watcher))
             if names is not None:
                 return names
+            # Listing a missing node sets no watch, but `exists` does. If the node has just appeared, list it again.
             if not watch or await self._ask(path, lambda zk: zk.exists_async(path, watcher)) is None:
                 return []
 
@@ -110,7 +111,10 @@ class ZooKeeperSession:
         return None if node is None else (node[0] or b"", node[1].version)
 
     async def replace(self, path: str, data: bytes, version: int | None) -> bool:
-        """Write a persistent node if it has this version, or create it if `version` is `None`. Return the success."""
+        """Write a persistent node if it has this version, or create it if `version` is `None`.
+
+        Returns False on a conflict with another writer. The configuration's `ZooKeeperSource` uses this for updates.
+        """
         try:
             if version is None:
                 return (
@@ -146,6 +150,7 @@ class ZooKeeperSession:
         for result in await self._ask(folder, commit):
             if isinstance(result, NoNodeError):
                 return False
+            # `RolledBackError` only means that another operation of the transaction failed.
             if isinstance(result, KazooException) and not isinstance(result, RolledBackError):
                 raise self._error(folder, result)
         return True

@@ -44,6 +44,7 @@ class ZooKeeperFollower:
         """The registrations by node name, with `None` for ignored and invalid nodes."""
         self._session_id = 0
         self._known: dict[str, Registration] = {}
+        # Registrations from before the session ended, which stay listed until `_lost_until`.
         self._lost: dict[str, Registration] = {}
         self._lost_until = 0.0
 
