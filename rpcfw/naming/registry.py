@@ -101,6 +101,7 @@ class NamingRegistry:
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._views: dict[str, View] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
+        # This only logs each registry's errors. `status_changed` computes `problem`, so no callback is needed.
         self._problems = Problems(lambda first: None)
         self._replicas = [
             RegistryReplica(

@@ -332,6 +332,7 @@ class RegistryReplica:
         if granted.refused:
             self._refusals[shard] = granted.refused
         for refusal in granted.refused:
+            # ABORTED means that the name was rebound or unbound. Report it unless this process has released it.
             if refusal.is_name and refusal.code == Code.ABORTED and (True, refusal.what) in shard.held:
                 self._observer.name_lost(refusal)
 
@@ -397,6 +398,7 @@ class _SnapshotReader:
             if registration is None:
                 invalid.append(listed.address)
             else:
+                # Convert the registration time to this loop's clock, so that `View` can compare it between registries.
                 entries[listed.address] = registration, now - (snapshot.now - listed.put_at)
         if snapshot.removed is None:
             return entries

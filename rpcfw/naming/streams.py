@@ -75,7 +75,9 @@ class Streams:
         check_words("service", [service], MAX_NAME)
         call = serving()
         accepts_changes = call is not None and ACCEPTS_CHANGES in call.metadata
+        # A revision from before the registry restarted is meaningless. -1 matches none, so the whole list is sent.
         known = revision if run == self._run else -1
+        # The number of `refresh` calls that this watcher has seen. -1 forces a first snapshot.
         refreshed = -1
         may_send_changes = False
         with self._opened():

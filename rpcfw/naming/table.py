@@ -28,6 +28,8 @@ class Lease:
     client: str
     number: int
     ends_at: float
+    # The JSON text and parsed form of each registration, by key. This includes registrations that another process has
+    # overwritten, so that `LeaseTable.renew` can restore them.
     declared: dict[str, tuple[str, Registration]] = dataclasses.field(default_factory=dict)
     claims: dict[str, Claim] = dataclasses.field(default_factory=dict)
     lost: dict[str, tuple[int, str]] = dataclasses.field(default_factory=dict)
@@ -45,6 +47,7 @@ class ServiceEntries:
     entries: dict[str, tuple[Listed, Lease]] = dataclasses.field(default_factory=dict)
     size: int = 0
     revision: int = 0
+    # The cached result of `LeaseTable.listed`, or None after a change.
     listed: list[Listed] | None = None
     history: deque[tuple[int, str]] = dataclasses.field(default_factory=deque)
     """The latest changes, each as the revision before it and the address that changed."""
@@ -272,6 +275,7 @@ class LeaseTable:
         size: int,
         entry: tuple[Listed, Lease] | None,
     ) -> str:
+        """Return a message about the limit that a registration would exceed, or an empty string if it fits."""
         bounds = self._bounds
         if is_new and self._declared >= bounds.max_registrations:
             return f"the registry has reached its limit of {bounds.max_registrations:,} registrations"
@@ -331,6 +335,7 @@ class LeaseTable:
     def _claim(self, now: float, lease: Lease, claim: Claim) -> Refusal | None:
         name = claim.name
         lost = lease.lost.get(name)
+        # Clients resend all claims with each request. Only a new claim, with another number, may take a name back.
         if lost is not None and lost[0] == claim.number:
             return lost_name(name, lost[1])
         binding = self._names.get(name)

@@ -68,11 +68,13 @@ class View:
         state = self._sources.setdefault(source, _Source())
         if alone_until is None:
             state.is_up, state.trusted_until = True, math.inf
+        # An isolated registry repeats its status. Only its first report sets the time, or it would never expire.
         elif state.is_up or state.trusted_until == math.inf:
             state.is_up, state.trusted_until = False, alone_until
         state.settled_at = settled_at
         if entries is None:
             return
+        # Treat a complete list as a change that first removes all previous entries.
         changes = entries if isinstance(entries, EntryChanges) else EntryChanges(entries, [*state.entries])
         for address in changes.removed:
             state.entries.pop(address, None)

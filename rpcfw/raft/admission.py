@@ -63,10 +63,12 @@ class Admission:
         sender = message.sender
         try:
             token = self._token_in(rpcfw.current_call().metadata_bytes)
+        # There is no current call if the peer service's method was called directly, instead of through a server.
         except LookupError:
             token = ""
         claim = self._check(sender, token)
         from_leader = not isinstance(message, RequestVote | TimeoutNow)
+        # A peer on an earlier release sends no identity, so only the membership can show whether it belongs here.
         if claim is None and identity.current.final and sender not in node.log.configuration.members:
             self._reject(sender, f"{sender} is not a member of cluster {identity.current.cluster}")
         # Two leaders in one term prove data loss and stop the node, but only if both belong to this cluster.
@@ -97,6 +99,7 @@ class Admission:
                 self._reject(sender, f"the member at {sender} is {reply.sender}")
         except rpcfw.RpcError:
             return False
+        # Peers adopt a cluster ID from a leader, not from a candidate, so a vote does not acknowledge it.
         if claim is not None and reply is not None and answer.vote is None:
             self._identity.on_reply(claim, reply.term)
         return True

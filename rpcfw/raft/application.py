@@ -24,6 +24,7 @@ from rpcfw.raft.proposals import Proposals
 
 logger = get_logger("rpcfw_raft")
 
+# The approximate overhead of a log entry, which counts towards `compact_after_bytes`.
 _ENTRY_BYTES = 32
 _APPLIED_AT_ONCE = 500
 _SLICE_S = 0.005
@@ -35,6 +36,10 @@ _MAX_CHECKSUM_BYTES = 8 * 1024 * 1024
 
 class Application:
     """Applies committed Raft log entries to the user's state machine, and wakes the calls that wait for them.
+
+    A member of a `@replicated` service can replace a wrong state with a copy from another member. `services.repair`
+    does that through `pause`, `adopt` and `resume`, and sets the hooks `repairs` and `on_pause`. Members with a custom
+    state machine never pause.
 
     Args:
         node: the Raft node, used to find the current leader.
@@ -52,9 +57,10 @@ class Application:
         backlog: the committed entries that have not been applied.
         proposals: calls that wait for a command to be applied.
         reads: calls that wait to read the state machine.
-        repairs: returns whether a fatal error only pauses this member, because it can copy the state from another.
+        repairs: returns whether a copy of another member's state can correct an error. If so, this member pauses
+            instead of stopping.
         obstacle: the error that paused this member. If it came from an entry, `failed_at` is that entry's index.
-        skips_until: the last entry that a copied state already reflects.
+        skips_until: the last entry that a copied state already reflects. Commands up to it are not run again.
     """
 
     def __init__(
@@ -99,6 +105,7 @@ class Application:
         # The indexes of the commands that raised an exception. The list is complete after entry `_raised_after`.
         self._raised: deque[int] = deque()
         self._raised_after = self.applied
+        # The entry after which `Audit` requires a checksum of the state, or 0 if none was requested.
         self._checksum_at = 0
         self._checksum: int | None = None
 
@@ -112,7 +119,11 @@ class Application:
         self.reads.on_applied(self.applied)
 
     def adopt(self, index: int, state: bytes) -> None:
-        """Load the state after a committed entry, which this member may not have received yet."""
+        """Replace the state with another member's, which was saved after the committed entry `index`.
+
+        This member's log may not have reached that entry yet. `applied` therefore stays unchanged, and `_apply` skips
+        the commands up to `index` as they arrive.
+        """
         self._machine.load(state)
         self.loads += 1
         self.skips_until = index
@@ -122,7 +133,11 @@ class Application:
 
     @property
     def is_current(self) -> bool:
-        """Whether the state machine holds the state after entry `applied`, and will keep it."""
+        """Whether the state corresponds to entry `applied`, so that it can be saved under that index.
+
+        This is False during a pause, in which the state may be replaced, and while a copied state is ahead of
+        `applied`.
+        """
         return not self.is_paused and self.applied >= self.skips_until
 
     def pause(self) -> None:
@@ -138,7 +153,10 @@ class Application:
 
     @contextlib.contextmanager
     def held(self) -> Iterator[None]:
-        """Apply no entries in a block, so that another thread can read the state. Reads can still use it."""
+        """Apply no entries during a `with` block, so that `services.saving` can serialize the state in a thread.
+
+        Unlike `pause`, this does not stop the member from serving read calls.
+        """
         self._is_held = True
         try:
             yield
@@ -187,6 +205,7 @@ class Application:
                 self._compute_checksum()
 
     def _compute_checksum(self) -> None:
+        # A `@replicated` service compares its state in parts instead (see `services.checkpoints`).
         if self.state_bytes <= _MAX_CHECKSUM_BYTES and not self._is_service:
             try:
                 self._checksum = zlib.crc32(self.save())

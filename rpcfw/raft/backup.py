@@ -37,6 +37,7 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
     """
     if found := await storage.list_files():
         raise FileExistsError(f"cannot restore the backup because the storage is not empty: found {found[0]}")
+    # The backup becomes the first snapshot. Its index must be above 0, which stands for "no snapshot".
     snapshot = Snapshot(index=1, term=1, configuration=Configuration(tuple(sorted(set(voters)))))
     await save_backup_digest(storage, state)
     journal, _ = await Journal.open(storage)
@@ -82,6 +83,7 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
     if machine is cls or is_replicated(cls):
         machine = ServiceMachine(cls, verifies=not force)
     stored = await _read(storage, force)
+    # `Journal.open` would rewrite the last segment. This journal only reads the snapshot, so it needs no segments.
     state = await Journal(storage, stored, segments={}, segment_bytes=0).load_state(stored.snapshot)
     if state is not None:
         machine.load(state)

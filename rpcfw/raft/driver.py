@@ -89,6 +89,7 @@ class Driver:
         self._disk_since = self._now  # start of the current period without a completed write
         self._pumping: asyncio.Handle | None = None
         self._state = b""  # application state of the snapshot being processed
+        # The term in which this member was the leader at the last check, or 0. A change reveals a lost leadership.
         self._term_led = 0
         self._may_be_new = True
 
@@ -131,6 +132,7 @@ class Driver:
         ticks = int((now - self._now) / TICK_S + _EARLY)
         if ticks > 0:
             self._now += ticks * TICK_S
+            # If the timer is overdue by more than a tick, assume that the process was paused for that time.
             late = min(ticks, int((now - self._due) / TICK_S))
             if late > 1:
                 self.node.skip(late)
@@ -264,6 +266,7 @@ class Driver:
 
     def take(self, answer: PeerReply) -> None:
         """Process the reply to a message that this node sent."""
+        # Ignore a removal that is older than this member's latest membership, which may have added it again.
         if answer.removed_at and answer.removed_at >= self.node.log.configuration_index:
             self.is_removed = True
         reply = answer.append or answer.heartbeat or answer.vote
@@ -394,6 +397,8 @@ class Driver:
 
 
 _NO_ANSWER = PeerReply()
+# The messages that are replies. `Driver.answer` returns them as the result of the peer's call, so they are never sent
+# as calls of their own.
 _ANSWERS: dict[type, Callable[[Any], PeerReply]] = {
     VoteReply: lambda reply: PeerReply(vote=reply),
     AppendReply: lambda reply: PeerReply(append=reply),

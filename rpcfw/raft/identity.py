@@ -109,8 +109,10 @@ def _must_move(
 ) -> bool:
     """Return whether the storage belongs to the only member of a cluster, whose address has changed."""
     members = stored.configurations[-1].members
+    # A member that is still recovering from data loss may lack committed entries, so it must not continue alone.
     if len(members) != 1 or (stored.hard_state.recovery and not Log(stored.snapshot, stored.entries).is_new):
         return False
+    # An earlier start was interrupted while it changed the address, so complete that change.
     if identity is not None and identity.moving is True:
         return True
     # The directory of a removed member can also list a single member, which is not its owner.

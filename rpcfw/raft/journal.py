@@ -139,6 +139,7 @@ class Journal:
         name, content, end = await log.read(storage)
         stored = log.stored()
         kept = content[:end] if end > len(HEADER) else b""
+        # A crash cannot explain the last write, or the journal ends before an entry that it is known to have held.
         if not is_torn(content, end) or (name and max(log.last_index, log.snapshot.index) < acknowledged):
             damage = (
                 f"journal file {name} is damaged at byte {end}, in a write that may have been acknowledged"

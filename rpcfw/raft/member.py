@@ -252,6 +252,7 @@ class Member:
             state = await journal.load_state(stored.snapshot)
             if state is not None:
                 self._machine.load(state)
+            # The machine of a `@replicated` service has already tested its initial state (see `Attributes`).
             if not getattr(self._machine, "__rpcfw_service_machine__", False):
                 _check_snapshots(self._machine)
             # A simulated loop provides seeded generators.
@@ -318,7 +319,11 @@ class PeerService(Peer):
 
     @property
     def _raft_monitor(self) -> Monitor | None:
-        """The source of the server's readiness and metrics, once the member has started."""
+        """The member's monitor, or None before the member has started.
+
+        `Server` cannot import this package, so it looks for this attribute on its services to get their readiness and
+        metrics.
+        """
         parts = self._member._parts
         return None if parts is None else parts[0].monitor
 
@@ -362,6 +367,7 @@ class PeerService(Peer):
 
 
 async def _raise_on_failure(failed: asyncio.Future[None]) -> None:
+    """Raise the member's fatal error inside its task group, which interrupts the `async with member` block."""
     await failed
 
 

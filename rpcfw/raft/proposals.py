@@ -25,7 +25,8 @@ class Proposals:
 
     Attributes:
         waiting: the term, size and result future of each pending command, by log index.
-        hold: if set, receives each future and its result, and completes the future later.
+        hold: if set, receives each future and its result, and completes the future later. A replicated service uses
+            it to delay a reply until a majority has computed the same result (`OutcomeAgreement.hold`).
     """
 
     def __init__(self, options: MemberOptions) -> None:

@@ -100,6 +100,7 @@ def is_torn(segment: bytes, at: int) -> bool:
     first_sector = _SECTOR_BYTES - at % _SECTOR_BYTES
     if len(rest) < _HEAD.size or not any(rest[:first_sector]):
         return True
+    # Offset 0 means that the version line is wrong, although it is neither cut off nor zeroed.
     if not at:
         return False
     marker, checksum, length, synced, kind = _HEAD.unpack_from(rest)

@@ -33,6 +33,7 @@ class Redirects:
         """The current leader, or None if this member has not heard from a leader recently."""
         node = self._node
         if node.role is Role.LEADER:
+            # During a transfer, calls wait until the successor has been asked to take over, and then go there.
             return node.asked_successor if node.successor else node.id
         return node.leader if node.silence <= self._silence_ticks else None
 

@@ -165,6 +165,7 @@ class Sessions:
         return "RpcError", [rpcfw.Code.UNKNOWN, f"{name}: {error}", {}]
 
     def _outcome(self, outcome: bytes) -> Any:
+        """Return a stored result, or raise a stored error. An outcome is `(error name, value)`, or `("", result)`."""
         kind, value = msgspec.msgpack.decode(outcome)
         if not kind:
             return self._decoder.decode(outcome)[1]

@@ -34,6 +34,9 @@ _MAX_POSTPONE_FACTOR = 4
 class Snapshots:
     """Takes, sends and receives the snapshots of one member.
 
+    A replicated service replaces both hooks, so that it can encode and decode its state in a thread. See
+    `Checkpoints._save` and `ServiceMachine.prepared`.
+
     Attributes:
         save: returns a log index and the state after that entry, or None if the log must be kept.
         prepared: returns a context in which a received state can be loaded quickly.

@@ -123,6 +123,7 @@ class SteppedStorage:
             self._durable_names.add(name)
 
     def _replace(self, name: str, data: bytes) -> Steps[None]:
+        # Valid names cannot start with a dot, so this file never collides with one, and `list_files` omits it.
         new = f".{name}.new"
         try:
             yield "write"

@@ -55,7 +55,11 @@ class Watcher(Protocol):
 
 
 class Life:
-    """The state of a simulated host from one boot to the next crash, including its tasks, timers and callbacks."""
+    """The state of a simulated host from one boot to the next crash, including its tasks, timers and callbacks.
+
+    This is the object that `current_host()` returns. The rest of rpcfw cannot import this package, so it calls `reach`,
+    `raised` and `around_attempts` through `rpcfw.crash_points`.
+    """
 
     # host: the host.
     # disk: a view of the host's disk that stops working when the host crashes or stops.
@@ -233,6 +237,7 @@ class Host:
         life = self._life
         if life is None:
             return
+        # At a crash point, `reach` has already cut the power.
         if not life.dead:
             self._check_outside(life, "crash")
             self._cut_power(life)
@@ -279,6 +284,7 @@ class Host:
             return
         self._cut_power(life)
         self._watcher.saw("crash_point", self.name, point)
+        # The host's code is still running and cannot be destroyed yet, so finish the crash from outside the host.
         self._loop.call_soon(self._crash_at_point, waiting, context=context_on(None))
         raise PowerLoss(point)
 

@@ -28,7 +28,7 @@ Scenario: TypeAlias = Callable[[Simulation], Coroutine[Any, Any, Any]]
 _MAX_ERROR_CHARS = 20_000
 """The maximum length of the error text in an outcome."""
 _LIBRARY_PATHS = (str(Path(__file__).parents[1]), sysconfig.get_path("stdlib"), "site-packages", "<")
-"""Frames in these locations are skipped when reporting where an error occurred."""
+"""Frames in these locations are skipped when reporting an error's location. "<" matches names such as `<string>`."""
 
 
 class ScenarioError(ValueError):
@@ -166,6 +166,7 @@ def _import(where: str) -> ModuleType:
     try:
         module = importlib.import_module(name)
     except Exception as error:
+        # Report "not found" only if the module or one of its parent packages is missing, not a module that it imports.
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
             raise ScenarioError(
                 f"module {error.name!r} not found in {Path.cwd()} or the installed packages"

@@ -79,6 +79,8 @@ class Leader(RegistryLeader):
         self._term = _NO_TERM  # the term in which this member is ready to lead
         self._beginning = asyncio.Lock()
         self._ends: dict[str, float] = {}  # in expiry order, since all leases have the same duration
+        # The leases whose `Expire` command is being proposed. A renewal in memory could not stop that command, so
+        # requests for these leases go through the log.
         self._expiring: set[str] = set()
         # The commands that are being proposed. Each key starts with the command's lease ID.
         self._in_progress: dict[tuple[Any, ...], asyncio.Task[Any]] = {}

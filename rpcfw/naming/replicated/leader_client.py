@@ -118,6 +118,7 @@ class Renewals:
 
     async def _send(self, renewals: list[Renewal]) -> list[Granted | None]:
         await asyncio.sleep(_BATCH_S)
+        # Close this batch to further renewals, unless it became full and `renew` has already started another.
         if self._next is renewals:
             self._sending = None
         return await self._leader_client.ask(lambda leader: leader.renew(renewals), self._patience_s)

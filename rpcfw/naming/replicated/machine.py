@@ -114,6 +114,7 @@ class RegistryMachine:
         self.applied("")
 
     def _service_changed(self, service: str) -> None:
+        """Call the current `changed` callback, which `RegistryMember` sets after the table has been created."""
         self.changed(service)
 
     def _govern(self, lease_s: float, bounds: RegistryLimits) -> None:

@@ -98,7 +98,10 @@ class ReplicatedTable(LeaseTable):
     def is_kept(
         self, lease_id: str, number: int, registrations: Sequence[str], names: Sequence[Claim]
     ) -> bool:
-        """Return whether the table already contains exactly these registrations and names for the lease."""
+        """Return whether the table already contains exactly these registrations and names for the lease.
+
+        If so, `Leader` answers the request without writing to the Raft log.
+        """
         lease = self._leases.get(lease_id)
         return (
             lease is not None
@@ -185,6 +188,7 @@ class ReplicatedTable(LeaseTable):
 
 
 def _restored(saved: SavedLease) -> Lease:
+    # `ends_at` is unused in a replicated registry, whose `Leader` tracks the expiry times.
     lease = Lease(saved.lease, saved.client, saved.number, ends_at=0.0, lost=saved.lost)
     for text in saved.declared:
         registration = Registration.from_json(text)

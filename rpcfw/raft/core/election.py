@@ -109,6 +109,7 @@ def answer(replica: Replica, request: RequestVote, hears_leader: bool) -> bool:
     # pre-vote always gets a reply, so that a sender with an old term can catch up.
     log = replica.log
     up_to_date = (request.last_term, request.last_index) >= (log.last_term, log.last_index)
+    # Even a granted pre-vote returns False, because only a real vote resets this node's election timer.
     if request.pre_vote:
         granted = request.term > replica.term and up_to_date and not hears_leader
         term = request.term if granted else replica.term

@@ -33,6 +33,7 @@ class Leadership:
     def __init__(self, replica: Replica, recovering: Mapping[str, int]) -> None:
         self._replica = replica
         self._now = 0
+        # A round is one heartbeat to every member. `_round_began` has the tick at which each unconfirmed round began.
         self._round = 0
         self._round_began: dict[int, int] = {}
         self._lease_from: int | None = None
@@ -43,6 +44,7 @@ class Leadership:
         self._may_be_replaced = False
         self._first_index = replica.log.last_index + 1
         self._recoveries = Recoveries(recovering, self._first_index)
+        # All voters of a new cluster start with empty disks, so they count as recovering (see `recovery`).
         self._is_founding = bool(recovering) and replica.log.is_new
         self.progress: dict[str, Progress] = {}
         self._update_members()
@@ -242,6 +244,7 @@ class Leadership:
 
     @property
     def _knows_commit(self) -> bool:
+        """Whether this leader's first entry is committed. Until then, its commit index may be outdated."""
         return self._replica.commit >= self._first_index
 
     # ---------------------------------------------------------------------------------------------------- reads

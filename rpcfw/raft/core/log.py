@@ -33,6 +33,8 @@ class Log:
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
         self.truncations = 0
         self._begin(snapshot)
+        # Entries from before the snapshot were kept for lagging followers. The oldest one only supplies the term at
+        # `start_index`, because the term of its predecessor is unknown.
         if entries and entries[0].index <= snapshot.index:
             self.start_index, self.start_term = entries[0].index, entries[0].term
             self.last_index, self.last_term = self.start_index, self.start_term

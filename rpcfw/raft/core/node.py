@@ -307,7 +307,11 @@ class Node:
         _STEPS[type(message)](self, message)
 
     def learn_commit(self, term: int, index: int) -> None:
-        """Advance a follower's commit index to an entry that another node, in the given term, knows to be committed."""
+        """Advance a follower's commit index to an entry that another node, in the given term, knows to be committed.
+
+        The leader of a replicated service holds a reply until a majority has applied the command
+        (`services.agreement`). This method lets a follower apply it without waiting for the next heartbeat.
+        """
         if self._following is not None and term == self.term == self.log.term_at(index):
             self._replica.commit_to(index)
 
@@ -326,6 +330,7 @@ class Node:
 
     def _on_vote_reply(self, reply: VoteReply) -> None:
         election = self._election
+        # A granted pre-vote carries the term that this node proposed, so it does not indicate a newer leader.
         if reply.term > self.term and not (reply.pre_vote and reply.granted):
             self._follow(reply.term, None)
         elif election is not None and reply.pre_vote == election.pre_vote:

@@ -68,6 +68,7 @@ class Progress:
             self._sent_in_round = current_round
             previous = self.next - 1
             previous_term = log.term_at(previous)
+            # The entries that the follower needs have been compacted.
             if previous_term is None:
                 self.flow = Flow.SNAPSHOT
                 self._in_flight.clear()

@@ -28,6 +28,7 @@ class Admin:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._changing = asyncio.Lock()
+        # `rpcfw.raft.serve` sets this for a replicated service. It stays None for a custom state machine.
         self._replica: Replica | None = None
 
     @rpcfw.idempotent

@@ -27,7 +27,7 @@ from rpcfw.raft.services.state_machine import RecordChecksums, ServiceMachine, r
 logger = get_logger("rpcfw_raft")
 
 _PARTNER_S = 0.1
-"""The minimum time to wait for the partner before asking all voters."""
+"""The minimum time to wait for the voter that is asked first (`_partner`), before asking all voters."""
 _DISPUTE_S = 0.2
 """The interval between comparisons once they have made no progress for `_LEADERLESS_S`."""
 _PASS_S = 120.0
@@ -82,6 +82,7 @@ class OutcomeAgreement:
         generation = self._generation
         end = self._loop.time() + _STALLED_S
         commands = machine.commands_run
+        # Do not wait if comparisons are disabled, the service has no attributes, or the leader runs rpcfw 0.3.
         is_compared = self.compares_state and bool(machine.attributes.types)
         while (
             is_compared
@@ -91,6 +92,7 @@ class OutcomeAgreement:
             await asyncio.sleep(TICK_S)
             if generation != self._generation or (self._loop.time() > end and not self._driver.node.leader):
                 raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "the state of this member is not verified")
+            # After the deadline, stop waiting for a comparison of the state, and only require confirmed outcomes.
             is_compared = self._loop.time() <= end
         await self.wait()
 
@@ -134,9 +136,10 @@ class OutcomeAgreement:
         return self._contradicted_at > self._ledger.confirmed
 
     def disputes(self, index: int, other: RecordChecksums) -> bool:
-        """Return whether this member's earlier votes or its log contradict the unrecorded checksums of a state.
+        """Return whether another member's state contradicts this member's log or earlier votes.
 
-        The state follows entry `index`, so the records of those checksums come next in the log.
+        `Repair` checks this before it adopts that state, which was saved after entry `index`. `other` has the state's
+        checksums that were not in the log by then, so the majority's checksums must be searched for after `index`.
         """
         log = self._driver.node.log
         end = other.start + len(other.checksums) // SIZE
@@ -171,6 +174,7 @@ class OutcomeAgreement:
         self._driver.learn_commit(term, index)
         if self._machine.applied < end:
             await application.reads.wait_for(index, application.applied)
+        # Abstain if an error has paused this member, if it is still behind, or if it no longer has these checksums.
         if (
             application.obstacle
             or self._machine.applied < end
@@ -240,6 +244,7 @@ class OutcomeAgreement:
                 self._judge(start + 1, ours[:SIZE], {at: each[:SIZE] for at, each in answers.items()})
 
     def _keep(self, end: int) -> Awaitable[None]:
+        """Store this member's votes up to entry `end`, so that it repeats them after a crash."""
         return self._votes.keep(end, min(self._driver.application.applied, self._driver.node.log.synced))
 
     def _agreed(self, ours: bytes, answers: dict[str, bytes]) -> int:
@@ -266,6 +271,7 @@ class OutcomeAgreement:
                     if agreed := self._agreed(ours, answers):
                         if self._agreed(ours, {node.id: ours, address: ours}):
                             self._partner = address
+                            # Round the timeout, because `Roster.urgent` caches one stub for each value.
                             self._partner_s = round(_PARTNER_S + 2 * (self._loop.time() - began), 1)
                         return agreed
             return 0
@@ -292,6 +298,7 @@ class OutcomeAgreement:
                 logger.error("%s rejects all calls: %s", driver.node.id, problem)
             driver.monitor.problem = problem
             driver.monitor.set_ready(False)
+            # A voter that has not answered could still form a majority. If all have answered, a retry cannot help.
             self._code = rpcfw.Code.FAILED_PRECONDITION if all(answers.values()) else rpcfw.Code.UNAVAILABLE
             self.give_up(problem, self._code)
 

@@ -55,7 +55,7 @@ def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str])
 
 
 def with_defaulted(defaulted: list[str], name: str) -> list[str]:
-    """Return a command's defaulted parameters with one more. A digest remains the last."""
+    """Return `defaulted` with a name or note added. A digest stays last, where `ServiceMachine` expects it."""
     if defaulted and DIGEST in defaulted[-1]:
         return [*defaulted[:-1], name, defaulted[-1]]
     return [*defaulted, name]

@@ -127,7 +127,9 @@ class Attributes:
             ) from error
 
     def encoder(self) -> Callable[[], dict[str, Any]]:
-        """Return a function that encodes the entries for a snapshot, and that `install` does not disturb.
+        """Return a function that encodes the attributes for a snapshot.
+
+        The function may run in a thread. It keeps using the current values, even if `install` replaces them meanwhile.
 
         This method and the function raise `ValueError` if the state cannot be stored.
         """
@@ -172,6 +174,7 @@ class Attributes:
             try:
                 if name in self.types:
                     known[name] = values.decode_in_parts(name, self.types[name], encoded)
+                # Keep an attribute of another version. Names that start with a colon are rpcfw's own notes.
                 elif name.isidentifier():
                     unknown[name] = encoded.copy()
             except ValueError as error:
@@ -199,6 +202,7 @@ class Attributes:
         self._kept_corrections = notes.corrections
         for name, layout in self.layouts.items():
             if name in notes.kept or name not in known:
+                # An added attribute reflects no entry (0). `Repair` looks for a member with a more recent value.
                 self.stale[name] = notes.kept.get(name, (0,))[0]
             for column in layout:
                 # A snapshot of rpcfw 0.3 has no origins, and may not restore values exactly, so its columns count as

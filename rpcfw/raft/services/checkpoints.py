@@ -57,6 +57,7 @@ class Checkpoints:
         self._loop = asyncio.get_running_loop()
         self._started_at = machine.attributes.clock()
         self._posted = 0, 0  # the term and index of this leader's last entry
+        # The next part to log, and the number of parts in the pass. They are equal if no pass is in progress.
         self._part = self._parts = 0
         self._covered: _Events | None = None  # the events before the current pass over the state
         # The time at which the last part was logged, and `machine.comparing_s` at that time.
@@ -81,6 +82,8 @@ class Checkpoints:
                 continue
             node, applied = driver.node, driver.application.applied
             is_leading = node.takes_commands and node.log.term_at(applied) == node.term
+            # A control entry borrows the name of a command, so the service must have one. The last condition waits
+            # until this leader's previous control entry has been applied.
             if (
                 is_leading
                 and (machine.applied or self._is_founded)
@@ -129,8 +132,10 @@ class Checkpoints:
             return
         awaited_pass = self._agreement.awaited_pass
         is_urgent = awaited_pass > machine.last_complete_pass
+        # Wait long enough after the previous part that comparisons take only `share` of the time.
         if not is_urgent and now < self._stepped_at + (machine.comparing_s - self._spent_s) / share:
             return
+        # Start a new pass if the previous one is complete, or if `verify_follower` is waiting for a new one.
         if self._part == self._parts or awaited_pass > machine.passes_begun:
             if not is_urgent and events == self._covered and now < self._stepped_at + self._interval_s:
                 return

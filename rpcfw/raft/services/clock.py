@@ -79,7 +79,10 @@ def override(
 
 
 def unavailable() -> contextlib.AbstractContextManager[None]:
-    """Reject `now` and `random` in a block, in which each member would get other values."""
+    """Make `now` and `random` raise `LookupError` during a `with` block.
+
+    `Attributes` runs the service's constructor in this block, because each member would get different values there.
+    """
     return _using(_Overrides(is_available=False))
 
 
@@ -127,9 +130,11 @@ class LogClock:
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> LogClock:
         """Return the clock for a member that runs on a loop."""
+        # A test can set `wall_clock` on its loop to control the Unix time.
         if system := getattr(loop, "wall_clock", None):
             return cls(system, loop.time)
         # Virtual time runs much faster than the system's clock, so as a timer it would push the log's time ahead.
+        # Only simulated loops have `new_rng`.
         is_simulated = hasattr(loop, "new_rng")
         return cls(time.time, time.time if is_simulated else time.monotonic)
 

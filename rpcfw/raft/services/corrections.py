@@ -162,7 +162,11 @@ class _Column:
         return [*(self._parent._route() if self._parent else ()), self._step]
 
     def _in_bulk(self) -> Iterator[Correction]:
-        """Yield one correction for all integers or time zones that a long column loses, with a byte for each value."""
+        """Yield one correction for a whole long column, with a byte for each value (see `_converted`).
+
+        It restores integers that were decoded as floats or decimals, and datetimes that lost their zone's name.
+        Items of tuples are excluded, because they cannot be replaced in place.
+        """
         if (
             len(self.live) < _BULK
             or not self._parent
@@ -356,7 +360,11 @@ def _repeated(numbers: Iterable[int]) -> set[int]:
 def argument_corrections(
     names: tuple[str, ...], given: tuple[Any, ...], decoded: tuple[Any, ...]
 ) -> list[str]:
-    """Return the text for a log entry that undoes the second validation of its arguments, if that changes them."""
+    """Return the text for a log entry that undoes the second validation of its arguments, if that changes them.
+
+    The server validated the arguments when it received the call, and validators run again when each member decodes the
+    entry. The result is a list with one note for the command's `defaulted` list, or an empty list.
+    """
     try:
         if given == decoded:
             return []
@@ -383,11 +391,12 @@ class Corrector:
     """Applies corrections to decoded attributes. It skips places that another version of the types lacks.
 
     Args:
-        outdated: the attributes that were kept unchanged while the others changed.
+        outdated: the attributes that the version which wrote the snapshot lacked, and so stored without updating.
     """
 
     def __init__(self, attributes: dict[str, Any], outdated: Container[str]) -> None:
         self._attributes, self._outdated = attributes, outdated
+        # For each dict's ID: the dict, which keeps that ID from being reused, and its keys by their form in a `Place`.
         self._keys: dict[int, tuple[Any, dict[Any, Any]]] = {}
 
     def apply(self, kind: str, data: Any, places: list[Place]) -> None:

@@ -51,7 +51,7 @@ class Reads(Marker):
     """Marks a method that does not change the state."""
 
     _is_read = True  # an MCP tool with this marker is read-only
-    _is_enforced = True
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
 
 def reads(function: F) -> F:
@@ -229,6 +229,7 @@ def _marked(cls: type, method: MethodSpec) -> MethodSpec:
             )
         for declared in (method.result, *method.raises, *(each.type for each in method.parameters)):
             _check_repeatable(f"the signature of {name}", declared)
+        # `method.parameters` omits `self` and injected parameters, so any further one is a dependency.
         has_dependencies = len(inspect.signature(function).parameters) != len(method.parameters) + 1
         if has_dependencies or codec_of(method).has_references:
             raise InterfaceError(

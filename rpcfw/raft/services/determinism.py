@@ -102,6 +102,7 @@ class _Members:
         self._restarted, self._state = _restart(label, self.running)
         _compare(label, self._state, _restart(label, ServiceMachine(service))[1], "on another member")
         # For each step: its description, its log entry, and the state and result that a replay must produce.
+        # The initial state has no entry, which `_replay` recognizes by the empty bytes.
         self._history = [(label, b"", self._state)]
 
     def command(self, codec: MethodCodec) -> Callable[..., Awaitable[Any]]:

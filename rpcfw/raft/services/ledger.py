@@ -68,10 +68,14 @@ class Ledger:
         self.checksums = bytearray(checksums)
         self.recorded = recorded
         self.start = self.confirmed = applied - len(checksums) // SIZE
+        # All-zero checksums are `UNKNOWN`, and require no confirmation.
         self.last = applied if any(checksums) else self.start
 
     def tag(self, label: str, version: object) -> int:
-        """Return the first half of the checksum for a result. `label` describes the value in error messages."""
+        """Return the first four bytes of a checksum as an integer. The low byte is left 0 for the kind of outcome.
+
+        `label` describes the value in error messages. Values are only compared if their `version` is the same.
+        """
         tag = zlib.crc32(f"{label} {version}".encode()) >> 8
         self._labels[tag] = label
         return tag << 8
@@ -79,6 +83,7 @@ class Ledger:
     def between(self, start: int, end: int) -> bytes:
         """Return the checksums of the entries after `start`, up to and including `end`."""
         held = self.checksums[max(0, start - self.start) * SIZE : max(0, end - self.start) * SIZE]
+        # Entries whose checksums have already been discarded count as `UNKNOWN`.
         return UNKNOWN * (min(self.start, end) - start) + held
 
     def describe(self, number: int) -> str:
@@ -128,6 +133,8 @@ class Votes:
 
     def __init__(self, ledger: Ledger, storage: Storage) -> None:
         self._ledger, self._storage = ledger, storage
+        # `_earlier` has the previous process's votes for the entries after `_start`. `_end` is the last entry whose
+        # vote has been written to the file.
         self._start = 0
         self._earlier = b""
         self._end = 0
@@ -168,7 +175,7 @@ class Votes:
         return conflict(start, checksums, self._start, self._earlier)
 
     async def keep(self, end: int, index: int) -> None:
-        """Write the votes up to an entry."""
+        """Write the votes up to entry `end`. The next process reads the log index `index` as `Votes.index`."""
         start = self._ledger.unrecorded
         if end <= max(self._end, start):
             return

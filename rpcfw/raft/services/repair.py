@@ -70,7 +70,11 @@ class Repair:
         self._due.set()
 
     def _repairs(self, error: Exception) -> bool:
-        """Return whether a copy can correct an error. A new command with another outcome indicates a bug instead."""
+        """Return whether a copy of another member's state can correct an error.
+
+        A command that was logged before this member started may diverge because the code has changed since. If a later
+        command diverges, the service has a bug, and the member must stop.
+        """
         is_replay = self._machine.time <= self._started_at and self._repaired < _MAX_REPAIRS
         return isinstance(error, UnknownCommand) or (isinstance(error, Diverged) and is_replay)
 
@@ -92,6 +96,7 @@ class Repair:
                 timer.cancel()
 
     async def _settle(self) -> None:
+        """Copy a better state if another member has one. Raise the obstacle if no copy succeeds in time."""
         application = self._application
         loop = asyncio.get_running_loop()
         end = loop.time() + _GIVE_UP_S

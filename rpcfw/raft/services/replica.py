@@ -74,6 +74,7 @@ class Replica:
     _agreement: OutcomeAgreement
     _repair: Repair
     _saver: Saver
+    # Whether the server accepts tokens from several issuers. `rpcfw.raft.serve` sets this.
     _has_issuers = False
 
     def __init__(self, member: Member, machine: ServiceMachine, connect: Callable[..., rpcfw.Client]) -> None:
@@ -86,6 +87,7 @@ class Replica:
         if self._member._secret and not (token or self._roster.legacy):
             # rpcfw 0.3 sends no token, and a member may just have been rolled back.
             await self._roster.refresh()
+        # `sender_of` raises for an invalid token. With a secret, a token is required unless a member runs rpcfw 0.3.
         if token or (self._member._secret and not self._roster.legacy):
             self._member._admission.sender_of(token)
         return await self._propose(self._machine.check(command))
@@ -139,6 +141,7 @@ class Replica:
             metadata = _decode_metadata(call.metadata_bytes or EMPTY_MAP)
             values = (*args, *kwargs.values()) if kwargs else args
             principal = call.principal
+            # `ServiceMachine` finds notes by position: the caller is first, corrections second, and a digest last.
             defaulted = [caller_text(principal)]
             try:
                 arguments = _encode(record(*values)) if [*map(type, values)] == exact else b""
@@ -168,6 +171,7 @@ class Replica:
             try:
                 outcome = await self._propose(command)
             except rpcfw.Redirect as redirect:
+                # This client has asked to be redirected. For any other, forward the command to the leader.
                 if metadata.redirects:
                     raise
                 outcome = await self._forward_command(redirect, command, key)
@@ -282,6 +286,7 @@ class Replica:
         driver, machine = self._member._driver, self._machine
         if driver.monitor.problem:
             raise self._agreement.rejection()
+        # During a rolling upgrade, check that every version can apply the command, and add each version's defaults.
         if not self._roster.is_uniform(driver.node.log.configuration):
             command = completed(machine.commands[command[0]], command)
             self._roster.check(command)

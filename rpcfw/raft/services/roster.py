@@ -197,6 +197,7 @@ class Roster:
 
     def _note_releases(self) -> None:
         profiles = [self.profiles[each] for each in self.others if each in self.profiles]
+        # Earlier releases skip the access rules of functions that a command calls, and all members must behave alike.
         self.checks_rules = not self.legacy and all(each.revision > 0 for each in profiles)
 
     async def refresh(self) -> None:

@@ -94,6 +94,7 @@ class Saver:
             return self._saved(application.applied, state)
 
     def _check_current(self, loads: int) -> None:
+        """Raise `RpcError` if the state is unusable, or was replaced since `Application.loads` had the given value."""
         if self._application.loads != loads or not self._application.is_current or self._driver.failed.done():
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this member has stopped, or is replacing its state")
 

@@ -74,6 +74,7 @@ def serve(  # noqa: PLR0913  # independent options
     # Commands wait for calls between the members, so the two must not compete for one limit.
     limits = (AdaptiveLimit, ConcurrencyLimit, RateLimit)
     middleware = [only_for(service, each) if isinstance(each, limits) else each for each in middleware]
+    # If a middleware such as `Login` enforces access rules, protect the internal services with roles.
     if any(AccessRule in getattr(each, "handles", ()) for each in middleware):
         _restrict(member.service, "member", members=_for_clients(member.service.members))
         _restrict(replica, "member")
@@ -81,6 +82,7 @@ def serve(  # noqa: PLR0913  # independent options
     elif secret is not None:
         operators = Login(StaticTokens({hash_token(secret): rpcfw.Principal("operator")}))
         middleware = [only_for(Admin, operators), *middleware]
+    # The first start empties this list, which lets `running` detect a second start.
     unused = [replica.running()]
 
     def running() -> AbstractAsyncContextManager[Any]:
@@ -108,7 +110,7 @@ class _Served(Replicated, middleware=""):
     Raft. Adding such a middleware here would slow every call.
     """
 
-    _is_enforced = True
+    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
 
 
 def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
@@ -133,6 +135,7 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
         front = type(service.__name__, (front,), {**handlers, "__qualname__": owner})
     attributes: dict[str, Any] = {name: _outside_state(name) for name in machine.attributes.types}
     attributes[SERVICE_ATTRIBUTE] = dataclasses.replace(spec, methods=served)
+    # Skip `__init__`, because this object has no state. The state is in `machine.instance`.
     return object.__new__(type(service.__name__, (front,), attributes))
 
 

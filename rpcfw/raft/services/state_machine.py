@@ -99,6 +99,8 @@ class CompareState(msgspec.Struct, tag=2, array_like=True):
 
 
 class _History(msgspec.Struct):
+    """The parts of a snapshot that rpcfw 0.3 lacks. They are stored as the attribute `_HISTORY`, which it ignores."""
+
     recorded: int = 0
     checksums: bytes = b""
     last_command: str = ""
@@ -130,6 +132,7 @@ class ServiceMachine:
         on_load: called after a snapshot has replaced the state.
     """
 
+    # `Member` and `Application` recognize this class by the attribute, and skip checks that a service does itself.
     __rpcfw_service_machine__ = True
 
     def __init__(self, cls: type, *, verifies: bool = True, has_callers: bool = True) -> None:
@@ -179,10 +182,11 @@ class ServiceMachine:
         self._last_command = ""
         self._call: Any = None  # the method, arguments and `defaulted` list of the running command
         self._recent: deque[bytes] = deque(maxlen=_MAX_KEYS)
+        # The snapshots that `prepared` has decoded for `load`, by the `id` of their bytes.
         self._prepared: dict[int, tuple[Callable[[], None], RecordChecksums]] = {}
 
     def current_call(self) -> rpcfw.Call:
-        """Return the call of the running command."""
+        """Return the call of the running command. `rpcfw.current_call()` delegates to this inside a command."""
         if self._call is None:
             raise LookupError(
                 "current_call() cannot be called while the arguments of a command are validated"
@@ -190,7 +194,10 @@ class ServiceMachine:
         return call_of(*self._call)
 
     def callers(self, function: str) -> tuple[rpcfw.Principal, ...]:
-        """Return the callers that must satisfy the access rule of a function which the running command calls."""
+        """Return the callers that must satisfy the access rule of a function which the running command calls.
+
+        `auth.rules` calls this inside a command. An empty result means that the rule is not checked.
+        """
         if self._call is None or not self._has_callers:
             return ()
         if CHECKS_RULES in self._call[-1]:
@@ -216,7 +223,7 @@ class ServiceMachine:
         return decoded
 
     def is_duplicate(self, key: bytes, age_s: float) -> bool:
-        """Return whether a command has run, or is a retry that is too late to tell."""
+        """Return whether a command has run, or is a retry so old that its outcome may have been evicted."""
         if key and self.outcomes.has_run(key):
             return True
         return (
@@ -241,7 +248,11 @@ class ServiceMachine:
         return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
 
     def recent_keys(self) -> list[Any]:
-        """Return arguments of the commands since the last call that could be keys of the items that they changed."""
+        """Return the integers and short strings in the arguments of recent commands, and forget those commands.
+
+        These values may be the keys of items that the commands changed. `Checkpoints` includes those items in the next
+        part of the comparison, so that a difference is found without waiting for a whole pass.
+        """
         pending = deque[Any]()
         keys = dict[Any, None]()
         while self._recent:
@@ -267,6 +278,7 @@ class ServiceMachine:
             raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
         _, time, self.seed = HEADER.unpack_from(command)
         name, arguments, key, age_s, defaulted = _decode_command(command[_AFTER_HEADER])
+        # A control entry has the time 0. No caller waits for it, so its outcome is only a placeholder.
         if not time and arguments[:1] == _CONTROL:
             self._control(_decode_control(arguments[1:]))
             return TOO_LATE
@@ -278,6 +290,7 @@ class ServiceMachine:
         ledger.last = self.applied = self.applied + 1
         if time > self.time:  # faster than max()
             self.time = time
+        # Do not run a retry whose outcome is stored, or whose first attempt may have run and been evicted since.
         if key in outcomes.stored or (age_s and time - age_s - _CLOCK_SKEW_S <= outcomes.evicted_until):
             ledger.checksums += pack(self._tags[name] | NOT_RUN, 0)
             return self._repeat(codec, key, _digest_in(defaulted))
@@ -390,7 +403,10 @@ class ServiceMachine:
         return pack(self.ledger.tag(f"the attribute {name!r}", ""), crc)
 
     def failures_until(self, number: int) -> int | None:
-        """Return how many of the first `number` commands raised undeclared exceptions, or None if it is unknown."""
+        """Return how many of the first `number` commands raised undeclared exceptions, or None if it is unknown.
+
+        Members on rpcfw 0.3 have no checksums, and compare this count instead.
+        """
         if number > self.applied or (self._earlier_failures and number < self._failures[0]):
             return None
         return self._earlier_failures + bisect.bisect_right(self._failures, number)

@@ -47,6 +47,7 @@ def canonical(plan: Plan, value: Any, encoded: bytes) -> bytes:
 
 
 def _plan(name: str, declared: Any) -> ArgumentsPlan:
+    # `names_members=False` keeps the format of release 0.4.0, which stored untagged unions without member names.
     return plan_of_arguments(
         "state", [(name, declared, REQUIRED)], REQUIRED, stored=True, names_members=False
     )
@@ -150,7 +151,10 @@ def _head_bytes(view: memoryview) -> int:
 
 
 def items_of(view: memoryview, width: int) -> list[Any]:
-    """Return the encoded items of a msgpack array, or the alternating keys and values of a map."""
+    """Return the encoded items of a msgpack array, or the alternating keys and values of a map.
+
+    `width` is the number of values in each entry: 1 for an array, and 2 for a map.
+    """
     head = _head_bytes(view)
     count = view[0] & 0xF if head == 1 else int.from_bytes(view[1:head])
     array = bytearray(_ARRAY_32 + (count * width).to_bytes(4))

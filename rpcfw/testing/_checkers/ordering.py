@@ -123,6 +123,7 @@ class Search:
             if keep_longest and configuration.base + configuration.window.bit_count() > most:
                 most = configuration.base + configuration.window.bit_count()
                 self.longest, self.longest_state = path.copy(), configuration.state
+        # No order was found. That only counts as success if there were no successful operations to order.
         return not self.known
 
     def _candidates(self, base: int, window: int) -> tuple[list[int], float]:
@@ -148,6 +149,7 @@ class Search:
             after = self._step(at.state, operation)
             if after is None or self._needless(at, operation, after):
                 continue
+            # A valid read changes nothing, so it can always come next, and no alternative needs to be tried.
             if self._reads[index]:
                 legal = [(index, after)]
                 break
@@ -183,6 +185,7 @@ class Search:
 
 
 def _take(base: int, window: int, index: int) -> tuple[int, int]:
+    """Mark a successful operation as ordered, and return the new `base` and `window` of the `_Configuration`."""
     window |= 1 << (index - base)
     ordered = (~window & (window + 1)).bit_length() - 1  # count the trailing one bits
     return base + ordered, window >> ordered

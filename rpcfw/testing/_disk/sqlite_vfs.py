@@ -184,6 +184,7 @@ class _File:
         return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE  # a torn write does not change adjacent bytes
 
     def xFileControl(self, op: int, ptr: int) -> bool:
+        """Return False, which reports to SQLite that this file does not support the control operation."""
         return False
 
     def xLock(self, level: int) -> None:

@@ -124,10 +124,13 @@ class _DuplicatingHandler(RetryableHandler):
                 span = {SPAN: f"{left_s:.3f}"} if left_s != math.inf else {}
                 call = call.with_metadata({MEMORY: memory, **span})
         self._duplicates.send(
-            Call(call.method, copy.deepcopy(call.arguments), 0.0, call.metadata_bytes), peer
+            # The deadline 0.0 is a placeholder, which `Duplicates._send` replaces.
+            Call(call.method, copy.deepcopy(call.arguments), 0.0, call.metadata_bytes),
+            peer,
         )
 
     def _memory_of(self, peer: str) -> str:
+        """Return the ID of the server's reply cache from its handshake, or an empty string if it is unknown."""
         for channel in self._client.channels:
             if isinstance(channel, Channel) and channel.endpoint.address == peer:
                 for connection in channel.connections:
@@ -137,7 +140,10 @@ class _DuplicatingHandler(RetryableHandler):
 
 
 class _SentCall:
-    """Sends a duplicate of an outgoing call to the same server."""
+    """Sends a duplicate of an outgoing call to the same server.
+
+    It takes the place of `Call.traffic`, because the chosen server is only known once the request is sent.
+    """
 
     # All events are forwarded to the call's original observer.
 

@@ -93,6 +93,7 @@ class Fault:
             raise ValueError(
                 f"invalid {self.kind} fault: lasts_s must be a finite, positive number, got {self.lasts_s!r}"
             )
+        # The name "value" stands for a kind of fault that takes none, so only 0 is valid.
         word, low, high = _VALUES.get(self.kind, ("value", 0.0, 0.0))
         if not low <= self.value <= high or (word != "value" and not 0.0 < self.value < math.inf):
             allowed = (

@@ -18,6 +18,8 @@ Step = Callable[[], object]
 def discard(running: Sequence[Step], kept: list[Any]) -> None:
     """Destroy a list of coroutines and other objects without running their `finally` blocks or finalizers.
 
+    `running` has the `close` method of each coroutine. `kept` has the objects to release, and is emptied.
+
     Call `gc.collect()` first. Otherwise, the finalizers of unrelated unreachable objects are skipped too.
     """
     trace = sys.gettrace()

@@ -43,7 +43,7 @@ _NEAR_FRAMES = 8
 class _Call(NamedTuple):
     """Describes a blocking standard library function that simulated code must not call."""
 
-    # A predicate identifies the calls that are allowed anyway.
+    # `instead` is the advice in the error. `harmless` takes the call's arguments, and returns True if it cannot block.
 
     owner: Any
     name: str

@@ -61,6 +61,7 @@ class SimLoop(SimSockets, VirtualLoop):
     def __init__(self, seed: int = 0, *, permute: bool = False, limit_s: float | None = None) -> None:
         super().__init__(seed, permute=permute, limit_s=limit_s)
         self.trace: Trace | None = None
+        # Replace asyncio's `WeakSet`, whose order would make `shutdown_asyncgens` differ between runs.
         self._asyncgens = GeneratorsInOrder()
 
     # ------------------------------------------------------------------------------------------------ tasks
@@ -78,9 +79,11 @@ class SimLoop(SimSockets, VirtualLoop):
         **options: Any,
     ) -> asyncio.Task[T]:
         """Create a task, using the task factory if one is set. asyncio's eager task factory is supported."""
+        # A context that the caller created empty has no host, so its task would survive a crash of the current host.
         if context is not None:
             settle(context)
         factory = self.get_task_factory()
+        # asyncio's eager factory would create a regular task, which has no host and no reproducible hash.
         if factory is not None and factory is _EAGER:
             options["eager_start"] = True
         elif factory is not None:
@@ -97,7 +100,11 @@ class SimLoop(SimSockets, VirtualLoop):
         context: contextvars.Context | None = None,
         late: bool = False,
     ) -> asyncio.Task[T]:
-        """Create a task for a request handler. On Python 3.12+, the task starts eagerly unless `late` is true."""
+        """Create a task for a request handler. On Python 3.12+, the task starts eagerly unless `late` is true.
+
+        `task_starter` in `_protocols/dispatcher/tasks.py` uses this in place of `asyncio.Task`, so it accepts and
+        ignores `loop`. The protocols also recognize a simulated loop by this method.
+        """
         if late or sys.version_info < (3, 12):
             return SimHandlerTask(coro, loop=self, name=name, context=context)
         return SimTask(coro, loop=self, name=name, context=context, eager_start=True)
@@ -105,14 +112,18 @@ class SimLoop(SimSockets, VirtualLoop):
     def own_context(self) -> contextvars.Context:
         """Return a new `contextvars.Context` that belongs to the current simulated host and is otherwise empty.
 
-        Use it for objects that outlive the calling code.
+        Use it for objects that outlive the calling code. `Client` calls this in place of `contextvars.Context()`, so
+        that its background tasks stop when its host crashes.
         """
         context = contextvars.Context()
         settle(context)
         return context
 
     def runs(self, context: contextvars.Context) -> bool:
-        """Return whether code may run in the given context. This is False if its simulated host has crashed."""
+        """Return whether code may run in the given context. This is False if its simulated host has crashed.
+
+        Clients and remote references check this before their cleanup, which a crashed host must not perform.
+        """
         host = host_of(context)
         return host is None or not host.dead
 
@@ -170,8 +181,11 @@ class SimLoop(SimSockets, VirtualLoop):
 
     # ------------------------------------------------------------------------------------------------ shutdown
 
-    async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109  # asyncio's
-        """Reject further calls to `run_in_executor` that use the default executor."""
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:  # noqa: ASYNC109
+        """Reject further calls to `run_in_executor` that use the default executor.
+
+        `timeout` is part of asyncio's signature. It is ignored, because there are no threads to wait for.
+        """
         self._executor_shutdown_called = True
 
     def finish(self) -> None:
@@ -180,6 +194,7 @@ class SimLoop(SimSockets, VirtualLoop):
         Raises:
             DeadlockError: if a task does not finish.
         """
+        # Resume paused hosts, or their tasks could not handle the cancellation.
         for host in [*self._held]:
             self.release(host)
         self._limit_s, self._ends_at = _GRACE_S, self.global_time() + _GRACE_S

@@ -64,7 +64,9 @@ class SimHandlerTask(HandlerTask[T], SimTask[T]):
     """A task that runs a request handler in a simulation. Unlike an eager task, it does not start immediately."""
 
     def _context_to_wait_in(self) -> contextvars.Context:
-        return context_on(self.host)  # so that the task does not start while its host is paused
+        """Return the context in which `HandlerTask.cancel` retries until the task has started."""
+        # On a paused host, the task cannot start. The retries must pause too, or they would keep the loop busy.
+        return context_on(self.host)
 
 
 class GeneratorsInOrder:

@@ -113,7 +113,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return random.Random(f"{self.seed}/{name}")
 
     def new_rng(self) -> random.Random:
-        """Return a new random generator, seeded from the loop's seed and a counter. Used by rpcfw clients."""
+        """Return a new random generator, seeded from the loop's seed and a counter.
+
+        rpcfw gets its random generators from this method if the running loop has it (`_core/runtime/rng.py`). Raft and
+        transactions also recognize a simulated loop by it.
+        """
         self._rngs += 1
         return self.rng(f"asked for {self._rngs}")
 
@@ -187,6 +191,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return timer
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        """Count a cancelled timer. asyncio calls this from `TimerHandle.cancel`."""
         if handle._scheduled:  # type: ignore[attr-defined]  # False once the timer is due
             self._timers.cancelled()
 
@@ -284,10 +289,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 handle._run()
 
     def _holds_back(self, handle: asyncio.Handle) -> bool:
+        """Set a callback aside if its host is paused or has crashed, and return whether it was set aside."""
         host = host_of(handle._context)  # type: ignore[attr-defined]  # a handle always has one
         if host is None:
             return False
         if host.dead:
+            # Dropping the handle could run the host's finalizers, so keep it until `close` discards it.
             self._late.append(handle)
             return True
         if host not in self._held:

@@ -165,6 +165,7 @@ class Medium:
         return loop
 
     def _first_now(self) -> float:
+        """Bind to the running loop, which replaces `now`, and return the time. `__init__` may run without a loop."""
         self._bind_to_loop()
         return self.now()
 
@@ -195,6 +196,7 @@ class Medium:
         departs = now
         if conditions.bandwidth_bytes_s is not None and target is not None and parcel.text:
             departs = self._depart(parcel, target, conditions.bandwidth_bytes_s, slowness)
+        # Skip the checks in `_lost_at_once` in the usual case, in which nothing can drop the packet.
         if target is None or self._blocked or self.extra_loss or conditions.loss or departs == math.inf:
             why = self._lost_at_once(parcel, target, conditions, departs)
             if why or target is None:

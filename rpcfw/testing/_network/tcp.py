@@ -190,6 +190,7 @@ class TcpSocket:
         data = self._inbox.take(buffer.nbytes)
         filled = len(data)
         buffer[:filled] = data
+        # Send a window update once reading has freed half of the buffer, because the peer may be waiting for space.
         if not self.gone and self._new_edge() - self._advertised_edge >= RECEIVE_BUFFER_BYTES // 2:
             self._acknowledge()
         return filled
@@ -310,6 +311,7 @@ class TcpSocket:
         self._flush_ack()
 
     def _check_open(self) -> None:
+        # The handshake is complete once the peer's SYN has arrived and this socket's SYN has been acknowledged.
         if self._expected and self._acked:
             self.open = True
             self.changed()
@@ -471,6 +473,7 @@ class TcpStack:
         """Drop the TCP connections and listeners of a crashed host, and return the objects that owned them."""
         # The owners are not notified.
         sockets = list(self.sockets.values())
+        # A socket's `changed` callback refers to its transport, and so keeps it alive until `Host` discards it.
         owners: list[object] = [*(socket.changed for socket in sockets), *self.ports.clear()]
         for socket in sockets:
             socket.vanish()

@@ -98,6 +98,7 @@ def _seeds_of(item: pytest.Item) -> Sequence[int]:
 
 
 def _read(count: int, first: int = 0) -> tuple[int, int]:
+    """Bind the arguments of the `seeds` marker. Raises `TypeError` if they do not match this signature."""
     return int(count), int(first)
 
 
@@ -232,6 +233,7 @@ def _is_ours(definitions: Sequence[Any] | None) -> bool:
 
 
 def _test_of(item: pytest.Function) -> Callable[..., Any]:
+    """Return the original test function, even if `_take_over` has wrapped it."""
     test: Callable[..., Any] = getattr(item.obj, "rpcfw_test", item.obj)
     return test
 
