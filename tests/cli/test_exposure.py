@@ -4,8 +4,8 @@ import pytest
 
 from rpcfw import serve, service
 from rpcfw._cli.output import CommandError
+from rpcfw._cli.serve.hints.server import hint_of
 from rpcfw._cli.serve.protocols import add_protocols
-from rpcfw._cli.serve.server_hint import hint_of
 from rpcfw.grpc import Grpc
 from rpcfw.http import get
 

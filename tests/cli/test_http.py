@@ -16,7 +16,7 @@ import trustme
 
 import rpcfw
 from rpcfw._cli.protocol_detection import detect_protocol
-from rpcfw._cli.serve.server_hint import hint_of
+from rpcfw._cli.serve.hints.server import hint_of
 from rpcfw.auth import Login, Principal, StaticTokens, public
 from rpcfw.http import Http
 from tests.cli.conftest import TIMEOUT_S

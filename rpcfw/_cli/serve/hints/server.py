@@ -42,7 +42,7 @@ def hint_of(server: Server) -> str:
     if not all(protocol.has_reflection for protocol in server._host.shared_protocols):
         lines = ["use a client that has the interface, because reflection is off"]
     if server.protocols:
-        from rpcfw._cli.serve.http_hint import http_hint
+        from rpcfw._cli.serve.hints.http import http_hint
         from rpcfw._protocols.http.listening import HttpProtocol
         from rpcfw.http import Http
         from rpcfw.mcp import Mcp
@@ -84,7 +84,7 @@ def _only(specs: Sequence[ServiceSpec], keep: Callable[[MethodSpec], bool]) -> l
 
 
 def _grpc_hint(*arguments: Any, uses_tokens: bool) -> list[str]:
-    from rpcfw._cli.serve.grpc_hint import grpc_hint  # requires the grpc extra
+    from rpcfw._cli.serve.hints.grpc import grpc_hint  # requires the grpc extra
 
     return grpc_hint(*arguments, uses_tokens=uses_tokens)
 

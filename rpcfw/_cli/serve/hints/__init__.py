@@ -1,0 +1,1 @@
+"""The example calls that `rpcfw run` prints at startup, for each protocol."""
