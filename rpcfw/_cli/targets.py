@@ -140,6 +140,7 @@ class TargetServers:
             method = method or None
         else:
             service, _, method = name.rpartition(".")
+        # A built-in service describes a single server, so it is not implicitly available through a registry.
         if service in known or (self.registry is None and service in self._built_in):
             return service, method
         if parts := await self._split_operation_id(name, [*known]):
@@ -281,6 +282,7 @@ def grpc_schemas() -> dict[str, Schema]:
 
 def _suggest_services(service: str, method: str | None, known: Mapping[str, Sequence[str]]) -> str:
     """Suggest alternatives to an unknown service name: similarly named services, or services with such a method."""
+    # The user may have given only a method's name. `split` parses "get" as ("", "get"), and "get/" as ("get", None).
     having = [
         f"{name}.{method or service}" for name, methods in known.items() if (method or service) in methods
     ]

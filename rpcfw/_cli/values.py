@@ -137,6 +137,8 @@ class ValueReader:
             # A class that is serialized as an array starts with its tag, if it has one.
             tag = [_ANY] if "tag" in cls else []
             items = schema.get("items", [*tag, *fields.values()])
+            # Tuples and classes have one type per position, and lists have one type for all items. The padding keeps
+            # `map`, which stops at the shorter list, from dropping surplus items.
             types = items + [_ANY] * len(value) if isinstance(items, list) else [items] * len(value)
             return [*map(self.shown, value, types)]
         return value
@@ -239,6 +241,7 @@ class ValueReader:
 
     def _named(self, name: str, value: object, union: Schema, path: str) -> dict[str, object]:
         if name not in union["names"]:
+            # In an optional union, the name of the null member is None.
             known = ", ".join(filter(None, union["names"]))
             raise ValueProblem(f"{path}: the union has no member {name!r}; its members are {known}")
         member = union["members"][union["names"].index(name)]
@@ -256,10 +259,12 @@ class ValueReader:
             return self.from_json(value, schema, path)
         if not isinstance(value, str) and self._member(value, schema) is not None:
             return self.from_json(value, schema, path)
+        # Treat the argument as a string. For example, `123` is the text "123" if no member takes a number.
         textual = self._member(text, schema)
         if textual is None:
             raise self._problem(text, schema, path)
         if is_untagged:
+            # Pass the whole union, so that `_untagged` can decide whether to add the member's name.
             return self.from_json(text, schema, path)
         return self.from_text(text, textual, path)
 
@@ -294,6 +299,7 @@ class ValueReader:
         tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
         if not tags:
             return True
+        # A class that is serialized as an array has its tag in the first item.
         return (value.get(discriminator) if isinstance(value, dict) else next(iter(value), None)) in tags
 
     def _takes(self, member: Schema, value: Any) -> bool:
@@ -311,6 +317,7 @@ class ValueReader:
             return _is_number(value) and (kind == "float" or isinstance(value, int))
         classes: dict[str, Any] = {
             "null": type(None),
+            # In protobuf's JSON, well-known types such as `Duration` are not objects. `shown` passes encoded bytes.
             "message": dict | list | str | bytes | int | float,
             "bool": bool,
             "map": dict,
@@ -318,6 +325,7 @@ class ValueReader:
             "set": list,
             "tuple": list,
         }
+        # The remaining kinds, such as UUIDs and dates, are written as strings.
         return isinstance(value, classes.get(kind, str)) or (kind == "timedelta" and _is_number(value))
 
     def _values_of(self, member: Schema, field: str) -> list[Any]:
@@ -385,6 +393,7 @@ class ValueReader:
 
 def with_field_names(values: Mapping[str, Any], fields: Sequence[Schema]) -> dict[str, Any]:
     """Replace protobuf's JSON names with the declared names. Raises ValueProblem if a field is given under both."""
+    # Map both spellings to the declared name. Declared names come last, so they win over another field's JSON name.
     names = {field[key]: field["name"] for key in ("json_name", "name") for field in fields if key in field}
     for name in values:
         if names.get(name, name) != name and names[name] in values:
@@ -427,6 +436,7 @@ def _float(text: str, path: str) -> float:
     """Parse a float. Raises ValueProblem if the number overflows to infinity or underflows to zero."""
     number = float(text)
     digits = text.lower().partition("e")[0]
+    # A nonzero digit before the exponent distinguishes "1e999" and "1e-999" from an intended "inf" or "0e5".
     if (math.isinf(number) or number == 0) and re.search("[1-9]", digits):
         raise ValueProblem(f"{path}: {text[:40]} is outside the range of a float")
     return number
@@ -444,6 +454,7 @@ def _is_rounded(number: float) -> bool:
 
 def _duration(text: str, path: str) -> str:
     """Convert a number of seconds to an ISO 8601 duration, with a leading sign and no exponent."""
+    # `_float` checks the range. Any zero becomes a plain 0, because "0e-999" would otherwise expand to 999 digits.
     seconds = decimal.Decimal(text if _float(text, path) else 0)
     return f"{'-' if seconds.is_signed() else ''}PT{seconds.copy_abs():f}S"
 
@@ -476,6 +487,7 @@ def _is_exact(default: Any, schema: Schema) -> bool:
         return all(_is_exact(default, member) for member in schema["members"] if member["kind"] != "null")
     if kind in ("array", "set"):
         return all(_is_exact(item, schema["items"]) for item in default)
+    # An empty string also stands for empty bytes, in any encoding.
     return default == "" or kind in _AS_IN_SCHEMA
 
 

@@ -169,6 +169,7 @@ class Client:
         observers = attached(observers, self)
         client_observers = ClientObservers(observers) if observers else None
         if client_observers is not None:
+            # In a cluster, the server differs from one attempt to the next, so there is no fixed address to pass.
             peer = self._sole.endpoint.address if self._sole else ""
             bottom = client_observers.around_attempts(bottom, peer)
 
@@ -180,6 +181,8 @@ class Client:
             handler = client_observers.around_calls(handler)
         if self.rules is not None:
             self.rules.view = ClientView(self._cluster, self._sole)
+            # A call that reaches this handler keeps its deadline. Stubs apply the timeouts of the rules themselves,
+            # through `with_timeouts` (`calls/stub.py`).
             handler = self.rules.without_timeouts(handler)
         return handler, observers
 
@@ -321,6 +324,7 @@ class Client:
         Calls in progress fail with UNAVAILABLE. It is safe to call this more than once.
         """
         if self.rules is not None:
+            # Log the rules that match no server now, because closing the cluster discards the list of servers.
             self.rules.report()
         self._closed = True
         if self._sole is not None:
@@ -433,6 +437,7 @@ def _release(
     if isinstance(sole, Channel):
         sole.let_go()
         return
+    # The extra second is only a margin. It also keeps the polling interval above 0 if `wait_s` is 0.
     after_s = 1.0 if cluster is None else 1.0 + cluster.options.wait_s  # a call may wait this long for a node
 
     def close_if_idle() -> None:

@@ -38,6 +38,7 @@ class ClientView(NamedTuple):
                 instances[name] = [self.sole_registration(name)]
             elif pool := self.cluster._pools.get(name):
                 offers = [node.peer.offered.get(name, ("", {})) for node in pool.nodes.values()]
+                # Use the node at each address, or the registration if there is no node, as outside the subset.
                 instances[name] = [*(pool.listed | pool.nodes).values()]
             else:
                 continue

@@ -61,6 +61,7 @@ def mark_started() -> None:
     if not call.method.kind.streams_out:
         raise TypeError(f"mark_started() requires a method that returns a stream, not {call.method.path}")
     # A middleware may have replaced the `ServerContext`.
+    # Through a wrapper, `locate` still returns the original context and its dispatcher.
     locate = getattr(call.server_context, "locate", None)
     context, dispatcher = (None, None) if locate is None else locate()
     if context is not None and dispatcher is not None:

@@ -65,6 +65,7 @@ class Pipe:
             with contextlib.suppress(RuntimeError):  # the loop is closed, so nothing waits for space
                 self._loop.call_soon_threadsafe(self._room.set)
             yield from items
+        # The loop's thread is gone and may have left the lock held, so read the remaining items without the lock.
         yield from self._items
         if not self._ended:
             message = (

@@ -89,6 +89,8 @@ class EarlyMemory:
         """
         if not LARGE_BYTES <= size <= _MAX_PREALLOCATED_BYTES:
             return False
+        # The allowance is a multiple of what has arrived of this body, or the capped total of earlier messages if that
+        # is more. For example, a new connection can reserve a body of 1 MiB once it has received 128 KiB of it.
         earned = max(_PREALLOCATION_FACTOR * arrived, min(self._earned, _MAX_ALLOWANCE_BYTES))
         if self.taken + size > earned or not self._budget.take_early(size):
             return False

@@ -386,6 +386,7 @@ def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler
 
     async def note(call: Call) -> Any:
         result = await handler(call)
+        # The default discards the result if the middleware calls its handler outside the context that `watch` set up.
         results.get([]).append(result)
         return result
 
@@ -438,6 +439,7 @@ serving: Callable[[], Call | None] = _current.get if choice.compiled is None els
 # The C extension creates and reads `Call` objects, so it needs these classes and the descriptors of their slots.
 if choice.compiled is not None:
     choice.compiled.set_up(call=Call, current_call=_current, make_carrier=make_carrier)
+    # The extension runs handlers in reused tasks ("carriers"). Make the running one visible to `asyncio.all_tasks`.
     list_current_task()
 if choice.calls is not None:
     choice.calls.set_up(call=Call, unary=CallKind.UNARY, current_call=_current, serving=serving)
@@ -505,6 +507,8 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
         exchange = getattr(context, "exchange", None)
         is_header = exchange is not None and name in exchange.headers and not name.endswith("-bin")
         # Only use the header if no middleware has replaced or removed its entry in the metadata.
+        # `context.metadata` is the metadata as it arrived. The entry must also be this header's text, or be absent, as
+        # for content-type and other headers that are not copied to the metadata.
         if (
             exchange
             and is_header
@@ -544,6 +548,8 @@ def check_timeout(timeout_s: float | None, what: str, *, may_have_passed: bool =
         check_number(timeout_s, f"{what}: timeout_s")
     if timeout_s is None or timeout_s > 0:
         return
+    # A computed timeout, such as `deadline - now`, almost always has a fraction. A value below `-MAX_TIMEOUT_S` is too
+    # far in the past to be treated as a timeout that has just expired.
     has_passed = timeout_s == 0 or (-MAX_TIMEOUT_S < timeout_s < 0 and timeout_s % 1 != 0)
     if not (may_have_passed and has_passed):
         raise ValueError(f"{what}: timeout_s must be None or a positive number of seconds, got {timeout_s!r}")

@@ -16,6 +16,7 @@ def survive_hangups() -> bool:
     """Stop SIGHUP from ending this process. Return whether it was already ignored, as under nohup."""
     # Unlike SIG_IGN, a handler is not inherited by the programs that this process starts.
     before = signal.signal(signal.SIGHUP, lambda *_: None)
+    # Restart system calls that the signal interrupts.
     signal.siginterrupt(signal.SIGHUP, False)
     return before == signal.SIG_IGN
 
@@ -57,6 +58,7 @@ class Hangups:
 
 def _has_terminal() -> bool:
     try:
+        # `ctermid` names the controlling terminal, normally /dev/tty. Opening it fails if the process has none.
         os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
     except OSError:
         return False

@@ -116,6 +116,7 @@ def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str
     given: dict[str, ast.expr] = {}
     for keyword in call.keywords:
         value = keyword.value
+        # Nothing is lost by ignoring a setting such as `lifespan=None` or `middleware=[]`.
         is_nothing = isinstance(value, ast.Constant) or (
             isinstance(value, ast.List | ast.Tuple) and not value.elts
         )

@@ -43,6 +43,8 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
                         probe.bind((address[0], port, *address[2:]))
                 holder.bind((address[0], port, *address[2:]))
             except OSError as error:
+                # `port` is only 0 if the system must choose it and no address is bound yet. IPv4 addresses come first,
+                # so a failure at that point is not caused by missing IPv6 support.
                 if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and port:
                     continue  # "localhost" resolves to ::1 even on hosts without IPv6
                 raise

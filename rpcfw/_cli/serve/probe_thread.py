@@ -70,6 +70,7 @@ class ProbeThread:
 
     async def _run(self) -> None:
         try:
+            # The second argument of `_check` is the result while no server runs. A `Check` with only a name passes.
             async with probe_pages(
                 self._listen,
                 lambda: self._check(ServerChecks.alive, Check("loop")),

@@ -39,6 +39,7 @@ def add_protocols(server: Server, options: ServerSettings, target: str) -> None:
     if not (options.http or options.http_listen or options.grpc or options.grpc_listen):
         # Only protocols that are based on HTTP have `serves_all`.
         limited = (one for one in server.protocols if getattr(one, "serves_all", None) is False)
+        # For example, an instance of `Mcp` or of a subclass sets `mcp=True` in the options.
         names: Any = {cls.__name__.lower(): True for one in limited for cls in type(one).__mro__}
         options = dataclasses.replace(options, **{name: names[name] for name in _TITLES if name in names})
     for name, arguments in _selected(options).items():
@@ -125,6 +126,7 @@ def _create(name: str, arguments: dict[str, Any]) -> HttpProtocol:
         try:
             cls(**checked)
         except ValueError as error:
+            # Remove the name of the Python argument, because the message starts with the option's name instead.
             problem = str(error).replace(f" in {key}", "")
             raise CommandError(f"{_flag(name, key)}: {problem}", Exit.USAGE) from error
     return cls(**arguments)

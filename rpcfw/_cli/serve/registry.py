@@ -61,6 +61,7 @@ def run(listen: Sequence[str], lease_s: float, options: PeerOptions, limits: Seq
             raise CommandError(str(error), Exit.USAGE) from error
 
     def on_serving(server: rpcfw.Server, hint: str) -> None:
+        # Ignore the example call in `hint`, and show how servers and clients use the registry instead.
         _print_usage([rpcfw.Endpoint.parse(peer) for peer in peers] or [server.endpoint])
 
     prepare_process()

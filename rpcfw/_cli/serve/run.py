@@ -267,6 +267,7 @@ def _statistics(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncConte
 
 
 def _following(server: rpcfw.Server, options: RunOptions) -> AbstractAsyncContextManager[None]:
+    """Return a context manager that follows changes to the configuration, such as the log level, if it is in use."""
     if options.configuration is None:
         return contextlib.nullcontext()
     from rpcfw._cli.configured import following
@@ -281,6 +282,8 @@ async def _server(
         if options.replication is not None:
             served = options.replication.server(served, [*options.advertise, *options.listen])
         elif isinstance(served, rpcfw.Server) and any(map(is_replicated_service, served.specs)):
+            # The application has set up replication itself, so `run` could not fix the seed before the import. This may
+            # restart the command, so that all members iterate over sets in the same order.
             fix_hash_seed(is_worker=claim is not None)
         if not isinstance(served, rpcfw.Server):
             check_not_replicated(served)

@@ -131,6 +131,7 @@ class Shutdown:
         elif self._requested_at is None:
             self.drain(number.name)
         elif is_force_request(number, monotonic() - self._requested_at):
+            # Restart the period in which a SIGTERM counts as a duplicate, since this signal may arrive twice too.
             self._requested_at = monotonic()
             self._report(f"{number.name} again: exiting immediately, {self._calls()} aborted")
             self.end_soon(128 + number)
@@ -155,6 +156,7 @@ class Shutdown:
             return
         grace_s = server.grace_s if grace_s is None else min(grace_s, server.grace_s)
         self._ends_at = self._requested_at + grace_s
+        # Allow for each stage in turn: running calls, their cancellation, and the application's cleanup.
         _end_after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0))
         self._report(
             f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; signal again to exit immediately"
@@ -241,6 +243,7 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
         timers = [_after(timeout_s, timed_out)]
     else:
         # A signal interrupts the main thread's wait, because hooks may use objects that only work in that thread.
+        # SIGURG is ignored by default, so it is harmless if it arrives after `joined` has removed this handler.
         signal.signal(signal.SIGURG, timed_out)
         timers = [_after(timeout_s, signal.pthread_kill, threading.get_ident(), signal.SIGURG)]
     timers.append(_after(timeout_s + HOOKS_S, end_now, code))

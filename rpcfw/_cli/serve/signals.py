@@ -163,6 +163,7 @@ class SignalListener:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _reset_in_child(self) -> None:
+        # `_before_fork` only sets `mask` if this listener was active in the parent.
         if hasattr(self._forking, "mask"):
             signal.set_wakeup_fd(-1)
             for number, handler in self._handlers.items():

@@ -87,6 +87,7 @@ class SourceWatch:
                 if later == found:
                     break
                 found = later
+            # A (path, stamp) pair that is in only one of the two scans belongs to an added, removed or modified file.
             different = {path for path, _ in self._seen.items() ^ found.items()}
             names = sorted(map(_shown, different))
             self._seen = found

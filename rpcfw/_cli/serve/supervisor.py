@@ -70,6 +70,7 @@ def run_workers(options: RunOptions) -> None:
             Exit.USAGE,
         )
     with contextlib.ExitStack() as held:
+        # There are no workers to stop yet, so a signal exits at once. `Supervisor.run` replaces this callback.
         signals = held.enter_context(SignalListener(lambda _: end_now(0)))
         hangups = None if options.reload else Hangups()
         if options.registries:
@@ -143,6 +144,7 @@ class Supervisor:
         self._grace_s = GRACE_S if options.grace_s is None else options.grace_s
         self._count = options.workers
         self._held = held
+        # Without a socket folder, as on Windows, the only worker serves the metrics page instead of the supervisor.
         self._metrics = options.metrics if options.sockets else ""
         self._sockets = Path(options.sockets)
         self._workers: set[WorkerProcess] = set()
@@ -299,6 +301,7 @@ class Supervisor:
                 return f"two workers cannot share {url}; use a tcp:// or tls:// endpoint"
         say(f"SIGHUP: restarting {self._counted()}, one at a time")
         self._has_unfinished_restart = True
+        # Resolve the path again, because a symbolic link in it may now point to the new release.
         os.chdir(self._directory)
         # Start with workers that have crashed, because `steer_to_replacement` requires that all workers listen.
         listening = {worker.number for worker in self._workers if worker in self._group}
@@ -417,9 +420,11 @@ class Supervisor:
     async def _startup_message(self, worker: WorkerProcess) -> bytes | None:
         """Return the next message of a worker that does not listen yet, or None if it has exited or hung."""
         timeout_s = self._options.worker_timeout_s
+        # This read has no timeout, because a worker sends no heartbeats while it imports the application.
         line = await worker.line()
         while line == b"":  # a heartbeat, while the worker waits until it is ready
             try:
+                # Add one interval, because the worker's loop may have run for that long after its last heartbeat.
                 async with asyncio.timeout(None if timeout_s is None else timeout_s + HEARTBEAT_S):
                     line = await worker.line()
             except TimeoutError:

@@ -63,6 +63,7 @@ def main(descriptor: str, options_json: str) -> None:
         if not options.waits_until_ready:  # otherwise, `before_listening` has started the heartbeats
             _send_heartbeats(link)
 
+    # Discard the status messages of `Shutdown`, because the supervisor prints its own for all workers.
     with reporting(debug=options.debug), Shutdown(lambda _: None, supervised=True) as shutdown:
         threading.Thread(
             target=_follow_orders, args=(link, reserved, shutdown), name="rpcfw-link", daemon=True
@@ -89,6 +90,7 @@ def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
 def _send_heartbeats(link: socket.socket) -> None:
     """Send periodic heartbeats to show the supervisor that the event loop is running."""
     with contextlib.suppress(OSError):  # the supervisor is gone, or does not read
+        # A full socket buffer must not block the event loop. Windows does not have this flag.
         link.send(b"\n", getattr(socket, "MSG_DONTWAIT", 0))
     asyncio.get_running_loop().call_later(HEARTBEAT_S, _send_heartbeats, link)
 

@@ -45,6 +45,7 @@ class WorkerGroup:
         self.health = Health(())
         self.on_new_services: Callable[[], None] = lambda: None
         self._hanging: set[Hashable] = set()
+        # The reserved endpoints. `update` publishes them as `endpoints` once the first worker is serving.
         self._endpoints: tuple[Endpoint, ...] = ()
         self.listen_at(endpoints)
         self._statuses: dict[Hashable, WorkerStatus] = {}

@@ -37,6 +37,7 @@ class WorkerProcess:
     @classmethod
     async def start(cls, number: int, options: RunOptions) -> WorkerProcess:
         """Start a worker process. Do not call this method concurrently, because it temporarily blocks signals."""
+        # -P keeps the working directory off `sys.path`, so that its files cannot shadow the worker's own imports.
         command = (sys.executable, "-P", "-m", "rpcfw._cli.serve.worker")
         options_json = json.dumps(dataclasses.asdict(options))
         environment = os.environ | options.variables

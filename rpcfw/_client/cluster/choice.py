@@ -64,6 +64,7 @@ class RuledNodes:
         lacking: frozenset[str],
     ) -> None:
         self.known: Sequence[Any] = (*nodes, *others)
+        # A `one_way` peer uses datagrams and cannot reply, so it can only take calls that need no reply.
         self.reachable: Sequence[Any] = tuple(
             node for node in nodes if node.available and (is_oneway or not node.peer.one_way)
         )

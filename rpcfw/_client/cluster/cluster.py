@@ -83,6 +83,7 @@ class Cluster(RetryableHandler):
         self.balancer = balancer
         self._source = source
         resolve_now = getattr(source, "resolve_now", None)  # an optional method of registries
+        # The method must be sync. A custom registry may have an unrelated async method of that name, so ignore it.
         self._resolver: Callable[[str], object] | None = (
             None if inspect.iscoroutinefunction(resolve_now) else resolve_now
         )
@@ -377,4 +378,5 @@ class NodeHook(RetryableHandler):
             return await self._hook(send, node.address, call)
         finally:
             statistics.in_flight -= waiting
+            # If the hook still calls `send` later, the call must not be subtracted a second time.
             waiting = 0

@@ -92,6 +92,8 @@ async def call_at_node(
                 if future is not None and isinstance(error, asyncio.CancelledError):
                     connection.give_up(stream, Code.CANCELLED)
                 future = None  # break the cycle: future -> error -> traceback -> this frame
+                # A ticket is never 0. If neither `ticket` nor `passed` is set, a breaker rejected the call before it
+                # was counted, so there is no outcome to record.
                 if ticket:
                     passed = ((circuit, ticket),)
                 if passed is not None:
@@ -112,6 +114,7 @@ async def call_at_node(
     if counted is not None:
         took_s = counted.clock() - started
         # `replied` only counts fast calls. If it returns False, the duration must be recorded separately.
+        # Its second argument adds to the count of reply bytes, which this function does not measure.
         if not counted.counter.replied(took_s, 0):
             counted.succeeded(took_s)
     return result

@@ -207,6 +207,7 @@ class KnownNodes:
             self._first_attempts.submit(functools.partial(peer.start, self._retries))
         else:
             peer.start(self._retries)
+        # Borrow the context of the first peer's background task for the timers. A datagram peer has no such task.
         if self._context is None and not peer.one_way:
             self._context = peer.context
         self._emit_event(EventKind.ADDED, peer.address, "")
@@ -255,6 +256,8 @@ class KnownNodes:
         self._sweep_outliers(now)
         self._update_index()  # both steps can eject or restore nodes
         usable = self._without_stalled(self._without_ejected(self._index.available()), now)
+        # If no node is ready yet, wait for the preferred nodes, so that a standby does not get the first calls just
+        # because it connected sooner. Otherwise, a new preferred node must not interrupt calls while it connects.
         self._set_ready(self._index.preferred(usable, patient=not self._ready))
         self._schedule_refresh(now)
         self._node_changes.notify()

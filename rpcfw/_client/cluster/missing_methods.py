@@ -42,6 +42,8 @@ class Reroute:
         call, is_consumed = self._call, self._source is not None and self._source.begun
         if self._is_last or not self._node.lacks_method(error):
             return None
+        # Resend at most once. `RepeatedReply` also passes the errors of the resent call to this object, but that call
+        # has its own `Reroute`.
         self._is_last = True
         if is_consumed and error.origin is not Origin.REMOTE:
             return None  # the request stream raised the error

@@ -145,6 +145,8 @@ class Node:
         # connection reads them from `peer.services`.
         token = getattr(registration, "dubbo_token", "")
         is_dubbo = token or any(name.startswith("tri-") for name in self.labels)
+        # Once the endpoint has a Dubbo service, store the other registrations too. A service without an entry would use
+        # the labels of the peer's endpoint, which may have another service's version and group.
         if self.endpoint.is_grpc and (is_dubbo or self.peer.services):
             self.peer.services[registration.service] = self.labels, token
 
@@ -274,6 +276,7 @@ class Node:
         # suspended during the call. In those cases, the start time is adjusted so that the call does not affect the
         # latency estimate.
         if begun >= self._timed_from:
+            # Older calls may still be running, so callers must keep using this method until the window has passed.
             self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S
             return begun
         if self._timed_from == math.inf:  # the first call is slow: it checks schemas and fills caches
@@ -290,6 +293,7 @@ class Node:
         if failed:
             self._count_failure(now, now - begun)
         elif failed is False:
+            # The error is not the node's fault, as with an invalid argument, so it counts as a success.
             statistics.succeeded(now, now - begun)
 
     def _enter_method(self, call: Call, now: float, passed: Passed) -> Passed:
@@ -345,6 +349,7 @@ class Node:
             if not error.endpoint:
                 error.endpoint = self.address
             if error.code is Code.UNAVAILABLE and self.peer.instance:
+                # This is only for diagnosis: it shows the caller which run of the server was unavailable.
                 error.details.setdefault("instance", self.peer.instance)
             if isinstance(error, Redirect) or self.lacks_method(error):
                 return None  # the node is healthy and did not run the call
@@ -418,6 +423,7 @@ class StreamedCall:
         now, statistics = node.now(), node.statistics
         statistics.in_flight -= 1
         if failed:
+            # A stream's duration is not a latency. Passing 0 leaves the node's latency estimate unchanged.
             node._count_failure(now, 0.0)
         elif self._latency_s >= 0:
             statistics.succeeded(now, self._latency_s)

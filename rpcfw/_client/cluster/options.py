@@ -129,6 +129,7 @@ class ClusterOptions:
         Args:
             every_s: the heartbeat interval, if the node requires a longer one than `heartbeat_s`.
         """
+        # A custom factory takes no interval, so its detector could mistake the longer gaps for missed heartbeats.
         if self.detector is not None and every_s is None:
             return self.detector()
         return HeartbeatTimeout(every_s or self.heartbeat_s, self.max_missed_heartbeats)

@@ -125,6 +125,7 @@ def in_connection_order(
     Each client has its own order, so that clients that start together do not all load the same nodes. One node of each
     priority, version, zone and tag comes first, so that routers have a choice from the start.
     """
+    # These routers can be configured to read another label than "zone" or "tag".
     names = ["zone", "tag", *(each._label for each in routers if isinstance(each, ByTag | PreferZone))]
     first_of_kind: dict[tuple[object, ...], Registration] = {}
     others = []

@@ -145,6 +145,8 @@ class Peer:
 
     def unlist(self) -> None:
         """Stop reconnecting to this server, because the service registry no longer lists it."""
+        # After a graceful close, the DOWN event is postponed until reconnecting fails. There will be no further
+        # attempt, so emit it now. The cluster then calls `leave`, which stops the background task.
         if self._close_reason:
             self._went_down("no longer listed in the registry")
 
@@ -203,6 +205,7 @@ class Peer:
                     continue
                 if self._close_reason and short_lived > 1:
                     self._went_down("the connection was closed again after reconnecting")
+                # The factor and the jitter are the same as for failed attempts in `native/client/connector.py`.
                 backoff = Backoff(self._first_backoff_s, longest_s, 1.6, self._rng, jitter=(0.8, 1.2))
                 wait_s = backoff.delay_s(short_lived - 1)
             await asyncio.sleep(wait_s)
@@ -232,6 +235,7 @@ class Peer:
         silence = self._silence
         is_slow = False  # whether the detector was replaced with one for the server's longer ping interval
         longest_s = self._options.heartbeat_s * self._options.max_missed_heartbeats
+        # If this process was paused after the handshake, measure the server's silence from the end of that pause.
         detector.heartbeat(max(session.heard_at, self._woke_at))
 
         def heard() -> None:
@@ -297,6 +301,7 @@ class Peer:
         numbers = {name: load[name] for name in _LOAD_METRICS if isinstance(load.get(name), int | float)}
         self.reported = numbers
         instance, before = load.get("instance", ""), self.instance
+        # Truncate the ID, because it appears in events and errors. A heartbeat without one keeps the previous ID.
         self.instance = (instance[:64] if isinstance(instance, str) else "") or before
         uptime_s = numbers.get("uptime_s")
         self._started_at = now - uptime_s if uptime_s is not None else -math.inf

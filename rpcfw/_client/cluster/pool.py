@@ -66,6 +66,7 @@ class Pool(KnownNodes):
         """Wait until at least `count` nodes are available. Raise `RpcError` if the client is closed while waiting."""
         while len(self._ready) < count:
             if self._closed:
+                # `Retry` does not retry an error that has `waited_s`, whatever its value (`middleware/attempts.py`).
                 raise unavailable("this client was closed", {"waited_s": 0.0})
             await self._node_changes.next_change()
 
@@ -117,6 +118,7 @@ class Pool(KnownNodes):
         await self._wait_until_all_tried(call, call.deadline)
         nodes = active_priority(self.nodes.values())
         if not call.method.oneway:
+            # Skip datagram nodes, which cannot reply. If there are no others, keep them, so that their errors say so.
             nodes = [node for node in nodes if not node.peer.one_way] or nodes
         if not nodes or (self._has_wait_for_ready(call) and not any(node.peer.up for node in nodes)):
             raise self._no_node_error(call)
@@ -231,12 +233,14 @@ class Pool(KnownNodes):
                 return node
             if may_wait and self._index.connecting():
                 return None
+        # An `ExactRoute` that is not pinned to an address still bypasses the routers, as in `_pinned_node`.
         return nodes[0] if type(call.route) is ExactRoute else self._selector.select(nodes, call, now)
 
     def _check_may_wait(self, call: Call, *, may_wait: bool) -> None:
         """Raise `RpcError` unless a call without a node should keep waiting."""
         route = call.route
         if self._closed:
+            # `waited_s` prevents a retry.
             raise unavailable("this client was closed", {"waited_s": 0.0})
         if route is not None and route.pinned is not None:
             # A redirected call does not wait for an unreachable target, so that `Retry` can ask another node.
@@ -255,6 +259,8 @@ class Pool(KnownNodes):
             if is_better_coming and may_wait:
                 return None
         node = self._selector.by_rules(routing, nodes, call, now)
+        # `out` holds the ejected nodes. If the selected node is itself excluded, then excluded nodes do receive calls,
+        # for example because no others are left, so their ejections must stay in effect.
         if self._outlier is not None and self._outlier.out and not routing.excludes(node):
             self._restore_excluded(self._outlier, routing, now)
         return node
@@ -273,6 +279,7 @@ class Pool(KnownNodes):
         refresh, cached = self._ruled.get(key, (-1, None))
         if cached is not None and refresh == self._refreshes:
             return cached
+        # The entries outside the subset that a rule could still add to it. Those in `extra` were already added.
         others = [
             each
             for address, each in self.listed.items()
@@ -361,6 +368,7 @@ class Pool(KnownNodes):
     def _is_target_unreachable(self, route: CallRoute) -> bool:
         """Return whether the target of a redirect is unknown or unreachable."""
         node = self.nodes.get(route.pinned or "")
+        # The caller found no connected node at this address, so a finished connection attempt means that it is down.
         return route.pinned is not None and (node is None or node.peer.attempted)
 
     def _pinned_node_error(self, call: Call, route: CallRoute) -> RpcError:

@@ -33,7 +33,7 @@ class RaftMembers:
     """The servers of a client that was given a fixed list of endpoints.
 
     Attributes:
-        endpoints: the given endpoints, followed by the members that were learned from the cluster.
+        endpoints: the given endpoints, and the members that were learned from the cluster.
     """
 
     def __init__(self, given: Sequence[Endpoint]) -> None:
@@ -62,6 +62,8 @@ class RaftMembers:
             learned = {endpoint.address: endpoint for endpoint in members if endpoint is not None}
             if target in learned:
                 self._trusted = {*learned}
+                # Keep all given endpoints, even if they are no longer members. For the same address, the given one
+                # wins.
                 self.endpoints = [*(learned | {known.address: known for known in self._given}).values()]
 
     def _endpoint(self, address: str) -> Endpoint | None:
@@ -76,6 +78,7 @@ class RaftMembers:
 
 async def _ask(peer: Peer | None, question: Call) -> list[str]:
     try:
+        # `or ()` covers `DatagramChannel`, whose calls are typed as returning None. A Raft member returns a list.
         return [] if peer is None else [*(await peer.channel(question) or ())]
     except RpcError:
         return []

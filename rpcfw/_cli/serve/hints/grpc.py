@@ -52,6 +52,7 @@ def _sample(spec: ServiceSpec) -> tuple[str, str]:
     """Return the gRPC name of the simplest method of a service, and a request for it in protobuf's JSON format."""
     schema = service_schema(spec)
     method, definitions = simplest_method(schema), schema["definitions"]
+    # The empty string is the value's path, which only appears in error messages.
     values = {
         each["name"]: ValueReader(definitions).from_json(
             Sampler(definitions).of(each["type"]), each["type"], ""
@@ -68,4 +69,5 @@ def _sample(spec: ServiceSpec) -> tuple[str, str]:
     )
     message = GetMessageClass(codec.descriptor.input_type).FromString(data)
     request = json_format.MessageToDict(message, preserving_proto_field_name=True)
+    # grpcurl takes the method's path without the leading slash.
     return codec.path[1:], json.dumps(request, ensure_ascii=False, separators=(",", ":"))

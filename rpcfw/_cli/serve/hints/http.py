@@ -68,6 +68,7 @@ def _request(spec: ServiceSpec, url: str, *, uses_tokens: bool) -> str:
     }
     url = f"{url}/{schema['service']}/{method['name']}"
     if CallKind(method["kind"]).streams_in:
+        # The request body carries the stream, so the other arguments go in the query string.
         query = urlencode({name: one if isinstance(one, str) else _json(one) for name, one in values.items()})
         arguments = ["-X", "POST", f"{url}?{query}" if query else url]
     else:

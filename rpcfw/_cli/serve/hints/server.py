@@ -125,6 +125,7 @@ def _each(middleware: Iterable[Any]) -> Iterator[Any]:
 
 
 def _address(endpoint: Endpoint) -> str:
+    # An address without a port, such as a Unix socket, has no grpc:// scheme to select the protocol.
     if endpoint.is_grpc and not endpoint.port:
         return f"{endpoint.address}?protocol=grpc"
     host = LOOPBACK.get(endpoint.host)
