@@ -21,7 +21,8 @@ from rpcfw._protocols.http.headers import headers_of
 class Query:
     """Marks a parameter that REST routes read from the query string.
 
-    A list is a repeated name. If one message is marked, each of its fields is a query parameter.
+    To pass a list, repeat the name, as in ``?tag=a&tag=b``. If exactly one marked parameter is a class with fields,
+    such as a dataclass or a pydantic model, each of its fields is a separate query parameter.
 
     Attributes:
         alias: The name in the URL. Other protocols use the name of the parameter.
@@ -94,6 +95,7 @@ def current_request() -> Request | None:
     elif hasattr(context, "is_gzip"):  # any other `HttpCall`
         parsed = email.message.Message()
         parsed["content-disposition"] = headers.get("content-disposition", "")
+        # The header of a gzipped body has the compressed size, but the handler reads the decompressed data.
         length = (
             int(headers["content-length"]) if "content-length" in headers and not context.is_gzip else None
         )

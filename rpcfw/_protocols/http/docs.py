@@ -141,6 +141,7 @@ class _DocumentCall(ExchangeContext, eq=False, kw_only=True):
         if root := self.exchange.root_path:
             # Add a member before the closing brace, so that the cached document need not be encoded again.
             body = b'%b,"servers":%b}' % (body[:-1], encode_json([{"url": quote(root)}]))
+        # Count the body toward the memory budget, and report its size to observers.
         self._hold(len(body))
         self.sent(len(body))
         self.exchange.respond(200, JSON_HEADERS, body)

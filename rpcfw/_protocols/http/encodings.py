@@ -69,6 +69,7 @@ def negotiate(accept: str, offers: tuple[str, ...]) -> str | None:
         return offers[0]
 
     def rank(offer: str) -> tuple[float, bool]:
+        # The most specific range sets the quality. At equal quality, an offer that the header names exactly wins.
         ranges = (offer, f"{offer.partition('/')[0]}/*", "*/*")
         return next((qualities[name] for name in ranges if name in qualities), 0.0), offer in qualities
 

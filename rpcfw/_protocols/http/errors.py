@@ -156,6 +156,7 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
     info = error_info(type(error))
     values = declared.values(error)
     if declared.plan is None:
+        # The exception is not a dataclass, so its positional arguments are sent.
         fields: Any = {"args": values}
     else:
         try:
@@ -170,5 +171,6 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
 
 
 def _body(code: Code, reason: str, message: str, details: Any) -> bytes:
+    # Escape lone surrogates, which cannot be encoded as UTF-8.
     text = str(message).encode(errors="backslashreplace").decode()
     return encode_json({"code": code.name, "reason": reason, "message": text, "details": details})

@@ -118,6 +118,7 @@ class MultipartReader:
                 name, "this field follows the streamed file; send one file, after the other fields"
             )
         stream = self._codec.stream
+        # A part without a filename is text, or a file input that the user has left empty.
         self._is_streaming = bool(stream and name == stream.name and filename)
         if self._is_streaming:
             self.file = File(self._filename, self._content_type, b"")
@@ -152,6 +153,7 @@ class FormCall(HttpCall, eq=False):
     # The name and type of the streamed file, once it has begun. `current_request` passes them to the handler.
     file: File | None = None
     is_buffered: bool = False
+    # Set when a form with a streamed file has arrived completely. See `_until_received`.
     received: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     def begin(self) -> None:
@@ -174,6 +176,7 @@ class FormCall(HttpCall, eq=False):
             else:
                 self._append(data)
         except RpcError as error:
+            # Drop the traceback, whose frames refer to the form's data.
             self._stop(error.with_traceback(None))
         except ValueError as error:
             self._stop(_invalid_multipart(error))
@@ -208,6 +211,7 @@ class FormCall(HttpCall, eq=False):
             self._dispatch()
 
     def _stop(self, error: Any) -> None:
+        # Until the streamed file begins, the call has not been dispatched. `task` is False until a handler starts.
         if self.file is None:
             self.reject(self.codec.method, error)
         elif self.task is not False:  # the handler has started
@@ -255,9 +259,11 @@ class FormCall(HttpCall, eq=False):
 
     async def _until_received(self) -> None:
         """Wait until it is certain that no field follows the streamed file."""
+        # `HttpCall` awaits this method before it completes a response, because such a field makes the call fail.
         if self.upload is not None and self.exchange.listener is self and not self.received.is_set():
             if self.cancelled:  # the handler has suppressed its cancellation
                 raise asyncio.CancelledError
+            # Discard the part of the file that the handler has not read, so that the end of the form can arrive.
             await self.upload.aclose()
             await self.received.wait()
 

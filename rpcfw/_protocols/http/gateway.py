@@ -133,6 +133,7 @@ class HttpGateway:
         except RpcError as error:
             if self._proto_calls and (operation is None or operation.is_proto):
                 self._proto_calls.use_status_errors(exchange)
+            # Without a route, the path is reported as the method's name. The caller chooses it, so it is shortened.
             method = (
                 exchange.path[:200] if operation is None else self._dispatcher.methods[operation.method.path]
             )
@@ -158,6 +159,7 @@ class HttpGateway:
         meant = self.router.find(exchange.method, exchange.raw_path)
         if meant[0] is None or meant == (operation, values):
             return operation, values
+        # For example, the parent reads /files/a%2Fb as /files/a/b. If that has no route, /files/{name} gets "a/b".
         if operation is None and exchange.path.startswith(exchange.raw_path.rpartition("/")[0]):
             return meant  # only the last segment differs
         error = HttpError(400, "the parent application reads %2F as a separator")
@@ -181,6 +183,7 @@ class HttpGateway:
             has_body,
         )
         if may_be_empty:
+            # If data does arrive, the empty type makes `BodyReader.normalized` or `FormCall.on_body` respond with 415.
             content_type = ("", "")
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
@@ -223,6 +226,8 @@ class HttpGateway:
             supported = (BINARY,) if media_type in FORMS else (media_type,)
         else:
             supported = (*NDJSON, JSON)
+        # The type of an empty body is ignored, except for a posted form. Otherwise, an HTML form without fields, which
+        # any website can submit, could call a method that has no required arguments in its body.
         if media_type not in supported and (has_body or (media_type in FORMS and operation.verb == "POST")):
             problem = (
                 f"unsupported Content-Type {media_type!r:.100}"
@@ -242,6 +247,7 @@ class HttpGateway:
         spec = operation.method
         offers = self._media_types
         if operation.result.media_type:
+            # `BINARY` stands for any raw body. The Content-Type header comes from the route's `media_type`.
             return BINARY
         if operation.is_proto:
             return (spec.kind.streams_out and negotiate(accept, (JSON, *_STREAM_TYPES))) or JSON

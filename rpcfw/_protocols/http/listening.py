@@ -65,6 +65,7 @@ class HttpProtocol(BuiltinProtocol):
             endpoints: Sequence[Endpoint] = [] if self._listener is None else [self._listener.endpoint]
         else:
             endpoints = self._host.endpoints() if hasattr(self, "_host") else []
+            # An endpoint with a gRPC URL is only reported by the gRPC protocol.
             if not isinstance(self, GrpcProtocol):
                 endpoints = [endpoint for endpoint in endpoints if not endpoint.is_grpc]
         if self._latest is not None and (not endpoints or self._host.connections.closed):
@@ -121,6 +122,7 @@ class HttpProtocol(BuiltinProtocol):
     def exposes(self, method: MethodSpec) -> bool:
         """Return whether this protocol serves a method of its server."""
         is_listed = any(spec.name == method.service and method.name in spec.methods for spec in self._specs)
+        # The health service is served even if `expose` omits it, so that health checks keep working.
         return is_listed or self._expose is None or method.service == HEALTH
 
     @abc.abstractmethod

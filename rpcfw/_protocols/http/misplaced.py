@@ -83,6 +83,8 @@ class MisplacedNames:
                     raise _misplaced(operation, name) from None
                 _check_repeated(operation, name, data, values, is_msgpack=False)
             elif name in self._body_owners and (operation.bind or not has_body):
+                # If a request has a body, a query parameter may share a field's name by coincidence. But the callers of
+                # a google.api.http route (`bind`) do set fields in the query string, so it is always checked.
                 raise MessageError(
                     f"{name}: this is a field of {self._body_owners[name]!r}; pass it in the body"
                 )
@@ -118,6 +120,7 @@ class MisplacedKeys:
         # Version 0.3.0 ignored `Query` markers, so callers that were written for it send those parameters in the
         # body.
         self._has_moved = bool(moved_to_query(operation))
+        # If a list or a message is read from the query string, a body with unknown keys may be meant as that value.
         self._rejects_body = not operation.in_body and any(form_of(each.type) != "value" for each in query)
         # If the body is one parameter's value: the keys of that value, and whether it also accepts unknown keys.
         self._own_keys: set[str] = set()
@@ -149,6 +152,8 @@ class MisplacedKeys:
         self._own_keys = keys or {*fields}
         self._is_open = keys is None
         is_optional = all(field.default is not REQUIRED for field in fields.values())
+        # A type that takes any key, or whose validator sees the raw input, may use that key on purpose. It is only
+        # checked if `_has_moved`, because callers that were written for 0.3.0 do wrap the value.
         if is_optional and (self._has_moved or not (self._is_open or validates_input(declared))):
             self._wrapper = name
 
@@ -158,7 +163,7 @@ class MisplacedKeys:
         Args:
             body: The request body.
             values: The decoded value of each of the operation's parameters.
-            ignored: The names whose values may differ.
+            ignored: The names that the query string has set. Their values in the body may differ.
             is_msgpack: Whether the body is msgpack instead of JSON.
         """
         found = object_members(body, is_msgpack) or {}
@@ -182,6 +187,7 @@ class MisplacedKeys:
         if has_own_keys:
             return False
         value = found[self._wrapper]
+        # A caller that was written for 0.3.0 sends {"order": null} to pass None.
         if self._has_moved and as_text(value, is_msgpack) == "null":
             return True
         return object_members(value, is_msgpack) is not None
@@ -225,8 +231,10 @@ def _check_repeated(
     for parameter, value in zip(operation.parameters, values, strict=True):
         if parameter.name != name:
             continue
+        # For the path /orders/7, the body may have the ID as 7, as "7", or as null if the caller has left it unset.
         if parameter in operation.path.parameters and as_text(data, is_msgpack) in ("null", str(value)):
             return
+        # `reveal` only affects the plan's encoder, so it has no effect here.
         decode = (
             plan_of(parameter.type, reveal=True).decode
             if is_msgpack
@@ -240,6 +248,7 @@ def _check_repeated(
 
 @per_node
 def _json_decoder(node: Node) -> Callable[[bytes], Any]:
+    # `reveal` only affects the plan's encoder, so it has no effect here.
     return plan_of(node.declared, reveal=True).json_decoder()
 
 

@@ -99,6 +99,7 @@ class PageServer:
         try:
             self._listener = await TcpTransport().listen(self._listen, lambda: Http1Connection(settings))
         except OSError as error:
+            # Show the address as the user has written it, without the scheme that `_parse_address` adds.
             message = (error.strerror or str(error)).replace(" tcp://", " ", 1)
             raise OSError(error.errno, f"{self._what} {message}") from error
         return self

@@ -45,6 +45,7 @@ class Upload:
         self._exchange = exchange
         self._context = context
         self._dispatcher = dispatcher
+        # A stream has no maximum length, so the number of its gzip members is not limited either.
         self._gzip = GzipReader(math.inf) if is_gzip else None
         self._chunks: deque[bytes] = deque()
         self._buffered = self._count = 0
@@ -108,6 +109,7 @@ class Upload:
 
     async def aclose(self) -> None:
         """Stop reading, and discard the rest of the request body."""
+        # Set this first, so that `discard` ends the iteration normally instead of with CANCELLED.
         self._is_done = True
         self.discard()
         self._exchange.resume_body()
@@ -172,6 +174,7 @@ class JsonLinesUpload(Upload):
     def _split(self, data: bytes, *, final: bool) -> Iterator[Any]:
         if self._first is not None:  # wait for enough bytes to recognize a byte-order mark
             data = self._first = self._first + data
+            # A complete short line, such as "1" and a line break, must not wait for more data.
             if len(data) < len(codecs.BOM_UTF8) and not final and b"\n" not in data:
                 return
             self._first, self._decoder = None, text_decoder(data, self._charset)

@@ -128,6 +128,7 @@ class ProtectedResource:
 
     async def allowed(self, call: Call, tools: Collection[Tool]) -> list[Tool]:
         """Return the tools that the caller of a listing may use. Raises RpcError if it should authenticate."""
+        # The principal has no name if the listing was not authenticated, so there is no result to reuse.
         applied = [*logins_of(self._middleware, call.method)] if call.principal.name else []
         callers: _Callers = {}
         if applied:  # the last `Login` has authenticated the listing itself, so reuse its result

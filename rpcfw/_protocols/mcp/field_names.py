@@ -286,6 +286,7 @@ def _record_contents(record: Record) -> _Contents:
         tag_field, tag = record.shape.tag
         fields[tag_field] = _UNCHECKED
         tags[tag_field] = (tag,)
+    # SQLModel accepts relationships as input, although they are not pydantic fields.
     for name in getattr(record.cls, "__sqlmodel_relationships__", ()):
         fields[name] = _UNCHECKED
     if isinstance(record, PydanticClass):  # an agent may send back a result, including its computed fields
@@ -325,6 +326,7 @@ def _input_paths(record: Record, field: TypedField) -> Iterator[list[str]]:
         infos = [record.cls.__pydantic_fields__[field.name]]
         config = config_of(record.cls)
         accepts_name = config.get("validate_by_name", config.get("populate_by_name"))
+        # A SQLModel table accepts both the alias and the name, regardless of its configuration.
         if isinstance(record, Model) and record.is_table:
             accepts_name = True
     else:

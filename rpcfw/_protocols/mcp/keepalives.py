@@ -39,6 +39,7 @@ class Keepalives:
         if self._due:
             due = next(iter(self._due.values()))
             loop = asyncio.get_running_loop()
+            # The timer serves all calls, so it must not keep the context variables of the current one alive.
             self._timer = loop.call_at(due, self._send_due, due, context=contextvars.Context())
 
     def _send_due(self, due: float) -> None:

@@ -134,6 +134,7 @@ class ErrorFormat:
                 raise ValueError(f"expected a status that allows a body, got {status!r}")
             # Encode the body as its annotated type if only one is possible for this status, or else as its own class.
             declared = self.bodies.get(status) or self.bodies.get(None, [])
+            # The key None stands for a plain `int` status, whose body is also possible with any literal status.
             is_exact = len(declared) == 1 and (status not in self.bodies or None not in self.bodies)
             data = _encoder_of(declared[0] if is_exact else type(body))(body)
         except Exception:

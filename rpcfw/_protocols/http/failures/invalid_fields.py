@@ -69,6 +69,8 @@ def invalid_fields(
 def _from_body(operation: HttpOperation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
     if isinstance(body, Mapping) and operation.form:
         files = {each.name for each in operation.form.fields if file_type(each.type)}
+        # Only the presence of a file matters. Text is cut at 1 MiB, which equals `MAX_FORM_TEXT_BYTES`, so no field
+        # within the form's limit is shortened.
         texts = {
             name: [
                 "" if name in files else each.data[: 4 * _MAX_BYTES].decode(errors="replace")
@@ -90,6 +92,7 @@ def _from_body(operation: HttpOperation, body: bytes | Mapping[str, list[File]] 
 
 def _from_texts(place: str, part: QueryParameters, texts: dict[str, list[str]]) -> Iterator[_Input]:
     """Yield the inputs in a query string or a form. As in FastAPI, the last of several values for a scalar counts."""
+    # "access_token" can hold a bearer token, which an error must not echo as part of a model's input.
     values: dict[str, Any] = {name: each[-1] for name, each in texts.items() if name != "access_token"}
     # The names that pydantic cannot validate: files, and text that is not the JSON that it should be.
     opaque = set[str]()
@@ -125,6 +128,7 @@ def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[d
     if weights.cost(value) > _MAX_COST:
         return
     try:
+        # FastAPI passes `from_attributes` too. It changes the error "model_type" to "model_attributes_type".
         adapter.validate_python(value, from_attributes=True)
     except pydantic.ValidationError as error:
         entries = error.errors(include_url=False, include_input=not holds_secrets(node))
@@ -135,6 +139,7 @@ def _errors(location: list[Any], parameter: Parameter, value: Any) -> Iterator[d
                 is_short[key] = len(repr(entry.get("input"))) <= _MAX_INPUT_CHARACTERS
             if not is_short[key]:
                 del entry["input"]
+            # A value that JSON cannot represent, such as a validator's exception in "ctx", becomes {}.
             described = to_jsonable_python(entry, fallback=lambda _: {}, inf_nan_mode="null")
             yield {**described, "loc": [*location, *described["loc"]]}
 

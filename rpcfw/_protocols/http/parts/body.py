@@ -66,6 +66,7 @@ class BodyReader:
         self._decode_whole: Callable[[bytes], Any] | None = None
         self._whole_key = ""
         if body.whole is not None:
+            # `reveal` only affects the plan's encoder, so it has no effect here.
             self._decode_whole = plan_of(body.whole.type, reveal=True).json_decoder()
             self._whole_key = identifier(body.whole)
 

@@ -87,6 +87,7 @@ def form_text_too_large() -> HttpError:
 def _values_of(name: str, parts: list[File], declared: object) -> list[Any]:
     """Return the files, bytes or texts of a form field. As in FastAPI, an input that was left empty has none."""
     kind = file_type(declared)
+    # Drop empty files and a single empty text. In a list of texts, an empty string is a valid item.
     if kind or (len(parts) == 1 and not item_type(declared)):
         parts = [each for each in parts if each.data or each.filename]
     if kind is File:
@@ -105,4 +106,5 @@ def _values_of(name: str, parts: list[File], declared: object) -> list[Any]:
 
 def _text_of(part: File) -> str:
     _, charset = parse_content_type(part.content_type)
+    # Passing b"" skips the detection of a byte-order mark, so only the declared charset counts.
     return as_utf8(part.data, text_decoder(b"", charset)).decode()

@@ -149,6 +149,7 @@ class ModelReader:
 
     @functools.cached_property
     def _decode(self) -> Callable[[bytes], Any]:
+        # `reveal` only affects the plan's encoder, so it has no effect here.
         return plan_of(self._model.type, reveal=True).json_decoder()
 
 
@@ -158,6 +159,7 @@ def _required_names(declared: object, reads_extra: bool) -> dict[str, Sequence[s
     config = config_of(json_members(node_of(declared))[0].cls)
     names: dict[str, Sequence[str]] = {}
     if not (reads_extra or config.get("validate_by_name", config.get("populate_by_name"))):
+        # A field that has aliases is only read under those, so its Python name would be ignored.
         names = {name: field.aliases for name, field in fields.items()}
     for name, field in fields.items():
         # Only a pydantic model applies the alias of one of FastAPI's markers.
@@ -168,6 +170,7 @@ def _required_names(declared: object, reads_extra: bool) -> dict[str, Sequence[s
 
 
 def _set_fields(value: Any) -> Any:
+    # Omit a model's unset fields, because a default from a factory, such as a timestamp, can differ each time.
     return value.model_dump(exclude_unset=True) if hasattr(value, "model_dump") else value
 
 

@@ -30,6 +30,7 @@ Texts = dict[str, list[Any]]
 TextReader = Callable[[list[Any]], Any]
 """Converts the values of one name to a JSON value. Raises MessageError."""
 
+# The length limit must exceed the 20 digits of a 64-bit integer. It exists because `int` rejects very long strings.
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,30}")
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
 _WITHOUT_SECONDS: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2}T)?[0-9]{2}:[0-9]{2}")
@@ -84,6 +85,7 @@ def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = 
     name = parameter.name
     declared = parameter.type
     form = form_of(declared)
+    # If a validator receives the raw list, `_converter` gets the whole type, so that it leaves the items as text.
     is_list = form == "list" and not validates_input(declared)
     convert = _converter(item_type(declared) if is_list else declared, is_raw)
     is_binary = members_of(declared) == [bytes]
@@ -143,6 +145,7 @@ def _converter(declared: object, is_raw: bool) -> Callable[[str], Any]:
         if int in classes and _INTEGER.fullmatch(text):
             return int(text)
         if float in classes and _NUMBER.fullmatch(text):
+            # "1e999" overflows to infinity, which JSON would write as null, so the decoder gets the text instead.
             return float(text) if math.isfinite(float(text)) else text
         if has_time and _WITHOUT_SECONDS.fullmatch(text):
             return f"{text}:00"

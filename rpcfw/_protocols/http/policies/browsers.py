@@ -119,6 +119,7 @@ class BrowserPolicy:
             return not is_open
         if self._is_mcp and "origin" in exchange.headers and not is_open:
             host = origin.partition("://")[2]
+            # After DNS rebinding, an attacker's origin also equals the Host header, so the host must be allowed too.
             is_own = host == exchange.headers.get("host", "").lower() and self._allows_host(host)
             # With `has_credentials`, a parent ASGI application must list the origin, and its "*" does not count.
             if not (is_own or exchange.parent_allows(origin, has_credentials=True)):
@@ -190,6 +191,9 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool, as_form: bool = F
     scheme = headers.get("authorization", "").partition(" ")[0].lower()
     if scheme and scheme not in _SENT_BY_BROWSERS:
         return False  # the header required a preflight request
+    # Plain text or a missing type is only rejected if the request names an origin that the policy does not allow. Forms
+    # are checked in every case, because form routes read them, whereas JSON routes reject such bodies with 415. See
+    # `check_untyped_body` for the routes that read any body as JSON.
     if not is_form and (is_open or "origin" not in headers):
         return False
     has_credentials = bool(scheme or "cookie" in headers or exchange.certificate)

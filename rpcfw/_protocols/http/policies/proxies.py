@@ -68,7 +68,9 @@ class TrustedProxies:
         for hop in reversed(hops):
             count += 1
             found = _HOP.fullmatch(hop.strip())
+            # Exactly one group of `_HOP` matches, and holds the address. `or 0` is only for the type checker.
             host, is_trusted = self._parse(found[found.lastindex or 0] if found else "")
+            # A peer has the form "host:port", so 0 stands in for the caller's port.
             caller = f"{host or 'unknown'}:0"
             if not is_trusted:
                 break

@@ -8,6 +8,7 @@ from typing import Any, TypedDict, Unpack
 from rpcfw._protocols.http.routing.routes import Prefix, Route
 from rpcfw._protocols.http.transcoding.rules import VARIABLE, HttpRule, bindings_of, rule_of
 
+# `VARIABLE`, `bindings_of` and `rule_of` are re-exported for `rpcfw_codegen`, and `HttpRule` for `rpcfw.grpc`.
 __all__ = [
     "VARIABLE",
     "HttpRule",

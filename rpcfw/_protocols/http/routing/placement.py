@@ -92,6 +92,7 @@ class Placement:
         if len(parameters) == 1 and (body or not embeds):
             return RequestBody(parameters, is_whole=True)
         compound = [*filter(_is_compound, parameters)]
+        # A caller may wrongly send the only message as the whole body. `MisplacedKeys` uses `embedded` to detect that.
         if len(compound) == 1 and not item_type(compound[0].type):
             return RequestBody(parameters, embedded=compound[0])
         return RequestBody(parameters)

@@ -27,6 +27,7 @@ class OperationRouter:
             shape = path_shape(operation.path.template)
             by_verb = (templates if "{" in shape else self._literal).setdefault(shape, {})
             other = by_verb.setdefault(operation.verb, operation)
+            # One method may declare the same route twice, in which case the first applies.
             if other.method is not operation.method:
                 raise InterfaceError(
                     f"{other.method.path} and {operation.method.path} both have the route "

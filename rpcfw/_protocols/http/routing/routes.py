@@ -91,6 +91,7 @@ class Route(Marker):
 
     def _operation(self, method: MethodSpec, proto_json: bool) -> HttpOperation:
         """Return the operation that this route declares. Raises InterfaceError if it does not fit the method."""
+        # `proto_json` is only used by the override in `HttpRule`, for google.api.http routes.
         if not self.path:
             raise InterfaceError("an empty path requires @rpcfw.http.prefix(...) on the service; or use '/'")
         aliases = aliases_of(method)
@@ -189,6 +190,7 @@ def operations_of(method: MethodSpec, proto_json: bool = False) -> Iterator[Http
 def _routes_schema(method: MethodSpec) -> Schema:
     """Return the schema entry for all routes of a method."""
     try:
+        # HTTP cannot serve a method that passes objects by reference.
         operations = [] if codec_of(method).has_references else [*operations_of(method)]
     except InterfaceError:  # a server without HTTP accepts invalid routes
         return {}
@@ -199,6 +201,7 @@ def _schema_entry(operation: HttpOperation) -> Schema:
     """Describe a route for schema files, which `rpcfw check` compares."""
     sources = {}
     for name, source in _sources(operation).items():
+        # These strings come from `_sources`. Recording the alias lets `rpcfw check` detect that it has changed.
         if name in operation.aliases and source in ("the query string", "a key of the body", "a form field"):
             source += f" as {name!r}"  # the name is a part of the request only in these places
         sources[operation.aliases.get(name, name)] = source

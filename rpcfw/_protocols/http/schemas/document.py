@@ -131,6 +131,7 @@ def _entries(methods: Sequence[MethodSpec], options: DocumentOptions) -> list[_E
 def _is_available(method: MethodSpec) -> bool:
     """Return whether all types of a method can be represented in JSON, which the gateway requires."""
     try:
+        # The decoders and the encoder are only built to see whether that raises TypeError.
         for parameter in method.parameters:
             plan_of(parameter.type, reveal=True).json_decoder()
         check_representable(node_of(method.result))
@@ -156,6 +157,7 @@ def _paths(
         path = templates.setdefault(PARAMETER.sub("{}", operation.path.template), operation.path.documented)
         by_verb = paths.setdefault(path, {})
         verb = operation.verb.lower()
+        # Routes such as /{name} and /{name:path} have the same path in OpenAPI, so only the first is listed.
         if verb in by_verb:
             continue
         chosen = ids.get((route.verb, route.path), "") if route else ""

@@ -182,6 +182,7 @@ class Schemas:
 
     def define_proto(self, descriptor: Any, build: Callable[[], Json]) -> Json:
         """Return a reference to the definition of a protobuf message or enum. See `proto_schema`."""
+        # A message has the same schema in requests and responses, so one mode is used for both.
         return self.define(descriptor, "serialization", build)
 
     def resolve(self, document: Json, prefix: str = "#/components/schemas/") -> tuple[Json, Json]:
@@ -200,6 +201,7 @@ class Schemas:
             modes = [{self._definitions[reference].mode for reference in group} for group in groups]
             for group, used in zip(groups, modes, strict=True):
                 # A suffix is needed if this definition is only used in one mode, and another one only in the other.
+                # For example, if `used` is {"validation"}, this looks for {"serialization"} in `modes`.
                 is_split = len(used) == 1 and {"validation", "serialization"} - used in modes
                 suffix = ("-Input" if "validation" in used else "-Output") if is_split else ""
                 unique = unique_name(name + suffix, taken)
@@ -246,7 +248,9 @@ class Schemas:
         found = {
             each["$ref"]: self._definitions[each["$ref"]].schema.get("properties", {}) for each in members
         }
-        for name in (field, *found[members[0]["$ref"]]):  # the field may have an alias
+        # `field` is a Python name, but properties are listed by alias. So if `field` does not work, try each property
+        # of the first member, and take the first whose values are distinct strings in all members.
+        for name in (field, *found[members[0]["$ref"]]):
             tags = [
                 (tag, reference)
                 for reference, properties in found.items()
@@ -298,6 +302,7 @@ class Schemas:
                 return {"pattern": _NUMBER}
             case Choice():
                 return {"enum": [str(value) for value in node.values]}
+        # The schema for requests could allow more than strings, as it allows a number for a Decimal.
         return self._of(node, "serialization")
 
     def _record(self, node: Record, mode: Mode) -> Json:
@@ -305,6 +310,7 @@ class Schemas:
         properties: Json = {shape.tag[0]: _choice([shape.tag[1]])} if shape.tag else {}
         required = list(properties)
         for field in shape.fields:
+            # Passing `REQUIRED` only omits a factory's default from the schema. The field stays optional.
             properties[field.name] = self.field(
                 field.type, REQUIRED if field.factory else field.default, mode
             )
@@ -352,6 +358,8 @@ def _titled(cls: type, schema: Json) -> Json:
 
 def _scalar(node: Scalar, mode: Mode) -> Json:
     if node.kind == "timedelta":
+        # A request that matches the pattern must fit in a timedelta, which holds up to 999,999,999 days. With nine
+        # digits each, the days and hours together could exceed that. A response can have any timedelta.
         digits = "[0-9]{1,8}" if mode == "validation" else "[0-9]+"
         return {"type": "string", "pattern": _DURATION.replace("#", digits), "examples": ["PT90S"]}
     if node.kind == "decimal" and mode == "validation":

@@ -148,6 +148,7 @@ def _form_body(form: FormFields, stream: Parameter | None, schemas: Schemas, nam
         # Generated clients send required fields first, but the streamed file must be last. So it is listed as
         # optional.
         required.pop()
+    # A form that consists of the fields of one model is named after that class.
     if name and form.model is not None:
         name = message_nodes(form.model.type)[0].cls.__name__
     content: Json = {"schema": _named(object_of(properties, required), name, schemas)}
@@ -189,6 +190,7 @@ def _result(operation: HttpOperation, status: int, schemas: Schemas, hook: Error
     method = operation.method
     results = members_of(operation.method.result)
     # A redirect has no body if the result can be None.
+    # `results` has the members other than None, so the second test is true for None and for any union.
     if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).inner not in results):
         return {"description": "The call succeeded."}
     if media_type := operation.result.media_type.partition(";")[0].strip():
@@ -212,6 +214,7 @@ def _result(operation: HttpOperation, status: int, schemas: Schemas, hook: Error
     ]
     return {
         "description": "A stream with one item per line or event. The last event is named end or error.",
+        # The route's default format is listed first.
         "content": dict(reversed(formats) if operation.result.events else formats),
     }
 
@@ -238,6 +241,7 @@ def _any_error(
 ) -> Json:
     """Return the schema of the errors that can have a status, or of all errors."""
     by_status = hook.bodies.items() if hook else ()
+    # `at` is a literal status in the hook's return annotation, or None if the body can have any status.
     bodies = [
         body for at, every in by_status if not status or at is None or str(at) == status for body in every
     ]

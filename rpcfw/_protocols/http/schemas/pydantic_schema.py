@@ -92,6 +92,7 @@ def _with_null(described: JsonSchemaValue) -> JsonSchemaValue:
 class _Generator(GenerateJsonSchema):
     """Adjusts pydantic's schemas to the values that a server accepts and sends."""
 
+    # Do not warn if pydantic omits a union member, a default or a discriminator that it cannot describe.
     ignored_warning_kinds = {"skipped-choice", "non-serializable-default", "skipped-discriminator"}  # noqa: RUF012  # as in the base class
 
     def field_is_required(self, field: Any, total: bool) -> bool:

@@ -58,6 +58,7 @@ class ProtoCall(HttpCall, eq=False):
             if text := headers.get("grpc-timeout"):
                 if not re.fullmatch("[0-9]{1,20}[HMSmun]", text):
                     raise HttpError(400, f"expected a Grpc-Timeout such as 5S or 250m, got {text!r:.40}")
+                # A timeout of zero becomes one nanosecond, the header's smallest unit, so that it stays positive.
                 self.timeout_s = min(max(int(text[:-1]) * _SECONDS[text[-1]], 1e-9), MAX_TIMEOUT_S)
         except HttpError as error:
             self.reject(self.codec.method, error)
@@ -92,6 +93,7 @@ class ProtoCall(HttpCall, eq=False):
     def _error_response(self, method: ServedMethod | None, error: Exception) -> Response:
         status, headers, body = HttpCall._error_response(self, method, error)
         # grpc-gateway sends the error of a streaming method as a line of the stream, even before the first item.
+        # Invalid arguments are the exception, because they are rejected before there is a stream.
         is_line = self.codec.method.spec.kind.streams_out and not isinstance(error, InvalidRequest)
         return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
 
@@ -119,6 +121,7 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
         # The default response hides the message of every UNKNOWN error, but this one is meant for the caller.
         _, _, full_body = error_response(error, dev=True)
         shown = msgspec.json.decode(full_body)
+    # `UnsafeToRetry` keeps its original code, such as UNAVAILABLE, which would invite a retry.
     code = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]]
     plain = shown["details"]
     if isinstance(error, HttpError):  # report an unknown path or verb as grpc-gateway does

@@ -127,6 +127,7 @@ class RuleFields:
         found: dict[str, tuple[list[Any], str, list[str]]] = {}
         for key, texts in parse_query(query).items():
             path, bracket, rest = key.partition("[")
+            # A key that the operation declares as a parameter gets no fields, because `OperationCodec` decodes it.
             fields, path = ([], path) if key in self._declared else resolve(self.request, self.cls, path)
             name = path + bracket + rest
             _, _, values = found.setdefault(name, (fields, name, []))  # a field has several spellings
@@ -162,6 +163,7 @@ class CheckedCodec(OperationCodec):
         if (array := self.decode_array) is not None:
             self.decode_array = lambda data: [*map(self._checked, self._spelled(array, data))]
         if operation.result.field:
+            # For a rule's `response_body`, encode the whole result and extract that field's JSON.
             whole = self._encode
             name = operation.result.field.name
             self._encode = lambda value: bytes(
@@ -209,6 +211,7 @@ class CheckedCodec(OperationCodec):
             elif body and content_type[0] == JSON and not (self.stream or self.operation.is_rest):
                 document = json.loads(self._body.normalized(body, *content_type).strip() or b"{}")
                 name = self.method.spec.parameters[0].name
+                # The body of POST /Service/method has the arguments by name in an object, or by position in an array.
                 self._check_spellings(document.get(name) if isinstance(document, dict) else document[0])
             if others and self._binding:
                 self._add(self._binding, arguments[0], others)
@@ -230,6 +233,7 @@ class CheckedCodec(OperationCodec):
         others = []
         for fields, name, texts in self._binding.query(query):
             if not fields or name in self._parameter_names:
+                # ?mask.paths=a,b means two paths, but `OperationCodec` reads a list only as a repeated name.
                 is_mask = name.endswith(".paths") and any(
                     type_name(each) == FIELD_MASK
                     for each in resolve(self._binding.request, self._binding.cls, name)[0]
@@ -263,6 +267,7 @@ class ProtoCodec(OperationCodec):
         self._costs = json_costs(self.binding.request, [self.binding.cls])
         self._encode = self._result_as_json
         self.decode_item = lambda data: self._decoded(self._parsed(data))
+        # A client stream is never read as one JSON array, and a result is never sent as raw text.
         self.decode_array = None
         self.is_text = False
 

@@ -47,6 +47,7 @@ def _by_name(descriptor: Any, cls: Any) -> dict[str, _PythonField]:
     entries = [_PythonField(field, field.name, None) for field in descriptor.fields]
     node = node_of(cls)
     if isinstance(node, Record) and node.class_kind == "dataclass":
+        # A generated dataclass has its fields in the order of the descriptor, but their names can differ.
         pairs = zip(descriptor.fields, node.fields, strict=False)
         entries = [
             _PythonField(field, own.name, next(iter(members_of(own.type)), None)) for field, own in pairs

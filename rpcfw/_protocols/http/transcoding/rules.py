@@ -58,6 +58,7 @@ def bindings_of(method: Any) -> list[Any]:
     from google.api import annotations_pb2
     from google.protobuf.descriptor_pb2 import MethodOptions
 
+    # Parse the options again. If they were parsed before `annotations_pb2` was imported, the rule is an unknown field.
     options: Any = MethodOptions.FromString(method.GetOptions().SerializeToString())
     first = options.Extensions[annotations_pb2.http]
     return [first, *first.additional_bindings] if options.HasExtension(annotations_pb2.http) else []
@@ -116,6 +117,7 @@ def path_fields(rule: HttpRule, values: Sequence[Any]) -> Iterator[tuple[str, An
     """Yield the field and the value of each variable. A slash within one segment of a resource name stays encoded."""
     for name, pattern, start in _variables(rule.path):
         pairs = zip(_WILDCARD.findall(pattern), values[start:], strict=False)
+        # For example, the pattern "shelves/*/books/*" and the values ("1", "2") result in "shelves/1/books/2".
         parts = (value.replace("/", "%2F") if wildcard == "*" else value for wildcard, value in pairs)
         yield name, values[start] if pattern == "*" else _WILDCARD.sub("{}", pattern).format(*parts)
 
@@ -177,6 +179,7 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Htt
         for name, value in path_fields(rule, values):
             assign(message, name, value)
         for field, value in zip(in_query, values[len(in_path) :], strict=True):
+            # An omitted parameter has its default. Assigning that would create the nested messages that contain it.
             if value != field.default:
                 assign(message, field.name, value)
         return message

@@ -38,6 +38,7 @@ def proto_operation(operation: HttpOperation, path: str, schemas: Schemas, hook:
                 schema["properties"][name] = any_of([schema["properties"][name], {"type": "null"}])
             return schema
 
+        # The descriptor itself is the key under which `Schemas.define_proto` stores the schema without nulls.
         return schemas.define(_placeholder(descriptor), "serialization", with_nulls)
 
     binding = RuleFields(operation)
@@ -69,6 +70,7 @@ def proto_operation(operation: HttpOperation, path: str, schemas: Schemas, hook:
     if operation.method.kind.streams_out:
         line = object_of({"error": error})
         events = {EVENT_STREAM: {"schema": _TEXT}}
+        # An error response is either a line of the stream or a bare status. See `ProtoCall._error_response`.
         result, error = any_of([object_of({"result": result}), line]), any_of([line, error])
     described["responses"] = {
         str(operation.result.status): {
