@@ -206,6 +206,7 @@ _SOURCES = {
     "rpcfw.transport": "TlsConfig",
 }
 """The public names of each module, as imported above for type checkers."""
+# Imports modules, and restores them if `mock.patch.dict(sys.modules)` removes them (see `ModuleKeeper`).
 _keeper = _imports._keeper
 
 _aliases.install()
@@ -228,6 +229,7 @@ def _load() -> None:
 
 def __getattr__(name: str) -> Any:
     """Import the public names on first use. Optional features and earlier module paths are imported separately."""
+    # `_load` only defines public names, so a check for an attribute such as `__wrapped__` need not import anything.
     if not name.startswith("_"):
         _load()
     if name in globals():

@@ -73,6 +73,7 @@ class ServerOptions:
         Raises:
             CommandError: If two servers were specified, or the metadata or token cannot be read.
         """
+        # A bare host:port means tcp://, except after --registry, where it means the built-in registry (rpcfw://).
         named = [as_url(url) for url in (place, self.endpoint, as_url(self.registry or "", "rpcfw")) if url]
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)
@@ -185,6 +186,7 @@ def asks_server(**own: Any) -> Callable[[Callable[..., None]], Callable[..., Non
             command(**given, server=ServerOptions(**{**values, "metadata": values["metadata"] or ()}))
 
         run.__signature__ = typed.replace(parameters=parameters)  # type: ignore[attr-defined]  # Typer reads this signature
+        # Typer prefers annotations to the signature, so remove those that `functools.wraps` has copied.
         run.__annotations__ = {}
         return run
 

@@ -73,6 +73,7 @@ async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterato
                 changed.append("log.format")
             if changed:
                 log.warning("restart `rpcfw run` to apply the change of %s", ", ".join(changed))
+            # If the server has no `TrafficRules`, check whether the rules include a rate limit, which it would ignore.
             layers = [] if has_rules else [("", {"rpcfw": {"rules": new.rules}})]
             if any(kind == "rate_limit" for _, kind, _ in combine(layers).origins):
                 log.warning("rate limit rules require rpcfw.config.TrafficRules() in the server's middleware")

@@ -46,6 +46,7 @@ def fit_of(value: object, schema: Schema, definitions: Mapping[str, Schema]) -> 
         case "any" | "message", _:
             return ValueFit.CONVERTIBLE
         case "union", _:
+            # The user can name the member explicitly. `named` is then (name, value), and only the name is checked.
             if schema.get("untagged") and (named := named_member(value)):
                 return _exact_if(named[0] in schema["names"])
             return max(fit_of(value, member, definitions) for member in schema["members"])
@@ -79,6 +80,7 @@ def _scalar_fit(value: object, schema: Schema) -> ValueFit:
     match schema["kind"], value:
         case "enum", _:
             return _exact_if(any(type(value) is type(known) and value == known for known in schema["values"]))
+        # A bool is also an int, so it must be handled before the numbers.
         case kind, bool():
             return _exact_if(kind == "bool")
         case ("null", None) | ("int", int()) | ("float", float()):

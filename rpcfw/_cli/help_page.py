@@ -136,6 +136,7 @@ def _page(command: Any, ctx: Any) -> Iterator[str]:
         inner = command.get_command(ctx, name)
         first = (inner.help or "").strip().partition("\n")[0] if inner is not None else ""
         sections.setdefault("Commands", []).append((name, first))
+    # The column includes two spaces on each side of the longest name.
     name_width = max(len(name) for rows in sections.values() for name, _ in rows) + 4
     for title, rows in sections.items():
         yield ""
@@ -187,6 +188,7 @@ def _name(parameter: Any) -> str:
     names = sorted(parameter.opts, key=lambda name: (name.startswith("--"), name))
     if parameter.secondary_opts:
         names = [f"{names[-1]} / {parameter.secondary_opts[0]}"]
+    # If there is no short form such as "-e, ", indent by its width, so that the long names line up.
     indent = "" if len(names) > 1 else "    "
     value = "" if parameter.is_flag else f" {_as_typed(parameter)}"
     return f"{indent}{', '.join(names)}{value}"

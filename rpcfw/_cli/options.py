@@ -31,6 +31,7 @@ ValuesArgument = Annotated[
 ArgsOption = Annotated[
     str | None, typer.Option("--args", metavar="JSON", help="Arguments as a JSON object, or @FILE.")
 ]
+# The maximum is a round number below the wire format's `MAX_TIMEOUT_S`.
 TimeoutOption = Annotated[
     float, typer.Option("--timeout", min=0.001, max=40_000, metavar="SECONDS", help="Time limit.")
 ]

@@ -100,6 +100,7 @@ def suggestion(name: str, known: Iterable[str]) -> str:
     return f"; did you mean {' or '.join(near[:3])}?" if near else ""
 
 
+# The converters passed to `format_messages`. Only the last one applies.
 _message_formats: list[Callable[[str], str]] = []
 
 
@@ -166,6 +167,7 @@ def table_lines(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format rows as a text table with aligned columns."""
     from rich.console import Console
 
+    # For a pipe or file, use a width that rows are unlikely to reach, so that each stays on one line.
     console = Console(width=None if sys.stdout.isatty() else 1_000, highlight=False)
     with console.capture() as captured:
         console.print(table_of(headers, rows))
@@ -229,6 +231,7 @@ def _decoded(detail: Any) -> Any:
 
         name, data = detail
         message = getattr(error_details_pb2, name.removeprefix("google.rpc.")).FromString(data)
+        # A user's message without a package, such as "BadRequest", must not be mistaken for the standard one.
         if message.DESCRIPTOR.full_name == name:
             return [name, json_format.MessageToDict(message, preserving_proto_field_name=True)]
     return detail

@@ -126,6 +126,7 @@ def _with_scheme(scheme: str, endpoint: Endpoint) -> str:
 
 async def _detect_for_grpc(endpoint: Endpoint) -> str:
     """Return a message if the scheme of a gRPC URL does not match the server's use of TLS."""
+    # A Unix socket has no port, and its URL has no grpc:// or grpcs:// scheme to correct.
     url = await _grpc_url(endpoint.transport) if endpoint.port else ""
     if url in ("", endpoint.address):
         return ""
@@ -169,6 +170,7 @@ async def _probe_http(endpoint: Endpoint, *, tls: bool) -> bytes | None:
     if reply and reply.startswith(b"HTTP/") and _RPCFW_HTTP.search(reply):
         native = await _probe(endpoint, _INVALID_HANDSHAKE, tls=tls)
         if not (native or b"").startswith(b"HTTP/"):
+            # The HTTP reply has already identified rpcfw, so report that even if the second probe got no reply.
             return native or _RPCFW
     return reply
 
@@ -202,7 +204,8 @@ async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> by
                 # A clean TLS shutdown may read an alert, which OpenSSL would then report on an unrelated connection.
                 writer.transport.abort()
     except ssl.SSLError as error:
-        # An alert also indicates TLS: the server requires a certificate or another TLS version.
+        # An alert also indicates TLS: the server requires a certificate or another TLS version. WRONG_VERSION_NUMBER
+        # means that the reply was not TLS. That name does not contain "ALERT", so the second test is redundant.
         return (
             b"" if "ALERT" in (error.reason or "") and "WRONG_VERSION" not in (error.reason or "") else None
         )

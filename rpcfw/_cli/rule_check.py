@@ -30,6 +30,8 @@ def warn_of_unmatched(
     document: dict[str, Any], urls: list[str] | None, services: dict[str, Any] | None = None
 ) -> None:
     """Check a `services` table against `urls`. Both default to those in the document."""
+    # Without `urls`, use the first of these settings that is valid and not empty. Both are lists of URLs, so
+    # `ClientTable` can parse either.
     for table, name in (("client", "servers"), ("server", "registries")):
         with contextlib.suppress(ValueError):
             configured = select(document, ["rpcfw", table], "").get(name, [])

@@ -71,7 +71,7 @@ class Sampler:
         self._left = _MAX_PARTS
 
     def of(self, schema: Schema, depth: int = 0) -> Any:
-        """Return an example value for a type, or ``...`` if none can be generated."""
+        """Return an example value for a type, or the string "..." if none can be generated."""
         self._left -= 1
         kind, constraints = schema["kind"], schema.get("constraints", {})
         if depth > _MAX_DEPTH or self._left < 0 or "pattern" in constraints:

@@ -71,6 +71,7 @@ def bench(options: BenchOptions) -> None:
 
     try:
         if options.processes == 1:
+            # `loop_factory(None)` selects uvloop if it is installed.
             with asyncio.Runner(loop_factory=loop_factory(None)) as runner:
                 results, interrupted = runner.run(_generate(target, options, on_progress, progress.every_s))
         else:

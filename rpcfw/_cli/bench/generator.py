@@ -115,6 +115,7 @@ class Generator:
         self._plan = plan
         self._clock = clock
         self.stopped = False
+        # With a fixed rate, `in_flight` is only an upper limit, so it does not indicate the actual load.
         self._client = _client(target, busy_polls=plan.rate is not None or plan.in_flight < BUSY_FROM)
         self._metadata = target.metadata
         self._stub, method, arguments = _prepared(target, self._client)
@@ -172,6 +173,7 @@ class Generator:
             self._load.stop()
 
     def _nodes(self) -> list[Node]:
+        # A client of a single server lists its channel instead of a `Node`, and needs no counts per server.
         return [node for node in self._client.nodes if isinstance(node, Node)]
 
 

@@ -131,6 +131,7 @@ class Load:
                     self._start(self._caller())
             else:
                 self._pacing = asyncio.create_task(self._keep_schedule(self._plan.rate))
+                # `_stop_starting` may cancel the task. Awaiting it directly would then raise CancelledError here.
                 await asyncio.wait([self._pacing])
                 if not self._pacing.cancelled():
                     self._pacing.result()
@@ -249,6 +250,7 @@ def share(plan: LoadPlan, parts: int) -> list[LoadPlan]:
             in_flight=_part(plan.in_flight, parts, number),
             rate=None if plan.rate is None else plan.rate / parts,
             calls=None if plan.calls is None else _part(plan.calls, parts, number),
+            # Stagger the processes, so that their calls are evenly spaced instead of starting together.
             phase=number / parts,
         )
         for number in range(parts)

@@ -231,6 +231,7 @@ def _latencies(histogram: Histogram) -> str:
 
 def _bars(histogram: Histogram) -> str:
     """Draw the latency distribution as a bar chart with logarithmically spaced rows."""
+    # A logarithmic scale cannot include 0, so it starts at one nanosecond or more.
     least, greatest = max(histogram.min, 1e-9), max(histogram.max, 1e-9)
     unit, factor = _unit(histogram.percentile(50))
     rows = min(_CHART_ROWS, histogram.count)

@@ -142,6 +142,7 @@ def _as_pair(word: str, missing: Sequence[str]) -> str:
 
 def _known(parameters: Mapping[str, Schema], name: str, signature: str) -> Schema:
     if name not in parameters:
+        # `parameters` omits a stream parameter, so it can only be recognized in the text of the signature.
         streamed = (
             ""
             if f"{name}: AsyncIterator" not in signature

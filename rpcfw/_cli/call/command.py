@@ -206,6 +206,7 @@ def _input_of(stream: Schema, pairs: Sequence[str], *, raw: bool) -> tuple[ItemI
     """
     given = [pair for pair in pairs if pair.partition("=")[0].strip() == stream["name"]]
     if len(given) != 1 or not given[0].partition("=")[2].startswith("@"):
+        # Any other use of the stream's name stays in the pairs, so that `read_arguments` reports it.
         return None, [*pairs]
     path = given[0].partition("=@")[2]
     return ItemInput.of_file(path, raw=raw), [pair for pair in pairs if pair != given[0]]

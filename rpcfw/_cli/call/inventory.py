@@ -41,6 +41,7 @@ _REST_PER_ENTRY_S = 0.0003
 _MAX_REST_S = 4.0
 _ASSUMED_DESCRIPTORS = 65_536
 """The limit on open files to assume if the system reports none."""
+# The longest delay before reconnecting. It is below `POLL_S`, so that a restarted server is noticed promptly.
 _MAX_BACKOFF_S = 0.8
 _GRPC_HEALTH = "grpc.health.v1.Health"
 
@@ -113,6 +114,7 @@ class StatusClients:
     def __init__(self, timeout_s: float, transports: Mapping[str, Transport] | None = None) -> None:
         self._timeout_s = timeout_s
         self._transports = transports
+        # Busy polling spends CPU time to reduce latency, which status queries do not need.
         self._options = rpcfw.ConnectionOptions(
             max_backoff_s=_MAX_BACKOFF_S, attempt_s=timeout_s, busy_poll_turns=0
         )
@@ -318,6 +320,8 @@ class LiveInventory:
     @property
     def silent(self) -> bool:
         """Whether the first response from the registry is still pending, so the list of servers may be incomplete."""
+        # Each named service must have sent its list. Without names, `__aenter__` has already asked the registry, so a
+        # response is only pending if that request failed and no list has arrived since.
         pending = [name for name in self._names if name not in self._listed]
         return bool(pending) if self._names else bool(self._problem and not self._listed)
 
@@ -355,6 +359,7 @@ class LiveInventory:
             rest_s = min(len(self._entries) * _REST_PER_ENTRY_S, _MAX_REST_S)
             await asyncio.sleep(rest_s)
             with contextlib.suppress(TimeoutError):
+                # After a pause longer than `POLL_S`, this timeout is negative and expires immediately.
                 async with asyncio.timeout(POLL_S - rest_s):
                     await self._updated.wait()
 
@@ -442,6 +447,7 @@ def entry_of(registration: Registration, state: ServerState | None) -> Inventory
     running, lag_s = load.get("running"), load.get("lag_s")
     unhealthy = load.get("unhealthy")
     health, reason = SERVING, ""
+    # `services` is empty if they are unknown, as for a gRPC server.
     if state.services and name not in state.services:
         health, reason = (
             NOT_SERVING,

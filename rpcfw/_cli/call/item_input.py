@@ -134,7 +134,8 @@ class ItemInput:
         room = threading.Semaphore(_AHEAD)
 
         def read() -> None:
-            # raised if the event loop has closed, in which case the remaining input is not needed
+            # Once the command has ended, the remaining input is not needed. A closed event loop raises RuntimeError,
+            # and a closed file raises ValueError.
             with contextlib.suppress(RuntimeError, ValueError):
                 end: CommandError | None = None
                 try:
@@ -165,4 +166,5 @@ def _is_json_text(line: str, schema: Schema) -> bool:
         value = parse_json(line)
     except TextError:
         return False
+    # The only union that `_is_text` accepts is `str | None`, for which `null` is a valid item.
     return isinstance(value, str) or (value is None and schema["kind"] == "union")

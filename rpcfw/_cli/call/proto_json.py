@@ -56,6 +56,7 @@ class JsonCall:
                 yield data
 
         # The requests are already serialized, so the codec only passes them on, and the arguments are placeholders.
+        # Without a request stream, `sent` has at most one message. If it has none, b"" is the empty message.
         codec.encode_request = lambda _: b"".join(sent)
         codec.encode_item = bytes
         codec.decode_result = parser_of(codec.descriptor.output_type)
@@ -102,6 +103,7 @@ class JsonCall:
 
 
 def _parse(text: str, message_class: Any, descriptor_pool: Any) -> Any:
+    # Only well-known types have a JSON form other than an object. For example, a Duration is "1.5s".
     if not text.startswith("{") and not message_class.DESCRIPTOR.full_name.startswith("google.protobuf."):
         raise ValueError(f"expected a JSON object, got {text!r:.40}")
     masks: list[Any] = []
@@ -132,6 +134,7 @@ def _standard(descriptor: Any, value: Any, masks: list[Any], field: Any = None) 
     name = descriptor.full_name if descriptor else ""
     if name and isinstance(value, list):
         return [_standard(descriptor, item, masks, field) for item in value]
+    # `_from_text` requires a field. There is none if the whole request is a Duration, which must then be in seconds.
     if name == "google.protobuf.Duration" and field and isinstance(value, str):
         return _from_text(field, value)
     if name == "google.protobuf.FieldMask" and isinstance(value, dict):

@@ -112,6 +112,7 @@ async def _updates(live: LiveInventory) -> AsyncIterator[list[InventoryEntry]]:
 
 
 async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> None:
+    """Print each list as a line of JSON. `url` and `names` are unused; `show` passes them to every display."""
     async for entries in _updates(live):
         put(to_json([entry.document() for entry in entries]))
 

@@ -54,6 +54,7 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
             return found, method, await _references(servers, timeout_s) if uses_references else None
 
     schemas, method, references = asyncio.run(ask())
+    # A gRPC server's schema holds its binary descriptors in "protobuf", as base64. Omit them from the output.
     schemas = [{key: value for key, value in schema.items() if key != "protobuf"} for schema in schemas]
     if as_schema and method is not None:
         raise CommandError(
@@ -92,6 +93,7 @@ async def _all_schemas(servers: TargetServers) -> list[Schema]:
         try:
             schemas.append(await servers.schema(service.name))
         except RpcError as error:
+            # With a registry, NOT_FOUND can also mean that a server lacks a service for which it is registered.
             if error.code is not Code.NOT_FOUND or servers.registry is not None:
                 raise
             say(error.message)

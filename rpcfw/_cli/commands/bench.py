@@ -82,6 +82,7 @@ def bench(  # noqa: PLR0913  # one parameter per option
             help=f"Warm-up time, which is not measured. Default: {DEFAULT_WARM_UP_S:g}, or 0 with --calls",
         ),
     ] = None,
+    # The maximum is a round number below the wire format's `MAX_TIMEOUT_S`.
     timeout: Annotated[
         float | None,
         typer.Option(

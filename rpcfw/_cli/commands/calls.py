@@ -195,6 +195,7 @@ def describe(  # noqa: PLR0913  # one parameter per option
     with reporting(as_json=json, debug=debug):
         from rpcfw._cli.call.show import describe as describe_services
 
+        # Typer fills the arguments in order, so `name` holds the URL if there is one, and otherwise the service.
         place, names = split_url([name, rest])
         if len(names) > 1:
             message = (

@@ -36,6 +36,7 @@ def show(
     from rpcfw.config.source import ConfigError
 
     with reporting(as_json=as_json):
+        # The default model has rpcfw's own options. It leaves the traffic rules unvalidated.
         model: object = OtherOptions
         if settings is not None:
             model = load(settings) if ":" in settings else None

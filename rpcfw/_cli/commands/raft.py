@@ -139,6 +139,7 @@ def salvage(
         fix_hash_seed()
         if not any(data.glob("log-*")):
             raise CommandError(f"{data} contains no Raft journal", Exit.USAGE)
+        # The directory must stay unchanged, and the backup could overwrite one of its files.
         if file.parent.resolve() == data.resolve():
             raise CommandError(f"the backup file must be outside {data}", Exit.USAGE)
         found = load(target)
@@ -234,6 +235,7 @@ async def _at(
                 rpcfw.Code.FAILED_PRECONDITION, f"{address} has another scheme; use -e {address}"
             )
         url = address + "".join(url.partition("?")[1:])
+    # Make a single attempt at this member. `_at_leader` follows redirects itself.
     async with rpcfw.connect(url, retry=None, transports=transports_of(*access.tls, url)) as client:
         return await ask(
             rpcfw.with_options(client.stub(Admin), timeout_s=timeout_s, metadata=access.metadata)
@@ -247,5 +249,6 @@ async def _at_leader(server: ServerOptions, timeout_s: float, ask: Callable[[Adm
             return await _at(server, address, timeout_s, ask)
         except rpcfw.Redirect as redirect:
             address = redirect.to
+            # While the leader changes, members may redirect to each other. The pauses add up to a second.
             await asyncio.sleep(0.05)
     return await _at(server, address, timeout_s, ask)

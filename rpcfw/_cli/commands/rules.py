@@ -131,6 +131,7 @@ def set_(  # noqa: PLR0913  # one per option
         if no_create and not document:
             raise CommandError(f"{opened.name} is missing or empty; restore it, or omit --no-create")
         if not document and "://" in source:
+            # The wait counts toward --timeout, so leave most of that time for the write.
             await asyncio.sleep(min(_NOTICE_S, timeout / 4) if timeout else _NOTICE_S)
         rule = await set_rule(opened, target, kind, value, key, author=author)
         _warn_of_ignored_tables(document, opened.name)
@@ -149,6 +150,7 @@ def set_(  # noqa: PLR0913  # one per option
         is_file = os.path.exists(os.path.expanduser(source))
         document, rule = _with_source(source, timeout, write)
         put(f"set {kind} of {target}")
+        # A target such as shop.Orders.place looks like a method of shop.Orders, but it could be a service's name.
         if kind not in METHOD_RULES and (method := re.fullmatch(r"((?:.*\.)?[A-Z]\w*)\.([a-z]\w*)", target)):
             say(f"warning: {kind} has no effect on a method; if {target} is one, set it for {method[1]}")
         stored_target, _, stored_key = rule
@@ -315,6 +317,7 @@ def _value_of(words: list[str]) -> Any:
         if inner:
             table.setdefault(field, {})[inner] = text
         elif field in ("addresses", "methods"):
+            # `as_url` adds tcp:// to host:port, and leaves method names unchanged.
             table.setdefault(field, []).extend(map(as_url, text.split(",")))
         else:
             table[field] = text if field == "version" else _json_or_text(text)

@@ -24,6 +24,7 @@ def _with_settings(command: Callable[..., None]) -> Callable[..., None]:
     target, config, *others, _ = inspect.signature(command, eval_str=True).parameters.values()
     parameters = [target, config, *map(_parameter, SETTINGS.values()), *others]
     vars(command)["__signature__"] = inspect.Signature(parameters)
+    # Typer prefers annotations to the signature, so remove them.
     command.__annotations__ = {}
     return command
 
@@ -147,6 +148,7 @@ def run(  # noqa: PLR0913  # one parameter per option
             )
         if reload and workers > 1:
             raise CommandError("--reload cannot be combined with --workers", Exit.USAGE)
+        # Unlike `<= 0`, this also rejects NaN.
         if worker_timeout is not None and not worker_timeout > 0:
             raise CommandError(
                 f"--worker-timeout must be greater than 0, got {worker_timeout:g}; omit the option to disable "

@@ -45,6 +45,8 @@ def list_unfinished(database: Database, as_json: JsonOption = False) -> None:
         rows = [
             [each.id, each.application, _state(each), _time(each.started_at), each.error] for each in found
         ]
+        # The JSON output only contains `Status` objects; `held --json` lists the reservations. The table also shows
+        # each reservation that is not a step of a listed transaction.
         if not as_json:
             listed = {step.name for each in found for step in each.steps}
             rows += [
@@ -184,6 +186,7 @@ def _run(database: str, work: Callable[[Store], Awaitable[T]]) -> T:
     async def run() -> T:
         store = SqlAlchemyStore(database)
         try:
+            # SQLite would create an empty database at a misspelled path.
             if store.dialect == "sqlite" and not await asyncio.to_thread(
                 os.path.isfile, store.engine.url.database or ""
             ):

@@ -104,6 +104,7 @@ class Console:
     async def preview(self, target: str, kind: str, key: str | None, value: str) -> dict[str, Any]:
         """Validate a rule without saving it, and return the instances that it selects and a warning."""
         with _rejecting_input():
+            # This method requires no token, so limit the input that it parses. 1000 only has to exceed real names.
             if len(target) + len(kind) + len(key or "") > 1000 or len(value) > _MAX_SHOWN_CHARS:
                 raise ValueError("the rule is too large to preview")
             written = parse_json(value) if key is None else {_rule_key(kind, key): parse_json(value)}
@@ -202,6 +203,7 @@ class Console:
         say(f"{action} ({' '.join(filter(None, rule))})")
         self._publish()
         rules = self._rules.combined.rules
+        # `previews` is unrelated to the `preview` method. It includes calls that reach a 0% canary by their metadata.
         effect = self._fleet.warnings(rules, self._entries, previews=True).get(rule)
         freed = uncapped_canary_warning(rule[0], before, rules, self._entries)
         return "; ".join(filter(None, [warning, effect, freed])) or None
@@ -235,6 +237,7 @@ async def _calling(client: rpcfw.Client) -> AsyncIterator[rpcfw.Client]:
         try:
             yield client
         except (RpcError, GenericError) as error:
+            # The page only shows the message, which includes the original code, so one code serves for all errors.
             raise RpcError(Code.ABORTED, _shown(describe_error(error))) from None
 
 

@@ -54,6 +54,7 @@ class _Site(Http):
     """The HTTP protocol with the files of the page. It checks the Host header on every address."""
 
     def __init__(self, listen: str, allowed_hosts: Sequence[str]) -> None:
+        # "localhost" is always allowed, but with an empty list, only loopback listeners would check the header.
         super().__init__(listen, allowed_hosts=["localhost", *allowed_hosts], docs=False)
         files = [file for file in Path(__file__).with_name("static").iterdir() if file.suffix in _TYPES]
         self._files = {f"/{file.name}": (_TYPES[file.suffix], file.read_bytes()) for file in files}
@@ -63,6 +64,7 @@ class _Site(Http):
         """Send a file of the page, or pass the request to the API."""
         if exchange.method not in ("GET", "HEAD") or exchange.path not in self._files:
             super().handle(exchange)
+        # If `allows` returns False, it has already sent the response.
         elif self.policy.allows(exchange):
             media_type, body = self._files[exchange.path]
             exchange.respond(200, [("content-type", f"{media_type}; charset=utf-8"), *_HEADERS.items()], body)
@@ -114,6 +116,7 @@ async def serve(options: ConsoleOptions) -> None:
         credentials = ConsoleCredentials(own_admin_token, access.metadata, transports)
         console = Console(fleet, rules, credentials, options.trace_url)
         await stack.enter_async_context(fleet)
+        # Serve only HTTP. An open page's event stream never ends, so a grace period would only delay the exit.
         await stack.enter_async_context(rpcfw.Server(console, listen=[], protocols=[site], grace_s=0))
         put(f"console: {site.endpoints[0]}/")
         if not admin():

@@ -75,6 +75,7 @@ def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Inv
     own = [entry for entry in entries if entry.registration.service == service]
     calls = list(_samples(service, old, [entry.registration for entry in own]))
     today = _dangers(service, old, old.canary, own, calls)
+    # Compare with the old canary here too, so that raising its share or removing its rule counts as a danger.
     afterwards = _dangers(service, new, old.canary, own, calls)
     return sorted(
         {danger for known, danger in zip(today, afterwards, strict=True) if danger not in ("", known)}

@@ -52,6 +52,7 @@ class ErrorCounts:
 
     def add(self, now: float, report: Report) -> None:
         """Count the errors since the last report, or all errors of a server that started after the console."""
+        # `take` forgets a server after `SPAN_S`, so the errors of an older one may have been counted already.
         is_new = report.uptime_s is not None and report.uptime_s < min(now - self._began, SPAN_S)
         for server, methods in ((report.server, report.incoming), ("", report.outgoing)):
             counts, traces = _errors_of(server, methods)
@@ -60,6 +61,7 @@ class ErrorCounts:
             _, seen = self._seen.get(server or report.process, (now, baseline))
             for kind, count in (counts - seen).items():
                 self._new[kind].add(Occurrences(count, now, traces.get(kind, "")))
+            # `|` keeps the higher total of each kind, so a report that arrives out of order cannot lower the baseline.
             self._seen[server or report.process] = now, seen | counts
 
     def take(self, now: float) -> dict[ErrorKind, Occurrences]:

@@ -79,6 +79,7 @@ class _Pollers(StatusClients):
                 # Only a server that has statistics rejects the missing token with this message.
                 if WRONG_TOKEN in error.message:
                     return True
+                # These two errors do not show whether the server has statistics, so the next poll probes again.
                 if error.code not in (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED):
                     self._probe_at[address] = now + _PROBE_S
         return False
@@ -88,6 +89,7 @@ class _Pollers(StatusClients):
         stub = make_stub(StatisticsService, self._clients[address])
         stub = with_options(stub, timeout_s=TIMEOUT_S, metadata={"authorization": f"Bearer {self._token()}"})
         try:
+            # Over gRPC, the reports are served as MessagePack bytes.
             if is_grpc:
                 reports = msgspec.msgpack.decode(await stub.read_packed(), type=list[Report | None])
             else:
@@ -164,6 +166,7 @@ class Fleet(LiveInventory):
         for state in self._states.values():
             for service, names in state.methods.items():
                 methods.setdefault(service, set()).update(names)
+        # Services may be missing from the list if the user has selected some, or if the registry is unavailable.
         found = unmatched(rules, instances, methods, is_complete=not (self._names or self.problem))
         warnings: dict[RuleKey, str] = {}
         for name, table in rules.services.items():

@@ -42,6 +42,7 @@ class Rate:
         for index, count in sorted(self.buckets.items()):
             left -= count
             if left <= 0:
+                # The first bucket has no lower bound and the last has no upper bound, so use the nearest bound.
                 low, high = (BOUNDS_S[min(max(at, 0), len(BOUNDS_S) - 1)] for at in (index - 1, index))
                 # `left` is now zero or negative, so this moves back from the bucket's upper bound.
                 return round(1000 * (high + (high - low) * left / count), 3)
@@ -74,6 +75,7 @@ class Window:
             self._reports.popleft()
         self.process = report.process
         first = self._reports[0]
+        # The first report spans no time. Do not divide by zero, or by an interval close to it.
         if (seconds := report.at - first.at) > 0.001:
             self.incoming = _rates(first.incoming, report.incoming, seconds)
             self.outgoing = _rates(first.outgoing, report.outgoing, seconds)

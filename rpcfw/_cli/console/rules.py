@@ -127,6 +127,7 @@ class RuleSources:
         else:
             await set_rule(source, target, kind, value, key, author=author, expected=expected)
         await self._read(source.name)
+        # While a source has an invalid rule or table, `combine` may keep the last valid version of the removed rule.
         if value is ... and rule in self._values and self.combined.origins.get(rule) == source.name:
             raise ConfigError(source.name, "", "the rule still applies; correct or remove it in this source")
         if was_missing and not self._is_missing(source.name):
@@ -152,11 +153,14 @@ class RuleSources:
     def _is_missing(self, name: str) -> bool:
         """Return whether a store's key has been lost, or did not exist when it was last read."""
         source = self.sources[name]
+        # `_last` is the last value read, and is kept if the store loses the key. If there is no such value, the key is
+        # missing, unless the store has not been read yet.
         return isinstance(source, StoreSource) and (source._was_lost if source._last else source._was_read)
 
     def _apply(self, name: str, document: dict[str, Any]) -> None:
         if document != self._documents[name]:
             self._documents[name] = document
+            # Pass the previously accepted documents, so that an invalid rule keeps its last valid version.
             self.combined = combine([*self._documents.items()], self.combined.documents)
             values = {rule[:3]: rule.value for rule in list_rules(self.combined.rules)}
             for rule in self._values | values:
@@ -172,6 +176,7 @@ class RuleSources:
             is_file = isinstance(self.sources[name], DiskSource)
             async with asyncio.timeout(None if is_file else _TIMEOUT_S), self._locks[name]:
                 self._apply(name, await self.sources[name].read())
+                # The lengths can differ, because `documents` is empty until some source has had any content.
                 accepted = dict(zip(self.sources, self.combined.documents, strict=False)).get(name)
                 self._copies[name].save(checkpoint_of(self.sources[name]), accepted)
                 self.histories[name] = await read_history(self.sources[name])

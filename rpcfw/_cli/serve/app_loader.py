@@ -75,6 +75,8 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
                 # an explicitly named server keeps its ephemeral port, as it would when started from code
                 if not named and server._has_default_address:
                     server.reconfigure(listen=[DEFAULT_ENDPOINT])
+            # `_served_by` rejects lost settings unless the user names an object. In that case, only warn about
+            # middleware, which may include authentication.
             elif lost := dropped_settings(module, ["middleware"]):
                 say(f"warning: {target} is served without the {lost} of {where}")
             yield found
@@ -126,6 +128,7 @@ async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_
             must_enter = must_enter and not found._has_user_lifespan
         else:
             implementations, has_lifespan = tuple(found), False
+        # Enter each object once, even if it is listed twice. Services need not be hashable, so use their IDs.
         to_enter = {id(one): one for one in implementations if must_enter and is_manager(one)}
         for one in to_enter.values():
             await stack.enter_async_context(entered(one, patience_s))
@@ -158,6 +161,7 @@ def _import(target: str) -> ModuleType:
         ) from None
     try:
         module = importlib.import_module(name)
+    # An InterfaceError has a message for the user, so it is passed on without the "failed to import" prefix.
     except InterfaceError:
         raise
     except ModuleNotFoundError as error:
@@ -233,6 +237,8 @@ def _service_classes(module: ModuleType, served: Sequence[Any] = ()) -> list[typ
         served: The objects that the module's server serves, if it has one.
     """
     classes = [value for value in vars(module).values() if _is_service_class(value, module)]
+    # Collect the services that are passed by reference in any parameter or result. A service that only refers to
+    # itself, such as a folder that returns subfolders, must still be served.
     passed = {
         spec_of(part.cls.interface).name
         for owner in (*classes, *served)
