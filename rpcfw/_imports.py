@@ -43,6 +43,7 @@ def _is_kept(name: str) -> bool:
     """Return whether `ModuleKeeper` restores the module with this name."""
     if name.startswith(_RELOADED_PREFIXES):
         return False
+    # "google" is the namespace package that contains protobuf. Its other libraries are not kept.
     return name.partition(".")[0] in _KEPT_PACKAGES or name == "google" or name.startswith(_KEPT_PREFIXES)
 
 
@@ -74,6 +75,7 @@ class ModuleKeeper:
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Restore the kept modules if they were removed, unless `rpcfw` itself was removed too."""
+        # `_paths` has the names passed to `keep`. If all of them are still imported, there is nothing to restore.
         if self._paths <= sys.modules.keys() or sys.modules.get("rpcfw") is not self._modules.get("rpcfw"):
             return None
         for other in self._modules.keys() - {name}:  # Python would run `name` again if it appeared now

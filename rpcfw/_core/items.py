@@ -121,7 +121,7 @@ class Items(AsyncGenerator[Any, None]):
         try:
             while True:
                 buffered += await self._batches.__anext__()
-                if buffered:  # another task may have taken them
+                if buffered:  # only false if the source yields an empty batch
                     return buffered.popleft()
         except asyncio.CancelledError:
             self._interrupted()

@@ -148,6 +148,8 @@ def append_entry(packed: bytes, entry: bytes) -> bytes:
 def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
     """Decode metadata. Raises RpcError INVALID_ARGUMENT unless it is a flat map from strings to strings or bytes."""
     # The usual case: a few keys, not repeated, with text values.
+    # `_decode_text` would raise an error for a bytes value, such as a generated idempotency key, so look for its type
+    # byte first. If that byte is only part of some text, the slower code below returns the same result.
     if type(data) is bytes and _BIN8 not in data:
         try:
             text: dict[str, Any] = _decode_text(data)
@@ -157,6 +159,7 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
         except (msgspec.DecodeError, ValueError):
             pass
     try:
+        # The data is untrusted, so limit the number of entries. Valid metadata has no arrays or extension types.
         metadata = msgpack.unpackb(
             data, max_map_len=1024, max_array_len=0, max_ext_len=0, strict_map_key=True
         )
@@ -170,6 +173,8 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
         encoded_length = data[0] - _FIXMAP if data[0] < _FIXMAP + 16 else data[1] << 8 | data[2]
         if len(metadata) != encoded_length:
             for name, (*parts, value) in grouped(msgpack.unpackb(data, object_pairs_hook=list)).items():
+                # `pack_metadata` writes at least two parts, followed by the combined value. A key with fewer entries
+                # keeps its last value.
                 if len(parts) > 1:
                     metadata[name] = repeated(parts, value)
     except (ValueError, RecursionError, msgpack.UnpackException) as error:

@@ -84,6 +84,7 @@ class MethodCodec:
             # Copy the arrays, because the caller continues while the request is sent, and could change them.
             self.encode_call = in_one_buffer(self.encode_call)
         streamed = spec.stream_parameter
+        # Secrets keep their values in everything that a client sends. They are masked in results and errors.
         self.items_in: Plan | None = plan_of_items(streamed.type, reveal=True) if streamed else None
         self.items_out: Plan | None = plan_of_items(spec.result) if spec.kind.streams_out else None
         self.errors: dict[str, ErrorCodec] = {
@@ -150,6 +151,7 @@ class ErrorCodec:
                 (each.name, each.type, each.factory() if each.factory else each.default)
                 for each in node.fields
             ]
+            # The fields are encoded like arguments, but an error is a reply, so its secrets are masked.
             self.plan = plan_of_arguments(error.__name__, specs, REQUIRED, reveal=False, stored=stored)
         # A stored error is decoded again, and its validators or serializers may then need the real values of secrets.
         self._needs_secrets = stored and self.plan is not None and reads_secrets(node_of(self.plan.type))
@@ -164,6 +166,7 @@ class ErrorCodec:
 
     def text(self, error: Exception) -> str:
         """Return the message to send for an error. It is empty if it would show values that a serializer replaces."""
+        # Only the default text is withheld. A class with its own `__str__` decides what to show.
         if self.plan is None or type(error).__str__ not in (ServiceError.__str__, Exception.__str__):
             return str(error)
         return "" if _hides_values(node_of(self.plan.type)) else str(error)

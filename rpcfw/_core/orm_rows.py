@@ -39,6 +39,7 @@ def mapped_rows(found: Found) -> list[Any]:
     classes = {*map(type, objects)}
     if all(map(is_mapped, classes)):
         return objects
+    # `ROW` also marks other objects, such as one whose properties read from a row in one of its attributes.
     wrappers = {cls for cls in classes if not is_mapped(cls)}
     for wrapper in [each for each in objects if type(each) in wrappers]:
         objects += getattr(wrapper, "__dict__", {}).values()

@@ -46,6 +46,7 @@ class ReferenceType(type):
     """The module in which to look up the interface if `target` is a name."""
 
     def __instancecheck__(cls, instance: object) -> bool:
+        # msgspec checks a decoding hook's result with `isinstance`, and that result is a proxy or a local object.
         return True
 
     def __repr__(cls) -> str:
@@ -86,6 +87,7 @@ class ReferenceType(type):
         from pydantic_core import core_schema
 
         def validate(value: Any) -> Any:
+            # A program that creates a model passes the object itself. Built-in data must be a token from a message.
             is_object = not isinstance(value, str | bytes | int | float | list | dict | None)
             return value if is_object else cls.decode(value)
 

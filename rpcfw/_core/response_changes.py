@@ -80,6 +80,7 @@ def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
     pack_metadata(added)  # validates the keys and values
     context.set_reply_metadata(added)
     # Over HTTP, `set_reply_metadata` has replaced earlier headers of the same names, so put those back.
+    # The exception is Content-Type, of which a response can only have one.
     for name, headers in before.items():
         if lost := [
             pair for pair in headers if pair not in getattr(context, name) and pair[0] != "content-type"

@@ -83,6 +83,7 @@ class ResultChecks:
         self.is_plain = _test(node, _Declared(checks_scalars=False))
         self.is_valid = _test(node, _Declared(checks_scalars=True))
         self.is_acceptable = _test(node, _Declared(checks_scalars=True, accepts_stand_ins=True))
+        # Like `is_acceptable`, but allows unlisted values of a `Literal`. See `_Declared.checks_choices`.
         self._fits_json = _test(
             node, _Declared(checks_scalars=True, accepts_stand_ins=True, checks_choices=False)
         )
@@ -92,6 +93,7 @@ class ResultChecks:
         """Return the error for a value that has been encoded, if a caller would reject it."""
         if self._fits_json(value) or not needs_decoding(self._node):
             return None
+        # This encoding is never sent. It has no masks and skips serializers, so that the real values are checked.
         plan = plan_of(self._node.declared, reveal=True, stored=True)
         try:
             data = in_one_buffer(plan.encode)(with_declared_scalars(self._node)(value))
@@ -120,6 +122,7 @@ def is_serialized(node: Node) -> bool:
 @per_node
 def needs_decoding(node: Node) -> bool:
     """Return whether decoding a type can find more errors than encoding it, without running the user's code."""
+    # The encoder already rejects a wrong value for `bytes` or an array. Decoding a registered class runs user code.
     if node.declared is bytes or isinstance(node, Custom):
         return False
     return not (node.holds(runs_validators) or wire_types(node))
@@ -145,6 +148,7 @@ class _Declared(Policy):
     checks_choices: bool = True
 
     def is_open(self, node: Node) -> bool:
+        # An open type accepts every value untested. `Any` can hold a row, so it is only open if rows are accepted.
         if any(isinstance(member, Anything) for member in node.members):
             return self.accepts_stand_ins
         if not self.checks_scalars:
@@ -196,6 +200,7 @@ class _Declared(Policy):
         # Without a rule, every row fails the test, so `results.settle` takes the path that checks the row's session.
         if is_table and not self.accepts_stand_ins:
             return
+        # Require all fields in `__dict__`, as `model_construct` can omit some. A table's row may load them on access.
         is_stored = self.checks_scalars and isinstance(node, Model) and not is_table
         fill_record(rules, node, lambda field: self._of_field(node, field, builder), is_stored=is_stored)
         if node.class_kind == "typed dict" and self.checks_scalars:

@@ -27,6 +27,7 @@ from rpcfw._core.tree.traits import has_encoding, holds_secrets, is_encoded, rea
 
 logger = get_logger("rpcfw")
 
+# `decode_copy` encodes a result again to compare it. These limits bound that cost; their values are not critical.
 _COMPARED_COPIES = 100
 _MAX_COMPARED_BYTES = 16 * 1024
 _Leaves = Counter[tuple[tuple[Any, ...], Any]]
@@ -125,6 +126,7 @@ def _leaves(data: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, 
     elif isinstance(data, list):
         for item in data:
             yield from _leaves(item, path)
+    # An `Ext` is not hashable, so a `Counter` cannot hold it.
     elif not isinstance(data, msgspec.msgpack.Ext):
         yield path, data
 
@@ -141,7 +143,9 @@ def _texts(node: Node, message: bytes) -> _Leaves:
     for path, text in _leaves(msgspec.msgpack.decode(message)):
         if isinstance(text, str) and text.startswith(("[", "{", '"')):
             with contextlib.suppress(ValueError):
+                # Treat 1 and 1.0 alike, because decoding a copy converts an int in a `float` field.
                 data = json.loads(text, parse_int=float)
+                # `repr` makes the document one leaf, so that its order is compared too. A copy may reorder a set.
                 found.update(_leaves(data if has_sets else repr(data), path))
     return found
 

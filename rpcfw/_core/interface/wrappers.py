@@ -20,6 +20,7 @@ from typing import Any
 _MAX_OBJECTS = 5000
 """Limits the search, as a decorator may refer to a logger or a large cache."""
 _LEAVES = (type, ModuleType, str, bytes, int, float, type(None))
+# The only getters of C classes that are called: for attributes, a wrapped function and a closure's variable.
 _GETTERS = ("__dict__", "__wrapped__", "cell_contents")
 
 
@@ -27,6 +28,7 @@ def wrapped_by(outermost: Any, *, not_through: Any = None) -> Iterator[tuple[Any
     """Find the functions and descriptors that an object wraps, directly or indirectly."""
     # The search is breadth-first.
     # For each one, yield a tuple of the wrappers that lead to it, ending with the callable or descriptor itself.
+    # `not_through` is an object to skip, such as the service instance, whose attributes lead to unrelated functions.
     seen = {id(outermost), id(not_through)}
     waiting: deque[tuple[Any, tuple[Any, ...]]] = deque([(outermost, ())])
     while waiting:
@@ -59,6 +61,7 @@ def _held_by(holder: Any) -> list[Any]:
         return [*(holder.__closure__ or ()), vars(holder), holder.__defaults__, holder.__kwdefaults__, *named]
     held: list[Any] = []
     for cls in kind.__mro__:
+        # Call the methods of the built-in class, so that no code of a subclass runs.
         if cls in (dict, MappingProxyType):
             held += cls.values(holder)
         elif cls in (list, tuple, set, frozenset, deque):

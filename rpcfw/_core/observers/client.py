@@ -50,6 +50,7 @@ class ClientObservers:
 
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if _BOTH & set(observer.sides)]
+        # `_counting` provides the counters, `_timing` only receives outcomes, and `_notified` needs `begin` and `end`.
         self._counting, self._timing, _ = counting_of(
             [each for each in subscribed if Side.CLIENT in each.sides]
         )
@@ -152,6 +153,7 @@ def _unless_forwarded(handler: Handler, observed: Handler, forwarder: Forwarder)
             entry = b""
         if not entry:
             return await observed(call)
+        # This object is never reported, so it needs no start time. It passes the entry to `_ForwardedAttempts`.
         whole = MadeCall(call, _CLIENT, 0.0)
         whole.context = contextvars.copy_context()
         whole.entry = entry
@@ -190,6 +192,7 @@ def _recover_original(
     recover: Recover, call: Call, sent: Call, began: float, error: RpcError
 ) -> Awaitable[Any]:
     """Recover with the call as it was before the attempt, so that the attempt's metadata does not leak into a retry."""
+    # `sent` is the attempt's copy of the call, which every `Recover` callback receives.
     return recover(call, began, error)
 
 
@@ -216,6 +219,7 @@ class _Counters:
         return self._counter.replied(took_s, size)
 
     def succeeded(self, took_s: float) -> None:
+        # `replied` always runs first, and has passed the duration to the other counters.
         self._counter.succeeded(took_s)
 
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
@@ -280,6 +284,7 @@ class _Counting:
         self._observer = observer
         self._timing = timing
         self._observed = observed
+        # This empty group is only used for its rate-limited `log` method.
         self._observers = Observers((), Side.CLIENT)
         self._known: dict[str, CountedCalls | None] = {}  # by path: interfaces can share methods
         self.unary: dict[MethodSpec, CountedCalls] = {}

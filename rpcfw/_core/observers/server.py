@@ -126,6 +126,7 @@ class CountedCall(Observation):
         if (counter := self.counter) is not None:
             counter.begun += 1
             counter.request_bytes += self.request_bytes
+        # The argument `only` is ignored. The parameter exists to match `Observation.begin`.
         if self.observers.each and (only := self._not_skipping()):
             Observation.begin(self, only)
 

@@ -22,6 +22,7 @@ def shielded(shared: asyncio.Future[T]) -> asyncio.Future[T]:
         if shared.cancelled():
             waiter.cancel()
             return
+        # This also marks the exception as retrieved, so that asyncio does not log it.
         error = shared.exception()
         if waiter.cancelled():
             return

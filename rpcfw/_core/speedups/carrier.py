@@ -53,6 +53,7 @@ def make_carrier(relay: Any, loop: asyncio.AbstractEventLoop, path: str) -> Carr
         carrier = Carrier(relay, loop=loop, name=path, eager_start=True)
     else:
         carrier = Carrier(relay, loop=loop, name=path)
+    # An idle carrier is a pending task, so asyncio would log an error if it is garbage collected.
     carrier._log_destroy_pending = False  # type: ignore[attr-defined]
     return carrier
 

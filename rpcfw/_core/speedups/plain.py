@@ -26,6 +26,7 @@ MAX_BATCH = 32
 PARTS = 2
 """The number of queue entries per frame: header and body. Joining them only at write time is faster."""
 _pack = HEADER.pack
+# In little-endian order, the upper bytes of the last two numbers set the method ID and the extra field to zero.
 pack_reply = struct.Struct("<IIQ").pack
 """Packs a reply header from three numbers, which is faster than six: length, type with flags, and stream ID."""
 PLAIN_REPLY = REPLY | END << 8
@@ -207,6 +208,7 @@ class Receiver:
         self.writer.expect(nbytes // self._frame_bytes, alone=self._resources.links == 1)
         frames = self._reader.received(nbytes, self._handlers)
         if frames:
+            # Adding 1 keeps this divisor above zero.
             self._frame_bytes = nbytes // frames + 1
         if not frames or self.writer.congested:
             self._look_after_read()
@@ -286,6 +288,7 @@ class WriteBatcher:
         if self.congested or not self.queue:
             return
         self._sent += len(self.queue) // PARTS
+        # `FrameWriter.expect` only adjusts the batch size on a read. After many frames without one, use full batches.
         if self._sent > MAX_BATCH:
             self.batch = MAX_BATCH * PARTS
         if self._closed:
@@ -295,6 +298,7 @@ class WriteBatcher:
         queue, self.queue = self.queue, []
         if self._vectored:
             self._vectored = False
+            # Omit empty bodies. Some versions of asyncio hang on them; see `transport/vectored.py`.
             self._write_parts([part for part in queue if part])
         else:
             self._link.write(b"".join(queue))

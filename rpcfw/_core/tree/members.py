@@ -99,6 +99,8 @@ class MemberSelector:
         self._tag_keys = {key for data in self._data for keys, _ in data.tags for key in keys}
         self._by_class: dict[type, int] = {}
         for place, member in enumerate(union.members):
+            # `Page(...)` is not an instance of `Page[Order]`, but belongs to that member. The next loop overwrites this
+            # entry if `Page` itself is a member too.
             if generic := getattr(member.cls, "__pydantic_generic_metadata__", {}).get("origin"):
                 self._by_class[generic] = place
         for place, member in enumerate(union.members):

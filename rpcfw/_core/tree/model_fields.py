@@ -92,6 +92,7 @@ def mode_of_encoded(node: Node) -> Mode:
     parts = list(node.walk(Reach.OUTSIDE_CLASSES))
     if modes := {part.described.mode for part in parts if isinstance(part, Foreign) and part.described}:
         return "json" if "json" in modes else "python"
+    # pydantic only converts an imported object back to its import path in JSON mode.
     is_import = any(has_note(part, "ImportString") for part in parts)
     return "python" if is_native(node) and not is_import else "json"
 

@@ -38,6 +38,7 @@ VALUE_KEY = "$value"
 LITERAL_NAME = "literal"
 """The name of all members that are Literals. Their values identify them."""
 
+# Keeps the name of a recursive alias finite. Names are sent, so changing this number changes the wire format.
 _MAX_NAME_DEPTH = 4
 
 
@@ -138,6 +139,7 @@ def _name_of(node: Node, depth: int) -> str:
 
 def _wire_forms(node: Node, around: tuple[Node, ...] = ()) -> Iterator[Node]:
     """Yield the types in which the values of a type are sent, after flattening unions and root models."""
+    # `around` holds the enclosing nodes. This ends the recursion for a root model that contains itself.
     if node in around:
         return
     if is_sent_as_name(node):

@@ -116,6 +116,7 @@ def check_server(call: Call, peer: str, memory: str) -> None:
             origin=Origin.CONNECTION,
         )
     key = metadata.get(KEY)
+    # Without a cache, a bytes key causes at most a warning. A replicated service detects duplicates by itself.
     if isinstance(key, bytes) and not memory:
         check_uncached_key(call.method, call.metadata_bytes)
     if isinstance(key, str) and not memory and not is_replicated_method(call.method):

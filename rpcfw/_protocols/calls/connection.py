@@ -102,6 +102,7 @@ class PooledConnection:
             counted: records the call and its outcome in the metrics.
         """
         clock = self.clock if counted is None else counted.clock
+        # Read the stream number before `begin` advances it, because `give_up` needs it if the call is cancelled.
         stream, began = self.next_stream, clock()
         future = self.begin(call, began)
         if counted is not None:

@@ -96,10 +96,11 @@ class Comparison:
             new: The type in the new version.
             path: The location of the declaration.
             none_suffices: Whether two types count as partly compatible if None is the only value that they have in
-                common.
+                common. `agreement` passes False for a result, so that `int | None` does not match `str | None` there.
         """
         found = _Differences()
         self._types(old, new, path, found, none_suffices=none_suffices)
+        # `presence_problem` compares fields, so describe each type as a required field.
         was, now = ({"type": each, "required": True} for each in (old, new))
         if self._grpc == "breaking" and (problem := presence_problem(was, now)):
             found.add(Drift(path, "presence changed", problem, at_least="breaking"))
@@ -139,6 +140,7 @@ class Comparison:
         none_suffices: bool = True,
     ) -> None:
         if self.full_contract:
+            # An implementation may accept fewer values than its interface. See `constraints.narrowed`.
             old, new = old.get("narrowed", old), new.get("narrowed", new)
         if old.get("alternatives") != new.get("alternatives"):
             found.add(self._alternatives(old, new, path), always)
@@ -172,6 +174,7 @@ class Comparison:
                 text = f"{self._was(old, new)}: both are read as either, but a set loses order and duplicates"
                 found.add(Drift(path, "type changed", text), always)
             self._types(old["items"], new["items"], f"{path}[]", found, always=always)
+        # Two tuples only get here if their lengths differ. The key "reference" marks a `Ref[...]`.
         elif kinds[0] != kinds[1] or kinds[0] == "tuple" or ("reference" in old) != ("reference" in new):
             found.add(self._other_type(old, new, path), always)
         elif old.get("reference") != new.get("reference"):
@@ -192,6 +195,7 @@ class Comparison:
     def _alternatives(self, old: Schema, new: Schema, path: str) -> Drift:
         """Compare the overlapping types that an implementation accepts, such as ``PositiveInt | Literal[-1]``."""
         before, after = (each.get("alternatives", [each]) for each in (old, new))
+        # An old alternative is lost if none of the new ones is compatible with it.
         is_lost = any(
             all(any(drift.level == "breaking" for drift, _ in self.types(was, now, path)) for now in after)
             for was in before
@@ -301,6 +305,7 @@ class Comparison:
         members = by_position(old["fields"], new["fields"])
         moved = drifts_of_positions(members.pairs, old, new)
         found.drifts += [(drift, True) for drift in moved]
+        # If fields were reordered, the pairs hold unrelated fields, so comparing them would be misleading.
         if not any(drift.level == "breaking" for drift in moved):
             self._members(members, owner, found)
         return found
@@ -341,6 +346,7 @@ def _json_names(old: Schema, new: Schema) -> Iterator[Drift]:
 def _computed(old: Schema, new: Schema) -> Iterator[Drift]:
     """Yield the changes to the types of the computed fields of a class."""
     for name, was in old.get("computed", {}).items():
+        # An entry is None if the schema only has the field's name, for example because its type is unsupported.
         if was and (now := new.get("computed", {}).get(name)):
             inner = Comparison(was["definitions"], now["definitions"], full_contract=True)
             for drift, _ in inner.types(was["type"], now["type"], f"{new['name']}.{name}"):
@@ -352,6 +358,7 @@ def _computed(old: Schema, new: Schema) -> Iterator[Drift]:
 
 def _enums(old: Schema, new: Schema, path: str, found: _Differences, always: bool) -> None:
     where = new.get("name", path)
+    # Include the type, because `True == 1` in Python.
     before, after = ({(type(value), value) for value in version["values"]} for version in (old, new))
     fit = Fit.SOME if before & after else Fit.NONE
     template = "{{reader}} does not know the value {!r}, which {{writer}} may send"

@@ -47,9 +47,11 @@ def compare(old: Schema, new: Schema) -> list[Change]:
         new: The new version's schema.
     """
     definitions = old["definitions"], new["definitions"]
+    # Only the schema of a single type has this key.
     if "type" in old:
         comparison = Comparison(*definitions)
         return _changes(("", drift) for drift, _ in comparison.types(old["type"], new["type"], "value"))
+    # A schema without "constrained" does not record constraints, so they would all appear as changes.
     have_constraints = bool(old.get("constrained") and new.get("constrained"))
     are_full = bool(old.get("full_contract") and new.get("full_contract"))
     old, new = comparable(old, new)

@@ -67,6 +67,8 @@ def drifts_of_members(
     for old, new in both:
         problem = presence_problem(old, new) if grpc != "safe" else ""
         drifts = [*_of_default(old, new, owner)]
+        # A presence problem is added to the report of a changed default. One without such a report, as from `int` to
+        # `int | None`, is only listed if the service is known to use gRPC; see `compatibility._grpc_level`.
         if problem and not drifts and grpc == "breaking":
             drifts = [
                 Drift(f"{owner.path}.{new['name']}", "presence changed", "only one version allows None")
@@ -84,6 +86,7 @@ def drifts_of_positions(pairs: Sequence[tuple[Schema, Schema]], old: Schema, new
     """Compare the field names in two versions of a class that is sent as an array, and return the differences."""
     names = [[field["name"] for field in version["fields"]] for version in (old, new)]
     moved = [(was["name"], now["name"]) for was, now in pairs if was["name"] != now["name"]]
+    # If no name appears at another position in the other version, the fields were renamed rather than reordered.
     if not any(was in names[1] or now in names[0] for was, now in moved):
         text = (
             "the field was named {!r}, and is sent by position: each version reads the other's value under its own "
@@ -147,6 +150,7 @@ def presence_problem(old: Schema, new: Schema) -> str:
     if old["type"]["kind"] in ("array", "set", "map") and is_nonzero[0] != is_nonzero[1]:
         return "Over gRPC, only a collection with a non-empty default is wrapped in a message; add a new field instead"
     for sender, reader, has_default in ((old, new, is_nonzero[1]), (new, old, is_nonzero[0])):
+        # The key "flags" marks an `enum.Flag`.
         is_scalar = (
             sender["type"]["kind"] in ("bool", "int", "float", "str", "bytes") or "flags" in sender["type"]
         )
@@ -170,6 +174,7 @@ def _of_default(old: Schema, new: Schema, owner: Owner) -> Iterator[Drift]:
             yield _drift(owner, new, "default added, absent now", (FINE, left_out), "", level)
         else:
             yield _drift(owner, new, "default added")
+    # `...` represents a default that the schema does not record, because None is a possible default.
     elif not old["required"] and old.get("default", ...) != new.get("default", ...):
         was, now = (repr(member["default"]) if "default" in member else "made anew" for member in (old, new))
         text = f"the default was {was} and is now {now}: each side uses its own"
