@@ -84,6 +84,7 @@ class Endpoint:
     @property
     def is_grpc(self) -> bool:
         """Whether a client calls this endpoint with gRPC, as for ``grpc://`` or ``unix:///path?protocol=grpc``."""
+        # The label is only for `unix` and `mem`, which have no port and no gRPC scheme of their own.
         return self.scheme in ("grpc", "grpcs") or (not self.port and self.labels.get("protocol") == "grpc")
 
     @property

@@ -54,6 +54,7 @@ def is_lost_call(error: RpcError) -> bool:
     The dispatcher and `IdempotencyCache` then add the detail ``"outcome": "unknown"`` to the error.
     """
     is_lost = error.code is Code.UNAVAILABLE or isinstance(error, ReferenceLost)
+    # An error that the handler created itself, or that says when to retry, is a rejection and not an interruption.
     is_deliberate = error.origin is Origin.LOCAL or "retry_after_s" in error.details
     return is_lost and not is_deliberate and error.executed is None
 

@@ -19,10 +19,13 @@ _DTYPE = re.compile(
     r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SU][1-9][0-9]{0,7}|[mM]8(\[[0-9]{0,9}[A-Za-z]{1,2}\])?)"
 )
 """The dtypes that have the same memory layout on every platform and contain no pointers."""
+# The dtypes to try for nested lists, in order of preference.
 _COMMON = ("int64", "float64", "bool", "str", "uint64", "complex128", "datetime64", "timedelta64", "bytes")
 _JSON_ITEMS: dict[str, Any] = {"b": bool, "i": int, "u": int, "f": float, "U": str, "M": str}
 """The Python type of an item in JSON, by the kind of the dtype. "U" is text in UTF-32, and "M" is `datetime64`."""
+# The limit of NumPy 2.
 _MAX_DIMENSIONS = 64
+# The longest binary value in MessagePack.
 _MAX_BYTES = 2**32 - 1
 _MAX_TEXT_BYTES = 2**26
 """The limit for an array that is built from strings, in which every item takes the space of the longest."""
@@ -141,6 +144,7 @@ class ArrayType:
             shape += tuple(length or 0 for length in self.shape[len(shape) :])
         dtype = self._dtype_for(set(map(type, items)))
         self._check(dtype, shape)
+        # NumPy stores four bytes for each character.
         if dtype.kind == "U" and 4 * len(items) * max(map(len, items), default=0) > _MAX_TEXT_BYTES:
             raise ValueError(f"the array would take more than {_MAX_TEXT_BYTES:,} bytes; use list[str]")
         if dtype.kind == "M" and "NaT" in items:  # NumPy 2.6 warns if it parses NaT before it knows the unit
@@ -181,6 +185,8 @@ class ArrayType:
             or any(wanted not in (None, length) for wanted, length in zip(self.shape, shape, strict=True))
         ):
             raise ValueError(f"expected an array of shape {self._shape_text}, got {shape}")
+        # An array of shape (10**9, 0) has no data, but `tolist` creates a list for each row. The second limit is in
+        # bytes, and bounds the result of an operation that removes the empty axis, such as `sum`.
         if 0 in shape and (
             math.prod(shape[: shape.index(0)]) > _MAX_EMPTY_ROWS
             or math.prod(filter(None, shape)) * dtype.itemsize > _MAX_EMPTY_ITEMS
@@ -242,6 +248,7 @@ def _scalar_of(declared: Any) -> Any:
     cls = class_of(declared)
     if cls in (bool, int, float, complex, str, bytes) or cls in numpy.sctypeDict.values():
         dtype = numpy.dtype(numpy.dtype(cls).str)  # some sizes have two classes, such as longlong and int64
+        # The dtypes for `str` and `bytes` have no width yet, as in "<U0", so `_DTYPE` would reject them.
         if dtype.kind in "SU" or _DTYPE.fullmatch(dtype.str):
             return dtype.type
     elif isinstance(cls, type) and issubclass(cls, numpy.generic) and cls.__module__ == "numpy":

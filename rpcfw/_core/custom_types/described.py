@@ -57,6 +57,7 @@ def described_of(declared: Any) -> Described | None:
 
 def _define_schema(notes: list[Any]) -> bool:
     """Return whether `Annotated` metadata includes a pydantic serializer, or a third-party schema."""
+    # `when_used` identifies `PlainSerializer` and `WrapSerializer` without importing pydantic.
     return any(
         hasattr(note, "when_used") or (hasattr(note, _HOOK) and not note.__module__.startswith("pydantic."))
         for note in notes
@@ -91,6 +92,7 @@ def _type_of(schema: Mapping[str, Any], *, is_item: bool = False) -> Any:
     """Return the Python type for the JSON Schema of a scalar or a list, and `Any` for other schemas."""
     kind = str(schema.get("type"))
     if schema.get("format") == "binary":
+        # `_describe` only selects Python mode for plain `bytes`. In JSON mode, binary items of a list become text.
         return Any if is_item else bytes
     if kind == "array" and "prefixItems" not in schema:
         item = _type_of(schema.get("items") or {}, is_item=True)

@@ -40,6 +40,7 @@ _SMALL_DOCUMENT: Final = 10_000
 """`json_format` parses an invalid document of up to this many values again, because its error has the full path."""
 _SMALL_PART: Final = 100
 """An invalid part of up to this many values is passed to `json_format` for its error message."""
+# `_is_small` counts this many characters of a string as one value, because long text is slow to parse too.
 _CHARACTERS_PER_VALUE: Final = 16
 _MAX_FLOAT: Final = 2.0**128 - 2.0**104
 _ROUNDS_TO_INFINITY: Final = 2.0**128 - 2.0**103
@@ -62,6 +63,7 @@ class UncommonError(Exception):
 def read_message(custom: MessageType, data: Any) -> Any:
     """Return the message for built-in data, ignoring unknown fields. Raises ValueError."""
     try:
+        # True is `is_strict`: unknown enum names are rejected.
         message = _message(custom.descriptor, reader_of(custom.descriptor, True)(data))
     except Exception as error:
         # Fall back to `json_format` if the data may still be valid, or is small enough to parse again for its error.
@@ -133,6 +135,7 @@ def _object_reader(descriptor: Any, is_strict: bool) -> Read:
     def read(entries: Any) -> Any:
         if type(entries) is not dict:
             raise UncommonError
+        # `others` collects the entries that are left to `json_format`.
         fields, others = {}, {}
         for key, value in entries.items():
             if not (step := steps.get(key)):
@@ -206,6 +209,7 @@ def _map_reader(field: Any, is_strict: bool) -> Read:
     if key_field.type == key_field.TYPE_BOOL:
         read_key = _bool_key
     elif read_key is _integer:
+        # Match the fallback to `json_format`, in which `messages._known` checks a map's values, but not its keys.
         read_key = functools.partial(_integer, may_round=True)
 
     def read_map(entries: Any) -> Any:
@@ -218,6 +222,7 @@ def _map_reader(field: Any, is_strict: bool) -> Read:
                 if value is not None:
                     values[name] = value
             except UncommonError:
+                # `_object_reader` passes a small map to `json_format` as a whole. That is too slow for a large one.
                 if _is_small(entries, _SMALL_PART):
                     raise
                 values.update(_parsed_field(field, {key: item}, is_strict))
@@ -235,6 +240,7 @@ def _is_vector(field: Any, items: list[Any]) -> bool:
     """Return whether a list has only numbers that need no conversion."""
     if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
         with contextlib.suppress(OverflowError):
+            # One sum bounds every item, and also fails the test if an item is NaN or infinite.
             return {*map(type, items)} <= {int, float} and sum(map(abs, items)) <= _MAX_FLOAT
     # The four integer types have the lowest numbers, up to `CPPTYPE_UINT64`.
     return field.cpp_type <= field.CPPTYPE_UINT64 and {*map(type, items)} == {int}
@@ -276,6 +282,7 @@ def _enum_reader(field: Any, is_strict: bool) -> Read:
             return numbers[value]
         if type(value) is str and value.isidentifier():
             return _uncommon() if is_strict else None
+        # Reject a number such as 1.5, which `int` would truncate.
         if type(value) is not int and not (type(value) is str and value.isdecimal()):
             _checked(field, value)
         try:
@@ -337,6 +344,7 @@ def _integer(value: Any, *, may_round: bool = False) -> Any:
         return value
     if type(value) is str and value.removeprefix("-").isdecimal():
         return int(value)
+    # `float` ignores surrounding spaces, but `json_format` rejects them.
     if type(value) is not float and (type(value) is not str or " " in value):
         raise UncommonError
     try:
@@ -349,6 +357,7 @@ def _integer(value: Any, *, may_round: bool = False) -> Any:
         return int(number)
     if type(value) is float or (FLOAT_TEXT.fullmatch(str(value)) and not may_round):
         raise UncommonError
+    # `int` is exact for text such as "+9007199254740993", but cannot parse "1e18".
     try:
         return int(value)
     except ValueError:

@@ -41,6 +41,7 @@ TEXTS: Final = {
     ),
 }
 """The types whose invalid text `json_format` would misread, each with a pattern and a description of valid text."""
+# Any number a little below the largest 32-bit float, about 3.4e38, would do. Smaller numbers need no range check.
 _NEAR_MAX_FLOAT32: Final = 3e38
 FLOAT_TEXT: Final = re.compile(r"-?\d++[.eE][-+.eE\d]*")
 _ENUM_NUMBER: Final = re.compile(r"\s*+[-+]?\d++(_\d++)*+(\.0)?\s*")
@@ -104,6 +105,7 @@ class MessageType:
     def part_from_json(self, data: Any, *, ignores_unknown: bool = True, ignores_enums: bool = False) -> Any:
         """Like `from_json`, but required fields can be missing. `ignores_enums` skips unknown enum names."""
         try:
+            # This also rejects the values that `json_format` would misread, so it runs even if its result is unused.
             known = _known(self.descriptor, data)
             message = self._format.ParseDict(
                 known if ignores_unknown else data, self.cls(), ignores_enums, self._types
@@ -220,6 +222,7 @@ def _known(descriptor: Any, data: Any) -> Any:
 
 def _in_range(field: Any, value: Any) -> Any:
     """Check a float's range. `json_format` reads large quoted numbers as infinity, and rejects the largest float."""
+    # A value without digits, such as "NaN" or "Infinity", has not overflowed.
     if type(value) not in (str, float) or not re.search(r"\d", str(value)):
         return value
     number = float(value)

@@ -71,6 +71,7 @@ def is_as_written(cls: type) -> bool:
     """
     class_hints(cls)  # only called to fill `_resolved`
     bindings = class_bindings(cls, getattr(cls, "__parameters__", ()))
+    # A TypedDict copies the annotations of a base such as `Page[int]` with their type variables still unbound.
     return not any(
         definer in _resolved or (definer is not cls and is_typed_dict(cls) and bindings.get(definer))
         for definer, _ in _definitions(cls)
@@ -84,6 +85,7 @@ _resolved: MutableMapping[type, dict[str, Any]] = weakref.WeakKeyDictionary()
 def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace) -> dict[str, Any]:
     """Return the types of a class's non-inherited fields, without substituting type variables."""
     module = sys.modules.get(definer.__module__)
+    # The module's names win, so that in `date: date = None` the annotation is the type and not the default.
     scope = Scope(definer, {**definer.__dict__, **(module.__dict__ if module else {})}, namespace)
     found = dict(scope.resolve(written))
     variables = getattr(definer, "__parameters__", ())

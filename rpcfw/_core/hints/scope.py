@@ -78,6 +78,7 @@ class Scope:
         while True:
             try:
                 names = self._names
+                # If the globals and locals are the same object, `typing` may reuse a result from another scope.
                 return typing.get_type_hints(holder, names, dict(names), include_extras=True)["it"]
             except NameError as error:
                 missing = error.name or ""

@@ -242,6 +242,7 @@ def _complete(cls: Any, rebuild: Callable[..., object]) -> str:
     modules = [cls.__module__]
     while not getattr(cls, "__pydantic_complete__", True):
         try:
+            # Pass None, pydantic's default, until a missing name has been found.
             rebuild(_types_namespace=names or None)
         except Exception as error:
             missing = str(getattr(error, "name", ""))
@@ -255,6 +256,7 @@ def _complete(cls: Any, rebuild: Callable[..., object]) -> str:
                     f"then call {call} before the service is declared"
                 )
             names[missing] = found
+            # The imported class may itself use names that its own module imports under `TYPE_CHECKING`.
             modules.append(getattr(found, "__module__", ""))
     return ""
 

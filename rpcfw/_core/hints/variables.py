@@ -95,6 +95,7 @@ class _ByIdentity:
 @functools.lru_cache(maxsize=4096)
 def _is_settled(key: _ByIdentity) -> bool:
     """Return whether all arguments of a generic type are fully resolved. The result is cached."""
+    # `parts_of` omits the arguments of a Callable, so a forward reference among them would go unnoticed.
     return get_origin(key.hint) is not collections.abc.Callable and all(map(is_settled, parts_of(key.hint)))
 
 

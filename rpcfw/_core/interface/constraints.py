@@ -44,6 +44,8 @@ def constraints_in(metadata: Iterable[Any]) -> dict[str, Any]:
             found |= constraints_in(inner)
         elif isinstance(item, if_loaded("annotated_types", "Timezone")):
             found["tz"] = item.tz is not None  # `Timezone(None)` requires a naive time
+        # A compiled regex has a `pattern` attribute, and a class may have any of the names, but neither is a
+        # constraint.
         elif not isinstance(item, type | re.Pattern):
             found |= dict(_constraints_of(item))
     return found
@@ -82,6 +84,7 @@ def narrowed(schema: Schema, constraints: Mapping[str, Any], choices: list[Schem
     held = current.get("constraints", {})
     stricter = {name: value for name, value in constraints.items() if not _is_met(name, value, held)}
     if "pattern" in stricter and "pattern" in held:
+        # The result describes both patterns for comparisons and messages. It is not a regular expression.
         stricter["pattern"] += f" and {held['pattern']}"
     if len(choices) > 1:
         current = {**current, "alternatives": [narrowed(each, held, []) for each in choices]}

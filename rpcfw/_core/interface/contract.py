@@ -42,6 +42,7 @@ def contract_schema(spec: ServiceSpec) -> Schema:
     if files := files_of(describer.messages.values()):
         schema["proto_messages"] = sorted(describer.messages)
         schema["proto_files"] = [base64.b64encode(file).decode() for file in files.values()]
+    # `versions.compatibility` only compares the additional entries if both schemas have "full_contract".
     return {**schema, "methods": schema["methods"] | methods, "declared": declared, "full_contract": True}
 
 
@@ -57,6 +58,7 @@ def _method(method: MethodSpec) -> Schema:
         bases = [base.__name__ for base in error.__mro__[1:] if base in method.raises]
         codes = {"code": info.code.name, "reason": info.reason, "status": status_of_declared(error)}
         schema["raises"].append({**described, **codes, "bases": bases})
+    # The order is reversed so that the topmost marker wins if two set the same entry.
     for marker in reversed(method.markers):
         # Markers that this package cannot import, such as routes and transaction steps, describe themselves.
         if entries := getattr(marker, "_contract", None):

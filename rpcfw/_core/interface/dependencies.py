@@ -147,6 +147,7 @@ def dependency_of(where: str, parameter: inspect.Parameter) -> Dependency | None
     with contextlib.suppress(UnresolvedAnnotation):
         hint = aliased(hint) if is_alias(hint) else hint
     where = f"{where}, parameter {parameter.name!r}"
+    # These are in order of precedence: the default, and then the metadata from the outermost `Annotated` inward.
     outer = [parameter.default, *reversed(metadata_of(hint))]
     inner = [marker for part in parts_of(hint) for marker in metadata_of(part)]
     if found := [marker for marker in outer if isinstance(marker, Dependency)]:

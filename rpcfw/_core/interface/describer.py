@@ -101,6 +101,7 @@ class Describer:
         self._known: dict[tuple[Node, bool], Schema] = {}
         self._unsorted: list[Schema] = []
         self._defaults: list[tuple[_Place, object, Schema]] = []
+        # Stacks that detect endless recursion: the classes and aliases being described, and the custom types.
         self._open: list[object] = []
         self._converting: list[Conversion] = []
 
@@ -190,6 +191,7 @@ class Describer:
             case Reference():
                 self.references.append(node.cls)
                 return _describe_reference(node.cls, place)
+            # Only pydantic's classes support unbound type variables, and `TEXT_LIKE` classes such as `Path`.
             case Anything() if place.in_model or not isinstance(node.inner, TypeVar):
                 return {"kind": "any"}
             case Foreign() if place.in_model or not issubclass(node.cls, TEXT_LIKE):
@@ -202,6 +204,7 @@ class Describer:
         inner = node
         while inner.wrapped and not inner.is_alias:
             inner = inner.wrapped
+        # The metadata changes the wire type: `ImportString[T]` is sent as an import path, whatever `T` is.
         if is_sent_as_name(node) and not is_sent_as_name(inner):
             return {"kind": "str"}
         described = self._schema(inner, place)
@@ -258,6 +261,7 @@ class Describer:
     def _entries(self, node: Entries, place: _Place) -> Schema:
         keys = self._schema(node.key, place.inside("{}"))
         values = self._schema(node.value, place.inside("{}"))
+        # A custom type can only be a key if pydantic converts it: inside a model, with the type's own schema.
         is_custom = "custom" in keys and not (place.in_model and is_described(node.key))
         if keys["kind"] not in KEYS or "reference" in keys or is_custom:
             raise place.fault(
@@ -394,6 +398,7 @@ class Describer:
 
 def _check_members(union: Union, written: list[Schema], members: list[Schema], place: _Place) -> None:
     """Reject the types that cannot share a union, given the schemas of its members as written and flattened."""
+    # msgspec treats `object` as a custom type, and rejects a union such as `object | int`.
     if not place.in_model and any(child.declared is object for child in union.children):
         raise place.fault("a union that includes `object` accepts any value; use Any instead")
     for child in union.children:
@@ -434,6 +439,7 @@ def _is_unhashable(item: Node) -> bool:
 
 def _alternatives(check: Any) -> list[Schema]:
     """Return the types that a `merged_types._SecondCheck` accepts, or nothing if they cannot be described."""
+    # A check with a note only adds a constraint, which `_annotated` reads itself.
     if check.note is not None:
         return []
     node = node_of(check.hint)

@@ -85,6 +85,7 @@ def _may_skip(function: Any) -> bool:
 
 def report_skipped(cls: type, remote: Collection[str] = ()) -> None:
     """Warn if an override or a cache skips the check of a method. Middleware checks those in `remote`."""
+    # `[:-1]` omits `object`. `each` is a definition in any base, and `member` is the one that overrides the others.
     for name, each in (item for base in cls.__mro__[:-1] for item in [*vars(base).items()]):
         function = each.func if type(each) is functools.cached_property else each
         if type(function) in (FunctionType, CACHED, staticmethod, classmethod) and checks_of(function):

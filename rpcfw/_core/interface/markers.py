@@ -70,6 +70,7 @@ class Marker:
             cls.middleware = middleware
         if schema_name is not None:
             cls.schema_name = schema_name
+        # Markers must be hashable, because duplicate guards are removed with a dict.
         dataclasses.dataclass(unsafe_hash=True)(cls)
 
     def __call__(self, marked: T, /) -> T:
@@ -153,6 +154,8 @@ class _Record:
             delattr(cls, name)
         while self.applied:
             marker, marked = self.applied.pop()
+            # A marker applies to every name that is bound to the marked object, and to the method that the object
+            # wraps.
             assigned = {attribute for attribute, each in vars(cls).items() if each is marked}
             attributes = {*assigned, _attribute_of(cls, marked)} - {""}
             for attribute in attributes:
@@ -190,6 +193,7 @@ class _MarkerInheritance:
         definers = [cls for cls in self._lineage if attribute in vars(cls)]
         self._of_methods = [*(_of_method(cls, attribute) for cls in definers), replaced]
         self._marked = [cls for cls in self._lineage if _own(cls)]
+        # The base that first declares the method. Its own bases are never siblings.
         origin = definers[-1] if definers else object
         self._siblings = [
             cls
@@ -278,6 +282,7 @@ def check_assigned(implementation: Any, attribute: str, function: Any, markers: 
     # Only markers that require middleware are checked.
     cls = type(implementation)
     written = {each: vars(each)[attribute] for each in cls.__mro__ if attribute in vars(each)}
+    # Collect the definitions that come from an assignment in a class or on the instance, instead of from a `def`.
     assigned = [each for owner, each in written.items() if not layers_of(owner, attribute)]
     if not any(function is each for each in written.values()):
         assigned.append(function)

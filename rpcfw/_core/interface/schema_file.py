@@ -54,6 +54,7 @@ def read_schemas(data: bytes) -> list[Schema]:
             f"the file was written by a newer version of rpcfw (format version {written!r}, but the latest "
             f"supported version is {FORMAT}); upgrade rpcfw"
         )
+    # Besides ``{"services": [...]}``, a file may hold a single schema or a plain list of schemas.
     found = document.get("services", [document]) if isinstance(document, dict) else document
     if not isinstance(found, list) or not all(map(_is_service, found)):
         raise SchemaFileError(

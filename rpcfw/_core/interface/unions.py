@@ -3,9 +3,10 @@
 An encoded value only shows its "family", such as text, an array or a map. `tree.unions` decides how a receiver finds
 the member of a union from that. The schema records the result:
 
-- If classes share a family, "discriminator" is the field whose value identifies them. It is an empty string if their
-  required fields do that.
-- If the sender names the member, "untagged" is true, and "names" has the name of each member. None has no name.
+- If classes share a family, "discriminator" is the field whose value identifies them. If the receiver instead
+  recognizes each class by its required fields, "discriminator" is an empty string.
+- If the sender adds the member's name to each value, "untagged" is true, and "names" lists the names in the order of
+  "members". The value None is sent without a name, so its entry in "names" is None.
 
 Members are sorted, so that their order in the source does not matter.
 """
@@ -69,6 +70,8 @@ def untagged_union(members: Iterable[tuple[str, Schema]], *, is_nullable: bool) 
     by_name: dict[str, Schema] = {}
     values: list[Any] = []
     for name, member in members:
+        # All Literals share one name, so their values are merged into one member. A class that happens to be called
+        # `literal` has that name too, but its kind is "ref", and it has no values to merge.
         if name == LITERAL_NAME and member["kind"] != "ref":
             values += [value for part in flattened([member]) for value in part.get("values", ())]
         elif by_name.setdefault(name, member) != member:  # the same type, with different constraints
@@ -141,6 +144,7 @@ def families_of(member: Schema, definitions: Definitions) -> list[str]:
         return [definitions[member["name"]]["layout"]]
     if kind == "enum":
         classes = {type(value) for value in member["values"]}
+        # Callers read the first family, so the list must not be empty.
         return [family for cls, family in _FAMILY_OF_VALUE.items() if cls in classes] or ["text"]
     return [_FAMILY_OF.get(kind, "text")]
 

@@ -158,6 +158,7 @@ class Reducer(Walker, Policy):
         def check(value: object) -> object:
             if type(value) in expected or isinstance(value, classes):
                 return value
+            # `instance_maker` would turn such an object into a dict of all its fields, which no declared class limits.
             if class_kind_of(type(value)) and not isinstance(value, tuple) and not holds_messages(node):
                 raise mismatch("a dict" if dict in expected else "a built-in value", value)
             return instance_maker(node)(value)
@@ -173,6 +174,7 @@ class Reducer(Walker, Policy):
     def converts_scalars(self, node: Node) -> bool:
         """Return whether even a scalar value of a type may be converted."""
         if self._for(node)._special(node):
+            # A `Ref` converts an object to a token. A scalar in its place is left for the receiver to validate.
             return not isinstance(node, Reference)
         return isinstance(node, Union) and any(
             reducer.converts_scalars(each) for each, reducer in self._members(node)
@@ -190,6 +192,7 @@ class Reducer(Walker, Policy):
         members = node.bare.members
         # A datetime that is stored as text could match another member.
         for_scalars = self._for(node)._as_input() if len(members) > 1 else self._for(node)
+        # The fields of a class have their own types, so members that contain classes can keep UTC offsets.
         return [(member, self._for(node) if member.holds(Record) else for_scalars) for member in members]
 
     def _special(self, node: Node) -> Callable[[], Convert] | None:
@@ -220,6 +223,7 @@ class Reducer(Walker, Policy):
         return (lambda: self._named(node.bare)) if is_named else None
 
     def _for_serializers(self, node: Node) -> Convert:
+        # `of` would leave an exact instance as it is, but `serializers.Writers` must turn it into its fields.
         return self.always(node) if isinstance(node, Record) and not node.wrapped else self.of(node)
 
     # Rules for the values that need no reduction
@@ -273,7 +277,9 @@ class Reducer(Walker, Policy):
                 rules |= builder.of(member, reducer) or {}
 
     def _fill_record(self, rules: Rules, node: Record, builder: Builder, *, is_stored: bool = False) -> None:
+        # `is_stored` is unrelated to `Purpose.STORE`: it requires all fields to be in the instance's `__dict__`.
         omits_defaults = node.class_kind == "struct" and node.cls.__struct_config__.omit_defaults
+        # msgspec would omit the defaults of such a Struct, but a stored copy includes every field.
         needs_defaults = omits_defaults and self.purpose is not Purpose.SEND
         if (
             needs_defaults
@@ -316,6 +322,7 @@ class Reducer(Walker, Policy):
             is_written = field.name in written_fields(node) and field.name not in skipped
             if is_written and holds_encoded(field.node) and not field.node.holds(Record):
                 continue  # pydantic encodes it, and it must not be encoded twice
+            # In a skipped field, nested models may skip their serializers too, which requires `Purpose.STORE`.
             is_restored = field.name in skipped and field.node.holds(stored.is_serialized_model)
             reducer = self._as_input() if stored.is_input(node, field) and not is_restored else self
             if reducer.may_change(field.node, in_model=True):
@@ -441,6 +448,7 @@ class Reducer(Walker, Policy):
         }
         reduce_extra = self.of(node.extra) if self._reduces_extra(node) else None
         pack = packer_of(node, skipped, writes_extra=reduce_extra is None)
+        # A model serializer writes the whole model, so its output cannot be reduced field by field.
         is_whole = decorators_of(node.cls).model_serializers and not skipped
         is_root = node.shape.is_wrapper
 

@@ -42,6 +42,7 @@ def fields_reader(node: Record, *, omits_defaults: bool = False) -> Convert:
 
 
 def _is_default(value: object, default: object) -> bool:
+    # This is msgspec's test for `omit_defaults`: the same object, or an empty collection of the default's class.
     is_empty = type(value) in (list, set, dict) and not value
     return value is default or (is_empty and type(value) is type(default))
 

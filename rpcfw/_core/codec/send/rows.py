@@ -69,8 +69,10 @@ def is_flat_dataclass(node: Node) -> bool:
         or runs_validators(node)
     ):
         return False
+    # Without a required field, msgspec would accept an unrelated dict, which `reject_unrelated` must report.
     if any(map(holds_messages, node.children)) or not has_required_fields(node):
         return False
+    # For some classes, msgspec creates a private copy instead of the declared class; see `receive.targets`.
     return target_of(node).type is node.declared
 
 
@@ -78,6 +80,7 @@ def _attempt(item: Record, cls: type) -> Convert | None:
     """Return the function for a list of rows of one class, or None if its result could differ from `conform`'s."""
     rows = node_of(list[item.declared])  # type: ignore[name-defined]
     if not isinstance(item, PydanticClass):
+        # `builtin_types` stops msgspec from decoding a `str` in a `bytes` field as base64.
         convert = functools.partial(msgspec.convert, type=rows.declared, builtin_types=(bytes, bytearray))
         return convert if cls is dict else None
     if not _pydantic_can_read(item, cls):
@@ -92,6 +95,7 @@ def _attempt(item: Record, cls: type) -> Convert | None:
     validate = functools.partial(validator, from_attributes=cls is not dict, by_name=True)
     expected = expectation(rows, _RELATED)
     source = node_of(cls)
+    # pydantic counts every attribute that it reads as set, even if the field is unset in the source model.
     has_unset = isinstance(source, Model) and not source.is_table and item.holds(_has_defaults)
 
     def attempt(values: list[object]) -> object:
@@ -133,6 +137,7 @@ def _pydantic_can_read(item: PydanticClass, cls: type) -> bool:
 def _may_iterate(node: Node) -> bool:
     """Return whether pydantic may iterate over the input for a type, which would consume a generator."""
     if isinstance(node, Record):
+        # Extra fields may be declared as lists, and a named tuple is read like a tuple.
         return node.class_kind == "named tuple" or node.shape.allows_extra
     return isinstance(node, Items | Positions)
 
@@ -150,9 +155,11 @@ def _needs_preparation(node: Node) -> bool:
     if not isinstance(node, Record):
         return False
     names = {field.name for field in node.fields}
+    # An alias is crossed if it is the name of another field. pydantic would then fill both fields from one key.
     has_crossed_aliases = any(
         alias in names - {field.name} for field in node.fields for alias in field.aliases
     )
+    # `_Related` detects an unrelated row by `model_fields_set`, which only models have.
     return has_crossed_aliases or (_accepts_unrelated(node) and not isinstance(node, Model))
 
 

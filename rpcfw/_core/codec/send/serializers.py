@@ -68,6 +68,8 @@ def serializer_of(node: Node, writers: Writers | None = None, *, parse: Convert 
     """
     inner = node.bare
     note = serializers_of(node, is_json=parse is not None)[-1]  # it replaces the earlier ones
+    # pydantic runs the serializer, unless the value has parts that rpcfw must write: classes with fields in any format,
+    # custom types and encodings such as `Base64Bytes` in binary formats, and bytes in JSON.
     if parse is None:
         needs_writers = inner.holds(has_encoding, Reach.OUTSIDE_CLASSES) or inner.holds(
             Custom, Reach.OUTSIDE_CLASSES
@@ -77,6 +79,7 @@ def serializer_of(node: Node, writers: Writers | None = None, *, parse: Convert 
     if writers and (needs_writers or inner.holds(Record)):
         return then(narrower(inner), _applied(note, node, writers, parse))
     write = _applied_for_json(note, node) if parse else _applied_by_pydantic(node)
+    # The serializer expects its declared type, but a sender may pass 1 for a float, or a string for a UUID.
     if inner.cls is float:
         return lambda value: write(float(value) if type(value) is int else value)
     if inner.cls in _CONVERTED or issubclass(inner.cls, enum.Enum):
@@ -106,6 +109,8 @@ def _applied_for_json(note: Serializer, node: Node) -> Convert:
     to_python = functools.partial(
         adapter_of(serializing_type(node, is_json=True)).serializer.to_python, by_alias=True
     )
+    # Python mode leaves the output to rpcfw's JSON encoder, which writes bytes as base64. JSON mode is used if the
+    # serializer only runs in that mode, can read `info.mode`, or turns the bytes into text itself.
     is_for_json = note.when_used.startswith("json") and not _has_bytes(node)
     if is_for_json or _takes_info(note) or _writes_bytes_as_text(node.bare, note):
         return functools.partial(to_python, mode="json", fallback=as_plain_data)
@@ -125,11 +130,15 @@ def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | No
         write_inner = on_first_use(lambda: writers(inner))  # the type may be recursive
         editable = parse or functools.partial(output.by_class, key=as_text_key)
         # This is the `handler` argument of a wrap serializer. It returns plain data that the serializer can edit.
+        # pydantic's handler accepts `index_key`, so a serializer may pass it. It has no effect here.
         arguments.insert(0, lambda value, index_key=None: editable(write_inner(value)))
     else:
         output = _Output(writers, is_json=is_json, filters=filters)
     write = output.of(promised if filters or _is_wrap(note) else inner)
+    # A model that the serializer turns into a dict loses `model_fields_set`, so `restore` copies the marks from the
+    # input. JSON has no marks, and the models that a plain serializer returns are marked when they are written.
     marks = not is_json and inner.holds(Model) and (_is_wrap(note) or not promised.holds(Model))
+    # The serializer may have called `model_dump(by_alias=True)`.
     rename = _FieldNames().of(node) if marks and not filters else same
     function: Callable[..., object] = note.func
 
@@ -197,9 +206,11 @@ class _Output(Walker):
         is_special = serializers_of(node) or is_encoded(node) or isinstance(node, Custom)
         if not is_special and not isinstance(node, Record):
             return self.inside(node) if holds_messages(node) else self.by_class
+        # pydantic writes its own dataclasses: as the declared class when filtering, and otherwise as the value's class.
         if hasattr(node.cls, "__is_pydantic_dataclass__"):
             return (self._filters and self._class_writer(node.cls)) or self.by_class
         class_kind = node.class_kind if isinstance(node, Record) else ""
+        # If the output has a dict in place of such a class, `record` converts its entries and keeps undeclared keys.
         is_walked = class_kind in ("typed dict", "dataclass", "struct") and not (is_special or self._filters)
         write = on_first_use(lambda: self._writers(node))
 
@@ -234,6 +245,7 @@ class _Output(Walker):
     def key(self, node: Node) -> Convert:
         if not holds_encoded(node):
             return self._key
+        # A JSON key only needs its own serializer, if it has one. Passing `parse` selects the serializers for JSON.
         if self._is_json:
             return serializer_of(node, parse=same) if serializers_of(node) else self._key
         return self.of(node)
@@ -263,6 +275,7 @@ class _Output(Walker):
             mode = "json" if self._is_json else "python"
             return functools.partial(cls.__pydantic_serializer__.to_python, mode=mode, by_alias=self._is_json)
         node = node_of(cls)
+        # The bare class `ndarray` declares no dtype or shape. An array is therefore treated like an untyped value.
         return self._writers(node) if isinstance(node, Record | Custom) and not is_array(node) else None
 
 
@@ -300,6 +313,7 @@ def _is_encoded_already(node: Node, value: object) -> bool:
         decoded = adapter_of(node).validate_python(value)
     except ValueError:
         return False
+    # Text can be valid base64 by chance, so it must decode to a part of the input. A dict or list comes from `Json`.
     return decoded in originals if isinstance(decoded, str | bytes) else isinstance(decoded, dict | list)
 
 

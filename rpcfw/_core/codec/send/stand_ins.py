@@ -84,6 +84,7 @@ def given_fields(node: Record, value: object) -> dict[str, object]:
         may_be_empty = False
     else:
         raise mismatch(node.cls.__name__, value)
+    # A validator that receives the raw input may derive the fields from other keys.
     if not given and not may_be_empty and not (isinstance(node, PydanticClass) and reads_input(node.cls)):
         reject_unrelated(node, value)
     return given
@@ -111,6 +112,7 @@ def _entries(node: Record, value: Mapping[object, object]) -> dict[str, object]:
 
 def has_required_fields(node: Record) -> bool:
     """Return whether validation rejects an object that has none of the fields of a class."""
+    # A TypedDict does not count, because senders may only filter its keys, without validating it.
     return node.class_kind != "typed dict" and any(field.default is REQUIRED for field in node.fields)
 
 
@@ -140,6 +142,7 @@ def as_sent(node: Record, source: object, given: dict[str, object]) -> dict[str,
         if field.name not in given or field.name not in own:
             continue
         value = given[field.name]
+        # Custom types are not compared, because `==` may not return a bool, as for an array.
         is_comparable = type(value) is type(field.default) and not isinstance(field.node, Custom)
         if field.name not in explicit and is_comparable and value == field.default:
             del given[field.name]
@@ -157,6 +160,7 @@ def as_scalar_input(classes: tuple[type, ...], value: object) -> object:
     if type(value) is memoryview and memoryview not in classes:
         return bytes(value)
     is_timestamp = isinstance(value, datetime.datetime) and value.tzinfo  # it is not sent as text
+    # An enum member for a `str` field is left for pydantic, which converts it to text even if its value is a number.
     if is_timestamp or isinstance(value, classes) or (classes == (str,) and isinstance(value, enum.Enum)):
         return value
     with contextlib.suppress(NotImplementedError, TypeError):

@@ -138,6 +138,7 @@ class RestorableModel:
             finally:
                 _reduced.reset(token)
         if (key := (id(value), self._model)) not in known:
+            # The entry keeps `value` alive, so that its `id` cannot be reused.
             known[key] = value, self._reduce_once(value)
         return known[key][1]
 
@@ -151,6 +152,7 @@ class RestorableModel:
         doubtful = self._serialized - self._safe
         # No search is needed if one serializer covers all fields, or if only one field can have caused the failure.
         if self._is_whole or (changed is None and len(doubtful) == 1):
+            # Skip only the serializers that are always safe to skip, except for fields that the attempt has changed.
             return self._skipping(self._safe - (changed or set()))(value)
         if changed is None:
             # The error does not say which field needs its serializer, so try each one separately.
@@ -165,10 +167,12 @@ class RestorableModel:
             changed = {
                 name for name in skipped - self._safe if _differs(getattr(copy, name), getattr(value, name))
             }
+            # The copy may lack private attributes or a subclass's overrides. That matters if a serializer reads them.
             loses_private = copy.__pydantic_private__ != value.__pydantic_private__
             if loses_private or changes_writers(value.__class__, self._model.cls):
                 changed |= self._written_differently(value, copy)
             elif changed & self._untyped:
+                # Under `Any`, a tuple comes back as a list, for example. Ignore that if both serialize identically.
                 changed -= self._untyped - self._written_differently(value, copy)
         except Exception:  # a validator may raise anything for input that it does not expect
             return None, None
@@ -208,6 +212,7 @@ def restorable(node: Node, reduce_plain: Convert) -> Convert:
     def restores(data: object, value: object) -> bool:
         try:
             copy = restore(data)
+            # A serializer and its validator may cause a rounding error, for example by converting units.
             return math.isclose(copy, value) if type(value) is float else bool(copy == value)
         except Exception:  # a validator may raise anything for input that it does not expect
             return False

@@ -62,6 +62,7 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
         return own.offload
     if is_async(function):
         return "none"
+    # `method.offload` is also "none" if an abstract method sets no option, so that value is not a choice.
     declared = method.inherited.offload or (method.offload if method.offload != "none" else None)
     return declared or default_offload(function, method.kind)
 
@@ -106,6 +107,7 @@ def implemented_class_spec(spec: ServiceSpec, cls: type) -> ServiceSpec:
         (id(inspect.getattr_static(cls, each.attribute, None)), *map(id, _markers(spec, each, cls)))
         for each in spec.methods.values()
     ]
+    # For type checkers only, which may not accept a class as hashable.
     key: Any = cls
     return _remembered(spec, key, tuple(state))
 
@@ -229,6 +231,7 @@ def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
     values: dict[str, Any] = {"timeout_s": method.timeout_s, "raises": method.raises}
     is_base = False  # whether the loop has passed the interface and reached its base classes
     for each in found:
+        # A mock has every attribute, so compare with True.
         if getattr(each.layers[0], BATCHED, False) is True:
             raise InterfaceError(
                 f"{each.where} is a remote method, so it cannot be @rpcfw.batched; rename it to "
@@ -296,11 +299,13 @@ def _offload(found: Sequence[Definition]) -> Offload | None:
         outermost = found[0].layers[0]
         has_own_mode = blocking_of(outermost) or _offload_option(outermost)
         is_valid = offload in node_of(Offload).arguments
+        # Warn about an unknown mode, or about "thread" on a method that is `async def` below all of its decorators.
         if not is_valid or (has_own_mode and offload == "thread" and is_async(inspect.unwrap(outermost))):
             logger.warning(
                 "%s: offload=%r has no effect; use @rpcfw.in_thread on a `def` method", each.where, offload
             )
         elif not has_own_mode and is_async(outermost) and (offload == "process" or option == "thread"):
+            # The mode comes from another definition, but the running method is async, so it stays on the event loop.
             logger.warning(
                 "%s does not run in another %s; use @rpcfw.in_%s as the outermost decorator of a `def` method",
                 *(found[0].where, offload, offload),
@@ -387,6 +392,8 @@ def _dependencies(
                     earlier.append(("", same))
                 continue
             elif each.is_replaced:
+                # An override may give a parameter another provider. A name such as `_` only marks an unused value, so
+                # two such parameters may be unrelated checks.
                 is_replaced_by_name = scheduled.has_parameter(name) and not name.startswith("_")
                 if not is_replaced_by_name:
                     _report_dropped(cls, each.where, dependency)
@@ -438,6 +445,7 @@ def _accepts(running: Sequence[Definition], source: Definition, name: str) -> bo
         # Only another definition declares the dependency. If the method has a decorator or a meaningful default, that
         # may be the intended source of the value.
         placeholders: list[object] = [parameter.empty, ..., None]
+        # The dependency of an abstract method runs in any case, so its value also replaces a default such as "" or 0.
         if not source.is_replaced:
             placeholders += ["", 0]
         is_expected = not wrappers and parameter.default in placeholders

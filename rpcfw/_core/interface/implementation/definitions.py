@@ -82,6 +82,7 @@ class Definition:
         inner = inspect.unwrap(self.function)
         written = annotations_of(self.function).get(name, Any)
         try:
+            # Built-ins override the class's names, so that a method named `list` does not hide the type.
             ((_, hint),) = Scope(
                 inner, {**vars(self.owner), **vars(builtins), **inner.__globals__}, {}
             ).resolve({name: written})

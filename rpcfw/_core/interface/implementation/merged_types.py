@@ -69,6 +69,7 @@ def merged_type(declared: Any, own: Any, report: _Report, depth: int = 0) -> Any
 
     `report` is called with the name of each part of `own` that is stricter than the result.
     """
+    # `...` occurs when this function recurses into the arguments of `tuple[int, ...]`.
     if own is Any or declared is ... or own == declared or depth > _MAX_DEPTH:
         return declared
     ours, theirs = _unwrapped(declared), _unwrapped(own)
@@ -286,6 +287,7 @@ def _includes(own: Any, declared: Any) -> bool:
         classes = (int, float) if cls is float else getattr(cls, "__mro__", ())
         return any(type(each) in classes or cls is object for each in values)
     if label(theirs).endswith(_REFINEMENTS):
+        # `EmailStr` refines `str`. All other refinements are dates or datetimes.
         return ours in ((str,) if label(theirs).endswith("Str") else (datetime.date, datetime.datetime))
     groups = ((int, float), (*ARRAYS, *SETS, tuple, Iterable), MAPS)
     is_similar = any(ours in group and theirs in group for group in groups)
@@ -343,6 +345,7 @@ class _SecondCheck:
     """An annotation that makes pydantic check a validated value against another type and its constraint."""
 
     hint: Any
+    # None if `hint` itself is the restriction, as for a Literal.
     note: Any = None
 
     def __get_pydantic_core_schema__(self, source: Any, handler: Any) -> Any:

@@ -66,6 +66,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
             # False means that the difference does not affect every call, since a call need not fail.
             received += ((drift, False) for drift, _ in drifts)
     by_server, by_client = _Refusals("this client", "the server"), _Refusals("the server", "this client")
+    # The server counts as the old version, so requests travel `backward` and replies `forward`.
     for drift, always in sent:
         by_server.add(drift.path, drift.backward, always)
     for drift, always in received:
