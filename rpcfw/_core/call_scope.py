@@ -113,6 +113,7 @@ class CallScope:
         """Raise the error of a failed call in its exit code, which may raise another one."""
         if not self.exits:
             return
+        # The error is sent after the exit code has run, which could change the objects in its fields.
         detach_error(error)
         context: Any = self.call.server_context
         can_shield = hasattr(context, "shielded")

@@ -26,6 +26,7 @@ def resolve_aliases(options: Any, **names: str) -> None:
         value, older_value = getattr(options, name), getattr(options, older)
         # The caller has set the alias. That is a conflict unless the current name is unchanged or has the same value.
         if older_value not in (None, previous):
+            # "Unchanged" means the default for a new object, and the previous value after `dataclasses.replace`.
             if value not in (fields[name].default if previous is None else previous, older_value):
                 raise TypeError(
                     f"{type(options).__name__}() got both {name} and its deprecated alias "

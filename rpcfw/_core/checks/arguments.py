@@ -1,7 +1,7 @@
 """Argument validation, with error messages that name the argument, its value and a fix.
 
 These checks are too slow to run per call. Use them for objects that are created once, such as clients, options and
-policies. They only check types, and each class checks its own value ranges. This module imports nothing from rpcfw.
+policies. They only check types, and each class checks its own value ranges.
 """
 
 from __future__ import annotations
@@ -107,6 +107,7 @@ def explains_names(function: Callable[P, T]) -> Callable[P, T]:
         except TypeError:
             for name, value in kwargs.items():
                 if name not in known:
+                    # Find the one closest name. 0.6 is difflib's default for the minimum similarity.
                     near = difflib.get_close_matches(name, known, 1, 0.6)
                     fix = (
                         f"did you mean {near[0]}={shown(value)}?"

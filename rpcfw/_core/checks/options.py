@@ -38,8 +38,10 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
 def _checked(name: str, value: Any, most: int | None) -> Any:
     """Validate that an option is a non-negative number, and return its value."""
     # If `most` is given, the value is converted to an int, and infinity is replaced with `most`.
+    # These options accept False and True as 0 and 1, which `check_number` would reject.
     if not isinstance(value, bool):
         check_number(value, name)
+    # Unlike `value < 0`, this also rejects NaN.
     if not value >= 0:
         raise ValueError(f"{name} must be non-negative, got {value!r}")
     if most is None:

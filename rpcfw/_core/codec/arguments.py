@@ -138,6 +138,7 @@ def plan_of_arguments(
     )
     # The defaults are part of the cache key, so a plan is only shared if they are immutable.
     if all(default is msgspec.NODEFAULT or isinstance(default, _IMMUTABLE) for default in defaults):
+        # The name is part of the key too, so a shared plan has a generic one.
         return _shared_plan("arguments", parameters, reveal, reducer)
     return _plan(name, parameters, reveal, reducer)
 
@@ -165,6 +166,8 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
             encode = _without_copying(names, encode, write)
         encode = _reducing(names, nodes, reducer, encode, encode, reveal)
         has_arrays = any(node.holds(is_array) for node in nodes)
+        # `reveal` is false for the fields of a declared error. Like a result, those are sent after the handler has
+        # returned, so their arrays must be copied.
         return sending_arrays(encode, borrow=reveal) if has_arrays else encode
 
     decoders = lazy_decoders(lambda: decoders_of(node_of(record), is_arguments=True), *nodes)
@@ -186,6 +189,7 @@ _shared_plan = functools.lru_cache(maxsize=4096)(_plan)
 
 def _field(default: object) -> object:
     """Convert a default to a msgspec field. A mutable default is copied for each call that uses it."""
+    # `http/fastapi_parameters.py` passes a `default_factory` as a msgspec field.
     if isinstance(default, type(msgspec.field())):
         return default
     if default is msgspec.NODEFAULT or isinstance(default, _IMMUTABLE):

@@ -113,6 +113,7 @@ class Plan:
 
     def converter(self, dialect: DataDialect) -> Convert:
         """Return a function that validates the built-in data of another format. It raises ValueError."""
+        # msgspec would only pass a model to the hook, so call the hook directly.
         if isinstance(self.node, Model) and not self.node.wrapped:
             return functools.partial(dialect.hook, self.type)
         return converter_of(self.node, dialect)
@@ -176,6 +177,7 @@ def _is_always_accepted(node: Node) -> bool:
             return len(node.members) == 1
         case Choice():
             return all(type(value) in (int, str) for value in node.values)
+        # msgspec rejects a wrong number of type arguments, as in `list[int, str]` or `dict[int]`.
         case Items():
             return node.cls is tuple or len(node.arguments) <= 1
         case Entries():

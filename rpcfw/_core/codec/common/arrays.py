@@ -32,6 +32,7 @@ _BYTES_PER_STEP: Final = 256
 _PREFIX: Final = secrets.token_bytes(16)
 """The start of every token. It is random, so that no other value is mistaken for a token."""
 _REUSED_SIZES: Final = range(1 << 20, (32 << 20) + 1)
+"""The sizes for which `_copied` reuses its buffer. The upper bound limits the memory that stays allocated."""
 _spare = collections.deque[bytearray](maxlen=1)
 """The buffer that `_copied` reuses. It returns here when the last copy in it is freed."""
 _numbers = itertools.count()
@@ -93,6 +94,7 @@ def receiving_arrays(decode: Convert) -> Convert:
     """Wrap a decoder so that large arrays share the memory of the message."""
 
     def decode_in_place(message: Buffer) -> object:
+        # If an enclosing decoder still holds tokens, a new `held` would hide them from `unpack_array`.
         if len(message) < _LARGE_BYTES or _receiving.get():
             return decode(message)
         held: dict[bytes, Buffer] = {}
@@ -172,6 +174,8 @@ def _without_data(message: memoryview, held: dict[bytes, Buffer]) -> Buffer:
         size += int.from_bytes(message[start + 1 : content], "big")
         # Step into a list or a map, and over any other value.
         at = content if values else content + size
+        # Match a large, complete binary value under the key "data" that follows the key "_pad". The length of that key
+        # is compared first, so that `bytes` never copies a large value.
         if (
             _LARGE_BYTES <= size <= len(message) - content
             and message[starts[2] : start + 1] == _DATA_KEY + _BIN32

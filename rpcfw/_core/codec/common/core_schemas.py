@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 Schema = dict[str, Any]
 """A pydantic core schema."""
 
+# "strict_schema" describes the same value as the "lax_schema" next to it, which is searched.
 _NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
 """The keys of a core schema that `nested_schemas` does not search."""
 

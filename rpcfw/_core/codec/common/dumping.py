@@ -49,6 +49,7 @@ def restore(original: Any, dumped: object, marks: bool = True) -> object:
         return original
     if getattr(cls, "__pydantic_root_model__", False):
         return restore(original.root, dumped)
+    # `class_kind_of` excludes named tuples.
     if isinstance(dumped, list | tuple) and not class_kind_of(type(dumped)):
         return _restore_items([*original] if isinstance(original, Collection) else [], dumped)
     if not isinstance(dumped, dict):
@@ -71,6 +72,7 @@ def _restore_items(originals: list[object], dumped: Sequence[object]) -> list[ob
     if len(sources) == len(dumped):
         return list(map(restore, sources, dumped))
     # A serializer has changed the length of the list, so it is unknown which secret each mask stands for.
+    # The mask of an empty secret is "", which hides nothing and would match any empty string.
     masks = {mask_of(each) for each in sources if _is_secret(each)} - {""}
     return [lost_secret() if type(item) is str and item in masks else item for item in dumped]
 
@@ -97,6 +99,7 @@ def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object
     if len(originals) < 2 or not class_kind_of(type(originals[0])) or {*map(type, dumped)} != {dict}:
         return originals
     columns = list(_unchanged_columns(originals, dumped, is_deep=False))
+    # Nested objects are only compared if the top-level fields cannot prove that the order is unchanged.
     if not _identifies(columns, originals) or not _is_in_order(columns):
         columns = list(_unchanged_columns(originals, dumped, is_deep=True))
     # If a field counts up from 0 or 1 in the output, a serializer may have renumbered the items without moving them. So

@@ -15,6 +15,7 @@ from rpcfw._core.tree import Record
 def blank(cls: type) -> Any:
     """Return an instance of a dataclass without any attributes."""
     # A declared error is a dataclass too, and Python rejects `object.__new__` for exceptions.
+    # For a subclass of OSError, it also rejects `BaseException.__new__`.
     if issubclass(cls, OSError):
         return OSError.__new__(cls)
     return BaseException.__new__(cls) if issubclass(cls, BaseException) else object.__new__(cls)

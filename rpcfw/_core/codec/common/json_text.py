@@ -64,6 +64,7 @@ class UnsetRemover:
     def _remove_fields(self, value: object, data: dict[str, object]) -> object:
         record = node_of(type(value))
         assert isinstance(record, Record)
+        # A dataclass does not record which fields are set, so all keys of its data are kept.
         kept = {*getattr(value, "__pydantic_fields_set__", data), *self._tags.get(record.cls, ())}
         remaining = dict(data)
         for field in record.fields:

@@ -90,6 +90,7 @@ class _Packer:
         }
         self._allows_extra = model.shape.allows_extra
         self._converts_extra = writes_extra and not isinstance(model.extra, Anything)
+        # The program decides how or whether these fields are written, so pydantic's output is used as it is.
         self._customized = {
             field.name
             for field in model.fields
@@ -159,6 +160,8 @@ def _prefixing_packer(model: Model) -> Convert:
     pack = packer_of(model)
     pack_marked = _marking_packer(model)
     mark = PREFIX.__add__  # prepends the prefix to a name
+    # `packer_of` has just added the model to `_direct` if it needs no conversion. The output for any other model may
+    # contain nested marks from `dump`, so all of it is rewritten.
     if model.cls not in _direct:
         return lambda value: with_prefixes(pack_marked(value))
     names = _direct[model.cls].names

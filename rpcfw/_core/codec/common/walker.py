@@ -81,6 +81,7 @@ class Walker:
         if node.shape.is_wrapper:
             return converters[0]
         if node.shape.layout == "array":
+            # The tag of an array-like Struct precedes its fields.
             return self.positions([same, *converters] if node.shape.tag else converters, list)
         steps = {
             key: convert

@@ -120,6 +120,7 @@ def set_message_limits(
 def unchecked_bytes(model: CostModel) -> int:
     """Return a size of at most `GUARDED_BYTES` up to which no message of a type can exceed a limit."""
     size = GUARDED_BYTES
+    # In the worst case, each byte is both a container and a value. Any factor below 1 would find a safe size.
     while model.at_most(size, size) > MIN_DECODED_BYTES:
         size = size * 3 // 4
     return size
@@ -215,6 +216,7 @@ def check_price(
         recount: Returns the counts of the result of `decode`.
         is_json: Whether the message is JSON.
     """
+    # The untyped `decode` below needs memory too. pydantic is not involved in it, so its values have a separate price.
     for_containers = price_of_counts(model, counts._replace(values=0))
     for_counts = price_of_counts(model, counts, is_json=is_json)
     check_prices([for_counts])

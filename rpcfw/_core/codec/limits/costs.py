@@ -177,6 +177,8 @@ class CostModel:
         """
         is_tagged = isinstance(node, Union) and (is_tagged or _declares_discriminator(node))
         least = _least_price(node)
+        # Variants of a type share a cost unless their metadata changes the price. It may do so by defining a wire type,
+        # so such a node is kept whole.
         key = (node if _wire_of(node) else node.bare, is_tagged, least)
         repeats = repeats or key in self._open
         if (key, repeats) in self._known:
@@ -223,6 +225,7 @@ class CostModel:
             case Choice():
                 cost.enum = node.cls if _creates_members(node.cls) else None
             case Record() if node.shape.is_wrapper:
+                # A `RootModel` is priced as a small object, plus its root as the only member.
                 cost.size = _OBJECT_BYTES // 2
                 cost.members = (self._cost(node.children[0], repeats, _has_discriminator(node, "root")),)
             case Record():
@@ -245,6 +248,7 @@ class CostModel:
     def _fill_union(self, cost: Cost, node: Union, repeats: bool, is_tagged: bool) -> None:
         members = [child for child in node.children if child.cls is not type(None)]
         cost.members = tuple(self._cost(member, repeats, is_tagged) for member in members)
+        # `inner is declared` holds for a member without `Annotated` metadata, an alias or a NewType.
         plain = [child.cls for child in node.children if child.inner is child.declared]
         cost.plain = tuple(cls for cls in (type(None), bool, int, float, str) if cls in plain)
         if float in cost.plain:
@@ -347,6 +351,7 @@ def _unknown_field_bytes(node: Record) -> int:
         return _ERROR_BYTES
     if not isinstance(node, Model) or not getattr(node.cls, "__pydantic_extra_info__", None):
         return 0
+    # An invalid scalar causes one error. Any other type, such as a model, can cause several.
     return _ERROR_BYTES if node.extra.declared in (str, int, float, bool) else _TYPED_EXTRA_BYTES
 
 
@@ -378,6 +383,7 @@ def _default_bytes(default: object, factory: Callable[[], object] | None, cost: 
         return max(empty, sys.getsizeof(factory()) if factory in (list, dict, set) else 0)
     # Calling a function to measure its result could have side effects, so the price depends on the declared type.
     is_nested = not cost.members and any(part.items or part.entries or part.shape for part in cost.parts())
+    # A factory for a type such as `list[Item]` may create several objects. 8 is only an estimate of their number.
     return max(empty, _OBJECT_BYTES * (8 if is_nested else 1))
 
 

@@ -35,8 +35,11 @@ if TYPE_CHECKING:
 _COLLECTIONS = ("list", "tuple", "set", "frozenset", "dict")
 _ITERATED = ("list", "tuple", "set", "frozenset", "named-tuple")
 _NOT_SCHEMAS = ("config", "metadata", "serialization", "default", "expected", "members")
+"""The keys of a core schema whose values `_SchemaCopy` keeps as they are."""
 _WRAPPERS = ("definitions", "default", "function-after")
+"""The types that pass their input to an inner schema unchanged."""
 _NOT_MAPS = ("none", "bool", "int", "float", "str", "bytes", "literal", "list", "tuple")
+"""The types that never accept a dict, so they cannot compete with the models in a union."""
 _ANY_MEMBER = "any"
 """The label of the fallback for a value without a known tag, which tries all members of the union."""
 _RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
@@ -49,8 +52,11 @@ _SMALL_JSON_BYTES = 16 * 1024
 _MAX_COPIED_BYTES = 1 << 20
 """The amount of JSON text that errors may copy."""
 _MAX_NESTED_RECORDS = 128
+"""The depth that is assumed for a recursive type. It equals `MAX_DEPTH` in `limits.json`."""
 _MAX_WRAPPERS = 8
+"""The depth at which `_rejects_missing` stops, because a schema may be recursive."""
 _MAX_NARROW_MEMBERS = 3
+"""A union with more members is *wide*, and reports only one error in a large document."""
 _NO_MEMBER = {
     "custom_error_type": "union",
     "custom_error_message": "Input should match a member of the union",
@@ -158,6 +164,7 @@ def _renamed(problem: Any) -> Any:
 
     value, loc = problem["input"], tuple(step for step in problem["loc"] if step != _PRESENT)
     if type(value) is _Missing:
+        # The path can continue after the field, as with the label of a union member. Cut it at the field's name.
         place = max((place for place, step in enumerate(loc) if step == value.name), default=len(loc))
         return {"type": "missing", "loc": (*loc[:place], *value.path), "input": value}
     return {"type": PydanticCustomError(problem["type"], problem["msg"]), "loc": loc, "input": value}
@@ -207,6 +214,7 @@ class _SchemaCopy:
         self._definitions = definitions_in(schema)
         # The copy is built as one validator, in which a shared definition without a config would get that of the
         # outermost model. So a copy is only equivalent if each definition has a config, or all configs are equal.
+        # The title is ignored, because it differs for each model and does not affect validation.
         configs = [{**part["config"], "title": ""} for part in nested_schemas(schema) if "config" in part]
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
@@ -220,6 +228,7 @@ class _SchemaCopy:
         from pydantic_core import SchemaValidator
 
         if self._is_changed:
+            # By default, pydantic would reuse the original validator of each model instead of reading the copy.
             self._validator = SchemaValidator(self._schema, self._config, _use_prebuilt=False)
             self._is_changed = False
         validator: SchemaValidator = self._validator
@@ -261,6 +270,7 @@ class _SchemaCopy:
         if self._guard and kind in _ITERATED:
             self._is_changed = True
             function = {"type": "no-info", "function": self._guard}
+            # Move "ref" to the wrapper, so that references to this schema pass through the guard too.
             outer = {"ref": copy.pop("ref")} if "ref" in copy else {}
             return {"type": "function-before", "function": function, "schema": copy, **outer}
         return copy
@@ -330,6 +340,7 @@ class _SchemaCopy:
             return {"type": "tagged-union", "choices": by_value, "discriminator": paths, **outer}
         titles = [self._resolved(each)["cls"].__name__ for each in models]
         # Labels appear in the paths of errors, so use the class names if they are unique.
+        # The set is only larger than the list if the names differ from each other and from `_ANY_MEMBER`.
         labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
         members = {**dict(zip(labels, models, strict=True)), _ANY_MEMBER: union}
         return {"type": "tagged-union", "choices": members, "discriminator": tag.reader(labels), **outer}

@@ -60,11 +60,13 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
         if suspects <= MAX_DEPTH and not may_exceed(model, MessageCounts(suspects, len(data))):
             return
     containers, commas, depth = _measure(data)
+    # A container has at most one more value than commas, so this is an upper bound on the values.
     counts = at_most = MessageCounts(containers, containers + commas)
     # A protobuf `FieldMask` is a string that is split at its commas, which may be escaped as \u002c or \u002C.
     if model.splits_strings:
         at_most = MessageCounts(containers, containers + data.count(b",") + data.count(b"\\u002"))
     with _reporting_limits():
+        # The commas alone are a lower bound on the values, so a document within `max_values` is never rejected here.
         check_counts(model, MessageCounts(containers, commas), "arrays and objects")
         check_prices([price_of_counts(model, counts, is_json=True)])
         if depth <= MAX_DEPTH and may_exceed(model, at_most, is_json=True):
@@ -149,6 +151,7 @@ def _structure(data: bytes) -> bytes:
     """Return the brackets and commas of a JSON document that are outside of strings."""
     if data.find(b"\\") >= 0:  # searching for one byte is much faster than `replace`
         data = data.replace(b"\\\\", b"").replace(b'\\"', b"")
+    # Removing two adjacent quotes does not change what is inside a string, and leaves far fewer parts to split.
     marks = data.translate(None, _NOT_STRUCTURE).replace(b'""', b"")
     outside, in_string = [], 0
     for start in range(0, len(marks), _SLICE_BYTES):  # in slices, to bound the size of the list

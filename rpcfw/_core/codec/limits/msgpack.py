@@ -36,6 +36,7 @@ _CONTAINER_HEADS = bytes([*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF])
 """The first bytes of fixmap and fixarray, and of array 16, array 32, map 16 and map 32."""
 
 decode_untyped: Convert = msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode
+"""Decodes a message as built-in data, to inspect its structure. Unknown extension values become None."""
 
 
 def guarding_small(model: CostModel, decode: Convert) -> Convert:

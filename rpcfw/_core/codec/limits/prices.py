@@ -86,6 +86,7 @@ def _pass_to_members(union: Cost, values: list[object], below: _Level, reads_tag
 def _by_member(union: Cost, values: list[object], reads_tags: bool) -> Iterator[tuple[Cost, list[object]]]:
     """Yield each member of a union with the values that it may validate."""
     records = [member for member in union.members if member.shape]
+    # pydantic tries every member of an untagged union, and of a recursive one unless `fail_fast` selects it by its tag.
     tries_all = union.named or (union.branches > 1 and not reads_tags)
     # The members in `records` only get the values that match them. All other members get every value.
     if tries_all or len(records) < 2:
@@ -95,6 +96,8 @@ def _by_member(union: Cost, values: list[object], reads_tags: bool) -> Iterator[
         if member not in records:
             yield member, values
             continue
+        # pydantic validates the other fields of a class even if one is missing. If the union has several recursive
+        # members, that work multiplies, so only a wrong tag rules a member out.
         some = [each for each in values if _may_match(member, each, needs_fields=union.branches == 1)]
         taken.update(map(id, some))
         yield member, some

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 _COLLECTION_BYTES = 128
 _MIN_MESSAGE_BYTES = 2
+"""The size of an empty nested message: one byte for its tag, and one for its length."""
 _SHALLOW_DEPTH = 5
 """A message without lists of messages cannot hold many of them if its type has fewer levels than this."""
 _MAX_DEPTH = 100
@@ -206,6 +207,7 @@ class _Guard:
 
 def _prices_of_defaults(descriptor: Descriptor, cost: Cost, group: list[bytes]) -> Iterator[int]:
     # If the defaults cost little, assume that all fields are absent instead of parsing each message.
+    # That overestimates the price of this group by at most an eighth of the limit.
     if len(group) * cost.defaults <= LIMITS.decoded_bytes // 8:
         yield len(group) * cost.defaults
         return
@@ -382,6 +384,7 @@ class _Rearranger:
         self._known[descriptor, expected] = cost
         for field in _by_number(descriptor).values():
             own = [fields[field.number] for fields in records.values() if field.number in fields]
+            # If no record has this field, the message is a wrapper, so the field may hold any other expected type.
             inner = _contents([each for each, _ in own] or expected - records.keys())
             saved = min((saved for _, saved in own), default=0)
             # Protobuf creates an empty list for an absent repeated field, even if the class has no default for it.

@@ -35,6 +35,7 @@ _TIMESTAMP = 64
 """The bit flag for a msgpack timestamp, which `Shape.validate` receives as encoded bytes."""
 _decode_timestamp = msgspec.msgpack.Decoder(datetime.datetime).decode
 MAX_FIELDS = 64
+"""The maximum number of fields in a class, because `records.c` tracks them in a 64-bit mask."""
 _MAX_PLACES = 1000
 """The maximum number of nodes in a `Shape` tree.
 
@@ -238,6 +239,9 @@ class _ModelReader:
         self._is_strict = is_strict(schema)
         self._definitions = definitions_in(schema)
         shape = self._shape_in(schema, ())
+        # The C decoder treats an unset field like any other value, and does not restore its default. That could run a
+        # validator on a default, or change the items of a default dict. It also skips `models._ModelInput`, which
+        # creates the types that pydantic does not know.
         if self._has_dicts_or_validators and (
             not self._has_plain_defaults or model.holds(is_unknown_to_pydantic)
         ):
@@ -299,6 +303,7 @@ class _ModelReader:
             shape = self._shape_in({key: schema[key] for key in schema.keys() - _CONSTRAINTS}, within)
         else:
             raise _UnsupportedError
+        # The C decoder has already created the items of a list, so pydantic only checks the list itself.
         own: Any = {key: schema[key] for key in schema.keys() - {"items_schema"}}
         validate = SchemaValidator(own).validate_python
         is_checked = not schema.keys().isdisjoint({*_CONSTRAINTS, "tz_constraint", "now_op"})
@@ -358,6 +363,7 @@ def _has_plain_default(schema: Schema, shape: Shape) -> bool:
     if _without_user_code(shape) != shape:  # a validator may also raise PydanticUseDefault
         return False
     if factory is not None:
+        # The items that a custom factory puts in a collection are unknown, and may not have their declared types.
         return factory in (list, dict) or shape.item is None
     is_scalar = type(default) in _SCALARS or isinstance(default, enum.Enum)
     return is_scalar or (type(default) in (list, dict) and not default)
@@ -387,6 +393,7 @@ def _keeps_default(schema: Schema, *, is_converted: bool) -> bool:
     """Return whether a field's default, if any, keeps its type if it is sent and then decoded like any other value."""
     # An unset field gets its default without validation, so `status: Status = "open"` must remain a string.
     default, factory = schema.get("default"), schema.get("default_factory")
+    # For a field that is declared as a list, such a default would arrive as a list.
     if factory in (tuple, set, frozenset):
         return False
     if is_converted:

@@ -125,6 +125,7 @@ class InputValidator:
         self._is_unchecked = not rules and self._plain.declared in (int, str, bool)
         # The sender's date or UUID is text on the wire, but a validator expects what the sender passed.
         self._has_typed_form = node.holds(Custom, _OWN) or (self._is_simple and not is_json)
+        # JSON must match the type strictly, unless a validator has read it first and may have returned another type.
         is_lax = not is_json or takes_input(node)
         self._pydantic_decides = is_lax and self._is_simple and _pydantic_agrees(self._plain, is_json=is_json)
         self._is_lax = is_lax and not self._pydantic_decides
@@ -152,6 +153,7 @@ class InputValidator:
                 raise
             value = self._validate(original)
         unset = self._unset.validated
+        # `_unmark` skips the named members of untagged unions, so their unset fields are still marked in `pruned`.
         forget_unset(value, data, unset | marked_names(pruned) if self._may_keep_marks else unset)
         return value
 

@@ -99,6 +99,7 @@ class UnsetFields(SchemaWalker):
         # A default factory may have side effects, so it is only called once, and only for an empty value.
         is_empty = isinstance(value, str | bytes | list | dict | None) and value in _EMPTY
         default = self._default_of(model, name, field, calls_factory=is_empty)
+        # Without forms, the default varies and nothing matches it. An exact match needs no further comparison.
         if not default.forms or value in default.forms:
             return bool(default.forms)
         comparable = _comparable(value, default.value)
@@ -142,6 +143,7 @@ def _sent_forms(model: Model, name: str, default: object) -> Iterator[object]:
     if not holds_messages(node) and not holds_secrets(node):
         with contextlib.suppress(ValueError):  # pydantic may have written the model in JSON mode
             yield to_jsonable_python(default)
+    # A stored value has a datetime with a UTC offset as text.
     if isinstance(default, datetime.datetime):
         yield default.isoformat()
     # Run the field's serializer on an instance that only has this field. That is impossible for a SQLModel table,

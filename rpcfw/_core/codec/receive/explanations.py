@@ -136,6 +136,7 @@ def _allowed_values(expected: Sequence[Node]) -> str:
 def _class_name(expected: Sequence[Node]) -> str:
     """Return the name of the program's class that is expected, or an empty string unless there is exactly one."""
     classes = [node.cls for node in expected if isinstance(node, Record) and not node.arguments]
+    # Omit the classes that the codec generates, such as the Struct for the arguments of a call.
     names = {cls.__name__ for cls in classes if not cls.__module__.startswith("rpcfw._core.codec")}
     return names.pop() if len(names) == 1 else ""
 

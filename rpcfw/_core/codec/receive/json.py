@@ -74,6 +74,7 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
     def decode(data: bytes, is_first: bool = True) -> object:
         # In `coarse`, every digit is "0" and "{" is "[", so simple searches find long numbers and count containers.
         coarse = data.translate(COARSE)
+        # Each level of nesting takes at least one byte, so the brackets of a shorter document need not be counted.
         if len(data) > unchecked or (len(data) > MAX_DEPTH and coarse.count(b"[") > MAX_DEPTH):
             check_json(data, costs)
         # Seven digits in a row may be nanoseconds or a huge integer. `find` is faster than `in`, which first tries to

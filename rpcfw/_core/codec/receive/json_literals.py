@@ -136,6 +136,7 @@ class Literals:
 
     def _rewritten(self, data: bytes) -> bytes:
         """Return the rewritten document, or raise PlacedError. Syntax errors are left for the decoder to report."""
+        # `_Rewriter` only changes numbers that are `Raw`. So a large document without Decimals keeps its floats.
         keeps_digits = self._has_decimals or len(data) <= MAX_REWRITTEN_BYTES
         try:
             document = msgspec.json.Decoder(float_hook=msgspec.Raw if keeps_digits else None).decode(data)
@@ -235,6 +236,8 @@ class _Rewriter(Walker):
 
     def union(self, node: Union) -> Convert:
         convert = super().union(node)
+        # A `Raw` number has no class that could select a member. Unless the union accepts floats, treat it as a
+        # Decimal, or else as an integer, or else as a `RootModel`, which may wrap either.
         numeric = [member for member in node.members if _is_decimal(member)]
         numeric += [member for member in node.members if _is_integer(member)]
         numeric += [
@@ -250,6 +253,7 @@ def _is_float(value: object) -> bool:
     if type(value) is not msgspec.Raw:
         return False
     shortest = repr(float(text := bytes(value).decode()))
+    # `repr` writes 0.00001 as "1e-05", so compare the form without an exponent too.
     return shortest == text or ("e-" in shortest and f"{decimal.Decimal(shortest):f}" == text)
 
 

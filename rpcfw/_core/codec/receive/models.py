@@ -137,6 +137,7 @@ def read_custom(node: Custom, dialect: DataDialect, value: object) -> object:
     """Validate built-in data and convert it to a custom type. Raises ValueError."""
     custom = node.conversion
     if isinstance(value, custom.cls):  # from a validator, or from a dict that was passed in place of a model
+        # An array has the same class for every dtype and shape. The round trip checks those against the annotation.
         return custom.decode(custom.encode(value)) if isinstance(custom, ArrayType) else value
     if dialect is MARKED:
         return read_custom(node, BUILT_IN, without_marks(value))
@@ -279,6 +280,9 @@ class _MemberValue(Walker):
         if node.wrapped:
             convert = self.of(node.bare)
             return _if_possible(convert) if sees_input(node) else convert
+        # Convert the whole value now if pydantic's second pass cannot change it: it becomes an instance, whose fields
+        # are not validated again, or it has no validators or encodings. A type without parts is converted as a whole
+        # too. For the rest, such as `list[Base64Bytes]`, decide for each part.
         is_instance = isinstance(node, Record) and node.class_kind not in ("typed dict", "named tuple")
         is_repeatable = not node.holds(runs_validators) and not node.holds(is_encoded)
         if is_instance or is_repeatable or not isinstance(node, Union | Record | Items | Positions | Entries):
@@ -315,10 +319,12 @@ class _ModelInput(Walker):
             return _as_bytes if self.is_strict and has_bytes else same
         if isinstance(node, Model) and node.is_table:
             return on_first_use(lambda: self._table(node))
+        # pydantic would not create these from their data, so they are converted here, even without strict mode.
         if is_unknown_to_pydantic(node) or _is_skipped(node):
             return self._if_valid(node.bare)
         if self.is_strict:
             return self._for_strict_mode(node)
+        # In a union such as `int | Decimal`, create the value as for strict mode, so that its class selects the member.
         if _is_ambiguous(node) and not self.dialect.is_json:
             return dataclasses.replace(self, is_strict=True).inside(node)
         return self.inside(node) if node.holds(_needs_preparation) else same
@@ -347,6 +353,8 @@ class _ModelInput(Walker):
         return same if node.cls in _KEPT_IN_DATA else self._if_valid(node.bare)
 
     def field(self, owner: Record, field: TypedField) -> Convert:
+        # `is_strict` is true if any part of the model is strict. The validator of a field that is not strict itself
+        # must still receive the JSON data, such as the text of a date.
         if self.is_strict and self.dialect.is_json and _reads_lax_input(owner, field):
             return dataclasses.replace(self, is_strict=False).field(owner, field)
         convert = self.of(field.node)
@@ -361,6 +369,7 @@ class _ModelInput(Walker):
         """Return a converter that passes invalid values on, so that pydantic reports the error."""
         if is_foreign(node):
             return _if_possible(functools.partial(python_validator(node), strict=False))
+        # msgspec reads bytes in JSON as base64, but pydantic reads them as UTF-8 unless the model selects base64.
         if self.dialect.is_json and not self.has_base64 and _needs_pydantics_json(node):
             return _if_possible(_json_validator(node))
         return _if_possible(_converter(node, self.dialect))
@@ -391,6 +400,8 @@ class _ModelInput(Walker):
                 return data
             # A row that has not been saved yet has None in the columns that the database fills in.
             row = validate({key: part for key, part in data.items() if part is not None or key in nullable})
+            # Keep the entries that `row` may lack: keys that are not columns, and the None values that were left out
+            # above.
             others = {key: part for key, part in data.items() if key not in known or part is None}
             return others | {name: part for name, part in vars(row).items() if name in row.model_fields_set}
 
@@ -407,6 +418,8 @@ def _columns_model(table: Model) -> Node:
         field.name: (_unconstrained(field.node), Field(None, validation_alias=aliases[field.name]))
         for field in table.fields
     }
+    # Accept whatever a table can have: a Decimal that is NaN, a column of any class, names in place of aliases, and
+    # names that pydantic would warn about, such as `model_dump_path`.
     config = ConfigDict(
         allow_inf_nan=True, arbitrary_types_allowed=True, validate_by_name=True, protected_namespaces=()
     )
@@ -481,6 +494,7 @@ def _has_ambiguous_scalars(node: Node) -> bool:
         for member in node.members
         if isinstance(member, Scalar) or (isinstance(member, Choice) and not member.is_literal)
     ]
+    # A union such as `int | str` is unambiguous, because each of these types keeps its class on the wire.
     return len(scalars) > 1 and not set(scalars) <= {*_KEPT_IN_DATA, bytes}
 
 

@@ -83,6 +83,7 @@ class SchemaWalker:
                 schema = schema["steps"][0]
             elif kind == "json-or-python":  # the Python schema of a Sequence starts with an instance check
                 schema = schema["json_schema"]
+            # The inner schema of `Json[...]` describes the content of a string, not the decoded data.
             elif kind != "json" and (inner := schema.get("schema") or schema.get("lax_schema")):
                 schema = inner
             else:
@@ -158,6 +159,8 @@ class Aliases(SchemaWalker):
         for name, field in fields.items():
             if name not in value:
                 continue
+            # pydantic passes the data to a custom `__init__` as keyword arguments, so a named parameter needs its own
+            # name.
             is_parameter = owner.get("custom_init") and name in _parameters_of(owner["cls"].__init__)
             alias = field.get("validation_alias") if uses_aliases and not is_parameter else None
             given = _put(given, first_path(alias or name), self._walk(field["schema"], value[name]))

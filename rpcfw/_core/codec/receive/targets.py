@@ -108,6 +108,7 @@ def converter_of(node: Node, dialect: DataDialect, *, is_lax: bool = False) -> C
     target = target_of(node)
     # `msgspec.convert` analyzes its type on every call unless that is a class, so wrap the type in a Struct.
     holder = msgspec.defstruct("Holder", [("value", target.type)], array_like=True)
+    # Without `builtin_types`, msgspec would accept a string for `bytes` and decode it as base64, as it should for JSON.
     options: dict[str, Any] = {"str_keys": True} if dialect.is_json else {"builtin_types": (bytes, bytearray)}
     convert = functools.partial(
         msgspec.convert, dec_hook=dialect.hook, strict=not is_lax, from_attributes=is_lax, **options
@@ -168,6 +169,8 @@ def is_adapted(node: Node) -> bool:
     """
     if is_foreign(node) or is_untagged(node) or _only_pydantic_accepts(node):
         return True
+    # The remaining case is a union of several models, or a model with a validator or serializer in its metadata. Either
+    # may be optional, or be in a list, as in `list[Cat | Dog]`.
     inner = node.item if isinstance(node, Items) and node.cls is list else node
     parts = [part.bare for part in inner.walk(Reach.OUTSIDE_CLASSES) if not isinstance(part, Union)]
     classes = {part for part in parts if part.cls is not type(None)}
@@ -183,6 +186,7 @@ def _only_pydantic_accepts(node: Node) -> bool:
                 each is not value for each, value in zip(node.arguments, node.values, strict=True)
             )
         case Union():
+            # msgspec treats `object` as a custom class, which it only accepts in a union with None.
             return len(node.members) > 1 and any(member.inner is object for member in node.members)
     # msgspec would read a pydantic dataclass as a standard one, without its validators.
     return isinstance(node, PydanticClass) and not isinstance(node, Model)
@@ -285,6 +289,7 @@ class _Builder(Walker):
                 for place, field in enumerate(node.fields)
             ]
 
+        # The constraints and validators of a field also apply to its default. `construct` fills in the other defaults.
         defaulted = [
             each
             for each in node.fields

@@ -121,6 +121,7 @@ def scalar_fixer(node: Node) -> Convert:
     A program can store anything in an instance, such as a float in a `Decimal` field, but JSON must have the form that
     the declared type promises.
     """
+    # Do not convert to `bytes`, for which msgspec would read a string as base64, or to `object`, as for a Literal.
     members = [member for member in node.members if member.cls not in _BINARY and member.cls is not object]
     accepted = {cls for member in node.members for cls in SCALARS.get(member.cls, (member.cls,))}
     choices = [member for member in node.members if isinstance(member, Choice)]
@@ -130,7 +131,9 @@ def scalar_fixer(node: Node) -> Convert:
         if value is None or type(value) in accepted:
             return value
         with contextlib.suppress(NotImplementedError, TypeError):
+            # msgspec never converts a bool to a number.
             data = int(value) if type(value) is bool else as_data(value)
+            # Prefer a member that accepts the data without coercion.
             for strict in (True, False):
                 for member in members:
                     with contextlib.suppress(msgspec.ValidationError):
@@ -207,6 +210,8 @@ class _Conformer(Walker):
         if _is_opaque(node):
             check = self._with_validators(node, same)
             if check is not same and isinstance(node, Custom) and is_array(node):
+                # The round trip turns nested lists into an array and checks it, so that validators receive a valid
+                # array.
                 return then(node.conversion.encode, node.conversion.decode, check)
             return check
         # msgspec would change such parts if it validated the value as a whole.
@@ -268,6 +273,7 @@ class _Conformer(Walker):
         def create(value: object) -> object:
             if not isinstance(value, node.cls):
                 value = from_stand_in(value)
+                # pydantic keeps instances of subclasses in the fields, so only its result still needs `nested`.
                 if not isinstance(node, PydanticClass):
                     return value
             return value if type(value) is node.cls and not nested else _copy(node, value, nested)
@@ -340,6 +346,7 @@ def _copy(node: Record, value: Any, converters: _Converters) -> object:
         copy.__dict__.update((name, part) for name, part in vars(value).items() if name not in others)
     for name, part in values.items():
         object.__setattr__(copy, name, part)
+    # `blank` has skipped the constructor, which sets the `args` of an exception.
     if isinstance(copy, BaseException):
         object.__setattr__(copy, "args", tuple(values.values()))
     return copy
@@ -378,6 +385,8 @@ class _ModelMaker:
         data = self._as_input(value)
         created = self._validate(data)
         is_related = isinstance(data, dict) and not data.keys().isdisjoint(self._names)
+        # If all fields have defaults, pydantic accepts any dict. Reject one that has keys but provides no field, either
+        # by name or through an alias or a validator.
         if data and not is_related and not created.__pydantic_fields_set__:
             reject_unrelated(self._node, value)
         return created
@@ -437,6 +446,8 @@ def _is_row(model: Record, value: object) -> bool:
     """Return whether pydantic must read the attributes of an object to create a model."""
     if not model.shape.reads_attributes or isinstance(value, Mapping):
         return False
+    # An instance of a dataclass or another model is normally converted to a dict of the declared fields. That is not
+    # enough if it lacks one of them, or if an alias or a validator may read its other attributes.
     if not class_kind_of(type(value)) or _reads_more_than_fields(model):
         return True
     return not all(hasattr(value, field.name) for field in model.fields)
@@ -475,6 +486,7 @@ class _ModelData(Walker):
     def of(self, node: Node) -> Convert:
         if _is_opaque(node):
             return same
+        # A bare `dict` has no parts to convert. `unfit` turns an instance into a dict, and returns any other value.
         if isinstance(node, Entries) and not node.arguments:
             return functools.partial(self.unfit, "a dict")
         if isinstance(node, _HAS_PARTS):
@@ -505,6 +517,7 @@ class _RecordData:
         # `isinstance` is always false for an empty tuple, so these two kinds are always treated as data.
         self._own_class = () if node.class_kind in ("typed dict", "named tuple") else generic or node.cls
         self._keeps_unknown = isinstance(node, PydanticClass) and not node.shape.closed
+        # The last match wins in `_other_entries`, so the choices are reversed to give the first one priority.
         self._paths = [
             (name, alias.search_dict_for_path)
             for name, info in getattr(node.cls, "__pydantic_fields__", {}).items()
@@ -523,12 +536,15 @@ class _RecordData:
         is_instance = bool(class_kind_of(type(value)))
         if _is_row(node, value):
             is_related = any(hasattr(value, name) for name in self._known)
+            # Leave an ORM row to the validator of the enclosing model if that can read it. Otherwise, create the model
+            # here, which also rejects an object without any of its fields.
             return value if self._passes_rows and is_related and not is_instance else _from_row(node, value)
         is_data = isinstance(value, Mapping | tuple | list)
         if not is_data and not is_instance:
             return value  # a validator may accept it
         given = given_fields(node, value)
         if not given and not is_data:
+            # The instance has none of the fields. Leave it to pydantic, unless the declared class has no fields either.
             return value if node.fields else {}
         if isinstance(value, Mapping):
             given |= self._other_entries(value)

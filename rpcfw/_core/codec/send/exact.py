@@ -214,6 +214,7 @@ def fill_record(
     for field in node.fields:
         expected = of(field)
         if expected is not None or is_stored:
+            # Python looks up an attribute faster if its name is interned.
             attributes.append((sys.intern(field.attribute), expected))
     if not attributes:
         rules[node.cls] = None
@@ -221,6 +222,7 @@ def fill_record(
 
 def has_class_defaults(node: Record) -> bool:
     """Return whether a dataclass has defaults in class attributes, which msgspec omits unless an instance has them."""
+    # `__dictoffset__` is 0 if the instances only have slots.
     if node.class_kind != "dataclass" or not node.cls.__dictoffset__:
         return False
     return any(field.default is not REQUIRED and field.factory is None for field in node.fields)

@@ -270,6 +270,7 @@ class _Writer(Walker, Policy):
     def key(self, node: Node) -> Convert:
         if serializers_of(node):
             return serializer_of(node, parse=_parsed)
+        # msgspec cannot write a bool as a JSON key.
         if node.cls is bool:
             return lambda key: "true" if key else "false"
         return same
@@ -291,6 +292,7 @@ def _typed_dict_reader(node: Record) -> Convert:
 
     def read(value: object) -> object:
         fields = given_fields(node, value)
+        # A dict with only declared keys counts as an instance of the TypedDict, so its validators do not run again.
         is_stand_in = not isinstance(value, dict) or len(value) > len(fields)
         return instance_maker(node)(fields) if has_validators and is_stand_in else fields
 
