@@ -120,8 +120,8 @@ class _Reply:
 
     def interrupted(self) -> None:
         """Handle the cancellation of a task that was waiting for the next item."""
-        # The stream remains readable. If the task that created the stream then exits, the call is closed, so that a
-        # leftover reference to that task cannot keep the stream open.
+        # The stream remains readable, as after a timeout of `asyncio.wait_for`. But if the task that created the stream
+        # ends as cancelled before the next read, close the call. That task's traceback could keep the stream alive.
         self._interrupted = True
         creator = self._creator()
         if creator is not None and not self._watches_creator:
@@ -136,6 +136,7 @@ class _Reply:
     def let_go(self, *, over: bool) -> None:
         """Release the call after its `ReplyStream` was garbage collected. This may be called from any thread."""
         loop = self._loop
+        # `over` means that the stream was exhausted or closed, so `_leave` has no call to cancel.
         self._over |= over
         if loop is None or loop.is_closed():
             return
@@ -163,6 +164,7 @@ class _Reply:
             if self._batches is not None:  # another reader took the first batch
                 return await self._batches.__anext__()
             if self._over:
+                # A reader that was already waiting must not mistake `aclose` for the normal end of the stream.
                 raise self._closed() if asked else StopAsyncIteration
             if self._task is None:
                 self._begin()

@@ -176,6 +176,7 @@ class Stub(core.Stub):
             wait_for_ready: whether calls wait until their deadline for a reachable server, overriding the client.
         """
         stub = self.__copy__()
+        # Remove an earlier `_WithWaiting` and add it again at the end, so that it survives a change of the handler.
         earlier: Any = self._handler
         if type(earlier) is _WithWaiting:
             stub._handler = earlier.handler
@@ -225,6 +226,7 @@ class Stub(core.Stub):
         loop = self._client.attach()
         self._loop = running_loop_check(loop) if ASKS_SYSTEM else loop
         self._thread = mark_of_thread()
+        # `_call` now passes its test for the running loop, so it does not come back here.
         call: Any = self._call(method, arguments)
         # Middleware may return an awaitable that is not a coroutine.
         with contextlib.suppress(AttributeError):

@@ -81,6 +81,7 @@ class CompiledDispatch:
         context: Any = call.server_context
         observation, context.observation = context.observation, None
         observation.reply_bytes = size
+        # As in `notify_observers`, bypass the override that would count the call again.
         Observation.end(observation)
 
     async def conclude(
@@ -103,6 +104,7 @@ class CompiledDispatch:
             if context.observation is None:  # the observers have skipped the call
                 began_at, size = begun
                 context.observation = self._observers.running(call, began_at, context.peer, size)
+            # The core does not count a call that Python ends, so the observation needs the counter.
             context.observation.counter = self._observers.counters.get(method)
         try:
             try:

@@ -41,6 +41,7 @@ class ConnectionSet:
     """
 
     def __init__(self) -> None:
+        # A dict instead of a set, so that the connections are visited in a deterministic order.
         self._open: dict[TrackedConnection, None] = {}
         self._changed = Notifier()
         self._timer: asyncio.TimerHandle | None = None
@@ -100,6 +101,7 @@ class ConnectionSet:
     def _schedule(self) -> None:
         delay_s = _CHECK_INTERVAL_S if len(self._open) < _FEW_CONNECTIONS else _BUSY_CHECK_INTERVAL_S
         loop = asyncio.get_running_loop()
+        # An empty context stops the shared timer from keeping the context variables of one connection.
         self._timer = loop.call_later(
             delay_s, self._check, loop.time() + delay_s, context=contextvars.Context()
         )

@@ -142,6 +142,8 @@ class Host:
     def __post_init__(self) -> None:
         # `Health` subtracts its open watch streams from the dispatcher's running calls, and limits them itself.
         self.health._dispatcher = self.dispatcher
+        # A gRPC client with health checking keeps a watch open on each connection, so the limit must be at least
+        # `max_connections`. The factor 2 is a margin.
         self.health._max_watches = max(MAX_WATCHES, 2 * self.limits.max_connections)
 
     @property
@@ -206,6 +208,7 @@ class ProtocolDetector(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._link = transport
         sock = transport.get_extra_info("socket")
+        # `free_connections` is negative above the limit, and does not count this connection yet.
         is_full = self._host.free_connections <= -OVERFLOW_CONNECTIONS
         if (
             not self._host.connections.add(self)

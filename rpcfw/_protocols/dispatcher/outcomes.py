@@ -159,6 +159,7 @@ def decoding_error(error: RpcError, cause: Exception) -> RpcError:
         return with_view(error, PublicView(message, logging.INFO))
     if not isinstance(cause, MessageError) or cause.failure is None:
         return error
+    # `failure` is the exception from a validator. `translated` returns a new error for an `HTTPException`.
     chosen = translated(cause.failure)
     if isinstance(chosen, RpcError) and chosen is not cause.failure:
         return chosen
@@ -201,5 +202,6 @@ def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
     if type(error) is cls:
         return error
     if all(isinstance(arg, _PLAIN) for arg in error.args):
+        # The round trip creates an instance of the declared class, as the caller would.
         return declared.decode(declared.encode(error))
     return declared.error(str(error))  # for example, UnicodeDecodeError holds its entire input

@@ -58,6 +58,7 @@ def _interface(service: Any, module: str) -> Any:
     found = files_of(
         [each for method in service.methods for each in (method.input_type, method.output_type)], service.file
     )
+    # Protobuf's own files are omitted, because `protobuf/descriptors.py` loads them from the runtime.
     files = [FileDescriptorProto.FromString(data) for name, data in found.items() if name not in BUILT_IN]
     marker = ProtoDescriptors(base64.b64encode(FileDescriptorSet(file=files).SerializeToString()).decode())
     body = {function.__name__: function for function in map(_declaration, service.methods)}
@@ -92,6 +93,7 @@ def _declaration(method: Any) -> Callable[..., Any]:
         "return": stream[result] if method.server_streaming else result,
     }
     skipped: list[str] = []
+    # Apply the routes like stacked decorators, from the last to the first.
     for binding in reversed(bindings_of(method)):
         try:
             function = rule_of(method, binding)(function)

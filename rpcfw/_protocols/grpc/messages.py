@@ -54,6 +54,7 @@ def decompress(data: bytes, limit: int) -> bytes:
         return data
     inflater = zlib.decompressobj(_GZIP_OR_ZLIB)
     try:
+        # The extra byte distinguishes a message that is too large from one of exactly `limit` bytes.
         message = inflater.decompress(data, limit + 1)
     except zlib.error as error:
         raise RpcError(Code.INTERNAL, f"failed to decompress the message: {error}") from None
@@ -162,6 +163,7 @@ async def send_items(
     clock = clock_of(loop)
     batch: list[bytes] = []  # two entries for each item: its prefix and its message
     size = 0
+    # The time from which the next item flushes the batch. It starts at 0, so the first item is sent at once.
     due_at = 0.0
     scheduled: asyncio.Handle | None = None
 

@@ -100,6 +100,7 @@ def status_of(
     # Clients and proxies do not retry UNKNOWN. The real code is sent in the ErrorInfo below.
     code = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else error.code
     message = public_message(error) if is_public else error.message
+    # `DETAILS` is sent as separate messages below. Redirect targets are not sent over gRPC.
     plain = {name: value for name, value in error.details.items() if name not in (DETAILS, REDIRECT_TO)}
     if error.remote_traceback:
         plain["traceback"] = error.remote_traceback[-_MAX_MESSAGE_BYTES:]
@@ -154,6 +155,7 @@ def _add_detail(error: RpcError, name: str, data: bytes) -> None:
         name == "google.rpc.ErrorInfo"
         and (info := error_details_pb2.ErrorInfo.FromString(data)).domain == _DOMAIN
     ):
+        # Skip `DETAILS`, so that the server cannot replace the list that is built below with an arbitrary value.
         details.update({key: json.loads(value) for key, value in info.metadata.items() if key != DETAILS})
         # Restore the code that the server has replaced with UNKNOWN to prevent retries.
         if error.code is Code.UNKNOWN and details.get("outcome") == "unknown":

@@ -75,6 +75,7 @@ class AsgiExchange(Exchange):
     """A request from an ASGI server, and its response."""
 
     def __init__(self, scope: Message) -> None:
+        # ASGI allows any iterable for the headers and for each pair, so convert them to a list of tuples.
         headers = HeaderDecoder().decode([(name, value) for name, value in scope["headers"]])
         self.root_path = scope.get("root_path", "").rstrip("/")
         sent = (scope.get("raw_path") or b"").partition(b"?")[0].decode(errors="replace")
@@ -185,6 +186,7 @@ class AsgiExchange(Exchange):
             if hasattr(each.cls, "is_allowed_origin"):  # Starlette's CORSMiddleware
                 # Create a copy without an application, only to query its settings.
                 cors = each.cls(None, *each.args, **each.kwargs)
+                # As in CORS itself, the wildcard "*" does not cover requests with credentials.
                 return bool(cors.is_allowed_origin(origin)) and not (
                     cors.allow_all_origins and has_credentials
                 )

@@ -109,8 +109,9 @@ class OperationCodec:
         if operation.form is not None:
             checked = {*operation.query.types, *self._names.not_in_query, *self._names.renamed}
             self._form = FormReader(operation.form, checked)
-        # Version 0.3.0 ignored `Query` markers, so this body was an object with a key for each parameter. Callers
-        # that were written for it send `{}` to omit all arguments, not to pass an empty value.
+        # Compatibility with callers of release 0.3.0, which ignored `Query` markers on parameters such as models. If
+        # such a marker leaves one optional parameter in the body, that parameter is now the whole body. Those callers
+        # still send `{}` to mean "no arguments", so it selects the parameter's default instead of an empty value.
         whole = operation.body.whole
         self._empty_is_omitted = bool(whole and whole.default is not REQUIRED and moved_to_query(operation))
 
@@ -133,6 +134,7 @@ class OperationCodec:
         if not self.operation.is_proto:  # protobuf's JSON has its own encoder
             check_representable(node)
             self._encode = json_encoder(declared)
+        # A raw body is not JSON, so `encode_raw` skips the serializers that only apply to JSON.
         self._serialize_chunk = serializer_of(node) if serializers_of(node, is_json=False) else same
 
     def _create_stream_decoders(self) -> None:
@@ -140,6 +142,7 @@ class OperationCodec:
         self.decode_array: Callable[[bytes], Any] | None = None
         if self.stream is None:
             return
+        # `reveal` has no effect on decoding. It only selects the cached plan that `MethodCodec` also uses for items.
         self.decode_item = plan_of(self.stream.type, reveal=True).json_decoder()
         if accepts_array(self.stream):
             self.decode_array = plan_of(GenericAlias(list, self.stream.type), reveal=True).json_decoder()
@@ -290,6 +293,7 @@ class OperationCodec:
     def encode_raw(self, value: Any) -> bytes:
         """Return text or bytes as a part of a raw body. Raises RpcError INTERNAL if the value has the wrong type."""
         if self.is_text:
+            # The round trip through JSON applies the type's checks and serializers. None becomes an empty body.
             return (msgspec.json.decode(self.encode(value)) or "").encode()
         if not isinstance(value, bytes | bytearray | memoryview):
             self.encode(value)  # raises an error that describes the value

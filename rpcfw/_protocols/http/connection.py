@@ -186,6 +186,7 @@ class Http1Exchange(Exchange):
             self.keep_alive = False
             end = b"connection: close\r\n" + end
         elif not self.is_chunked:
+            # An HTTP/1.0 client assumes that the connection closes, unless it receives this header.
             end = b"connection: keep-alive\r\n" + end
         every = self.with_extra(headers) if self.extra_headers else tuple(headers)
         # The time is rounded to seconds, so that `response_start` can cache its result.
@@ -288,6 +289,7 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def pause_writing(self) -> None:
         self._write_paused = True
+        # The buffer has filled up anew, so `_check_write_timeout` must not compare it with its earlier size.
         self._unsent_bytes = 0
 
     def resume_writing(self) -> None:
@@ -352,6 +354,7 @@ class Http1Connection(asyncio.BufferedProtocol):
     def write(self, data: bytes, body: bytes = b"") -> None:
         if self._lost or self._link.is_closing():
             return
+        # Avoid copying a large body. The constant only serves as a size threshold here.
         if len(body) < _READ_AHEAD_BYTES:
             self._link.write(data + body)
         else:
@@ -416,6 +419,7 @@ class Http1Connection(asyncio.BufferedProtocol):
             self._progressed_at = now
         limits = self.settings.limits
         is_streaming = self._current is not None and self._current.is_streaming
+        # A client may pause a stream on purpose, so a stream has the idle timeout instead.
         timeout_s = limits.idle_s if is_streaming else limits.stall_s
         if timeout_s is not None and now - self._progressed_at >= timeout_s:
             self.abort()
@@ -521,6 +525,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         If the client is still sending, its data is discarded for a short time first. Closing a socket that has unread
         data resets the connection, and the client might never see the response.
         """
+        # Without a reader, input is already being discarded, so more of it may be on its way.
         is_sending = not exchange.received or bool(self._queue) or self._reader is None
         self._reader = None
         self._early_bytes = 0

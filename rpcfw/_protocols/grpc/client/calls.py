@@ -156,6 +156,7 @@ class ClientCall:
         try:
             for message in self._own_reader().feed(data):
                 if self._message is not None:
+                    # gRPC specifies UNIMPLEMENTED for a wrong number of messages.
                     raise RpcError(
                         Code.UNIMPLEMENTED, "the server sent several messages, but the method returns one"
                     )
@@ -264,6 +265,7 @@ class ClientCall:
             return error
         # The header decoders are shared with the server, and raise INVALID_ARGUMENT. Here, the response is at fault.
         code = Code.INTERNAL if error.code is Code.INVALID_ARGUMENT else error.code
+        # RESOURCE_EXHAUSTED comes from this client's own limits, so the connection is not at fault.
         origin = Origin.LOCAL if code is Code.RESOURCE_EXHAUSTED else Origin.CONNECTION
         return RpcError(code, f"{self.codec.path}: {error.message}", origin=origin, executed=True)
 
@@ -334,6 +336,7 @@ class StreamingCall(ClientCall):
             self._on_missing_trailers()
 
     def _result(self) -> Any:
+        # A stream has no result. Its size is 0 here, because `_decode_batch` reports the sizes of the items.
         if self.call.traffic is not None:
             self.call.traffic.reply(self.owner.peer, 0)
 

@@ -133,6 +133,7 @@ class GrpcConnection(PooledConnection):
         if self.draining:
             raise self._closing(has_waited)
         started = self._send(call, self.clock())
+        # The pool cannot resend these calls: this method returns before the reply, or the call consumes a stream.
         if call.method.kind is not CallKind.UNARY or call.method.oneway:
             self.session.must_write = True
         if isinstance(started, StreamingCall):
@@ -218,6 +219,7 @@ class GrpcConnection(PooledConnection):
             return
         session = self.session
         if session.streams.get(call.stream) is not None:
+            # A server can reply before it has read the whole request. The reset then discards the rest.
             if reset or session.unsent(call.stream):
                 session.reset(call.stream, ResetCode.CANCEL)
             del session.streams[call.stream]
@@ -348,6 +350,7 @@ def _address_to(headers: list[tuple[bytes, bytes]], labels: Mapping[str, str], t
 
 def _common_headers(endpoint: Endpoint) -> RawHeaders:
     labels = endpoint.labels
+    # ``unix`` and ``mem`` endpoints have no host and port, but gRPC requires an authority.
     address = endpoint.address.partition("://")[2] if endpoint.port else "localhost"
     headers = {
         ":method": "POST",

@@ -86,6 +86,7 @@ def _fill(message: Any, value: Any) -> None:
     if name in well_known.UNTYPED:
         fill, _ = well_known.UNTYPED[name]
         fill(message, value)
+    # `value == str(value)` tests for a string, as opposed to a dict such as {"paths": [...]}.
     elif name == "google.protobuf.FieldMask" and value == str(value) and "_" in value:
         # Protobuf's JSON parser only accepts camelCase paths, so text with the original names is split here.
         message.paths.extend(value.split(","))
@@ -174,6 +175,7 @@ def _set(message: Any, field: Any, value: Any) -> None:
 
 
 def _scalar(field: Any, value: Any) -> Any:
+    # Only text for a number or an enum is converted. Protobuf itself accepts or rejects any other value.
     if not isinstance(value, str) or field.cpp_type in (field.CPPTYPE_STRING, field.CPPTYPE_BOOL):
         return value
     if not field.enum_type:  # protobuf's JSON allows numbers in quotes
@@ -219,6 +221,7 @@ def _value(field: Any, value: Any) -> Any:
         return known.name
     # Return the shortest decimal that is the same 32-bit float, such as 0.1 instead of 0.10000000149011612.
     if field.type == field.TYPE_FLOAT:
+        # Nine digits identify any 32-bit float. Fewer than six need no test, because "g" drops trailing zeros.
         rounded = (float(f"{value:.{digits}g}") for digits in range(6, 10))
         return next((each for each in rounded if array.array("f", [each])[0] == value), value)
     return value

@@ -27,6 +27,7 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
     """Return the headers for encoded call metadata. Raises RpcError if they are invalid or exceed `max_bytes`."""
     headers = []
     metadata = unpack_metadata(packed)
+    # The idempotency keys that rpcfw generates are bytes.
     if isinstance(metadata.get(KEY), bytes) and metadata.get(_HEADER_OF[KEY]):
         del metadata[KEY]  # the caller's header takes precedence over a generated key
     for key, value in [(key, part) for key, whole in metadata.items() for part in _sent_parts(whole)]:
@@ -86,7 +87,8 @@ def reply_metadata(headers: Mapping[str, str], pairs: Iterable[tuple[str, str]])
 
 def timeout_header(seconds: float) -> tuple[bytes, bytes]:
     """Return the grpc-timeout header for a positive timeout. Its value can have at most 8 digits."""
-    # The units are u (microseconds), m (milliseconds), S, M and H. Use the finest one that fits.
+    # The units are u (microseconds), m (milliseconds), S, M and H. Use the finest one that fits. Eight digits of
+    # microseconds hold just under 100 seconds.
     if seconds < 99:
         return b"grpc-timeout", b"%du" % max(1, seconds * 1e6)
     for unit, count in ((b"m", seconds * 1e3), (b"S", seconds), (b"M", seconds / 60)):

@@ -77,6 +77,7 @@ class ReflectionClient:
         try:
             files = await self._files("file_containing_symbol", symbol)
             while missing := {name for file in files.values() for name in file.dependency} - files.keys():
+                # Fetch one import at a time, since a response may include others. `min` makes the order deterministic.
                 files = await self._imported(min(missing), problems) | files
                 if len(files) > _MAX_FILES:
                     raise ValueError(f"it imports more than {_MAX_FILES:,} files")
@@ -92,6 +93,7 @@ class ReflectionClient:
         try:
             sent = await self._files("file_by_filename", name)
         except (KeyError, RpcError) as error:
+            # `_ask` raises UNKNOWN for an error inside a reflection response, which also counts as a missing file.
             if isinstance(error, RpcError) and error.code not in (Code.NOT_FOUND, Code.UNKNOWN):
                 raise
             problems.append(f"it has no descriptor for {name}")

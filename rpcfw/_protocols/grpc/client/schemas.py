@@ -118,6 +118,7 @@ class _Types:
             described = self._type(field)
             if field.is_repeated:
                 described = {"kind": "array", "items": described}
+            # A field that can be absent is nullable. `_ANY` already includes null.
             elif field.has_presence and described is not _ANY and not field.is_required:
                 described = {"kind": "union", "members": [{"kind": "null"}, described]}
         default = "" if (value := default_of(field)) == b"" else value  # schemas store bytes as base64

@@ -1,9 +1,14 @@
 """The client side of an HTTP/2 connection to a gRPC server, with keepalive that follows the server's ping policy.
 
-By default, a gRPC server allows one ping in five minutes plus two early ones, and starts counting again whenever it
-sends headers or data (gRFC A8). The session pings only if calls are waiting and the server is silent. It uses one early
-ping for a call that started after the last ping, and leaves the other for a ping that crosses a response. While it may
-not ping, it assumes that the server is alive. URL options describe other policies, and rpcfw servers have no limit.
+A gRPC server disconnects a client that pings too often (gRFC A8). By default, it requires five minutes between pings,
+and tolerates two *early* pings that break this rule. It resets both limits whenever it sends headers or data.
+
+The session therefore pings only if calls are waiting and the server is silent. It sends at most one early ping, and
+only if a call has started since the last ping. The second is a reserve: if a ping and a response are in transit at the
+same time, the server counts the ping after its reset, while the client counts it before.
+
+While the session may not ping, it assumes that the server is alive. The URL options in `Keepalive` describe other
+policies. An rpcfw server allows pings at any rate (`allows_pings`).
 """
 
 from __future__ import annotations
@@ -24,7 +29,11 @@ logger = get_logger("rpcfw")
 # Just over the five minutes that a gRPC server requires between pings by default.
 MIN_PING_INTERVAL_S: Final = 301.0
 _SILENCE_S: Final = 0.1
-"""The silence after which a heartbeat may use a ping, and the delay from which a timer counts as late."""
+"""A short time, with two uses.
+
+`beat` only uses one of a server's limited pings after this much silence. If `_check` runs this much too late, it
+assumes that the process was paused, and waits this long for a response that may be unread.
+"""
 _CHECK_INTERVAL_S: Final = 1.0
 _LINGER_S: Final = 5.0
 
@@ -54,8 +63,8 @@ class ClientSession(Http2Link):
     Attributes:
         may_ping_at: The loop time from which the server's ping policy allows another ping, or 0 after a response.
         written: The highest stream ID whose request may have been written to the transport.
-        must_write: Whether an unwritten request cannot be resent. It is written before a GOAWAY frame can be read,
-            because that frame discards unwritten requests.
+        must_write: Whether a streaming or one-way request is queued. Such a request is written before the next read is
+            parsed, because a GOAWAY frame would discard it, and the pool only resends ordinary unary calls.
         peer_load: Always empty, because gRPC servers do not report their load in heartbeats.
     """
 
@@ -105,8 +114,9 @@ class ClientSession(Http2Link):
         now = self.loop.time()
         next_at = self.read_at + interval_s
         if self._ping_after(interval_s):
-            # A ping is unanswered. A cluster sends frequent heartbeats to an rpcfw server, and has its own failure
-            # detector for them. So as in the native protocol, the timeout does not start before `interval_s` is over.
+            # A ping is unanswered. Its timeout normally starts at the ping or at the last read, whichever is later. For
+            # an rpcfw server (`allows_pings`), the ping may be a heartbeat from `beat`, sent long before keepalive
+            # would ping. As in the native protocol, the timeout then only starts after `interval_s` of silence.
             next_at = max(self._pinged_at, next_at if self.allows_pings else self.read_at) + timeout_s
             if now >= next_at:
                 is_on_time = now - due < _SILENCE_S
@@ -126,7 +136,8 @@ class ClientSession(Http2Link):
         if not is_wanted or self._is_pinging or now < self.read_at + silence_s:
             return self._is_pinging
         if now >= self.may_ping_at or self.allows_pings:
-            # `may_ping_at` is 0 if the server has sent a response, which also restores the early ping.
+            # A regular ping. If the server has sent headers or data since the last ping, `may_ping_at` is 0 and the
+            # server has reset its count of early pings, so one is available again.
             self._may_ping_early = self._may_ping_early or not self.may_ping_at
         elif self._may_ping_early and self.last_stream > self._pinged_stream:
             self._may_ping_early = False
@@ -191,6 +202,7 @@ class ClientSession(Http2Link):
 
     def on_goaway(self, code: int, text: str) -> None:
         if code == ResetCode.ENHANCE_YOUR_CALM and text == "too_many_pings":
+            # Double the interval, as in gRFC A8. Another connection may have raised the shared value further.
             self._keepalive.interval_s = slower_s = max(
                 2 * self._min_interval_s, self._keepalive.interval_s or 0
             )

@@ -97,6 +97,8 @@ class Http2Link(asyncio.BufferedProtocol):
     """
 
     def __init__(self, limits: ConnectionLimits, buffer: memoryview, *, is_client: bool) -> None:
+        # Headers that exceed `max_metadata_bytes` should reach rpcfw's own check, which fails only that call. So the
+        # HTTP/2 limits must be higher. The factor 4, here and below, and the count 4096 are margins.
         header_bytes = max(_MIN_HEADER_BYTES, 4 * limits.max_metadata_bytes)
         configuration = ngh2.Configuration(
             auto_window_update=False,
@@ -256,6 +258,7 @@ class Http2Link(asyncio.BufferedProtocol):
                     break
         except NGH2Error as error:
             self.abort(f"HTTP/2 error: {error}")
+        # Sending also produces events, such as the end of a stream after its last frame.
         self._dispatch()
         if self._blocked:
             for stream in [stream for stream in self._blocked if self.unsent(stream) < QUEUED_BYTES]:
@@ -372,6 +375,7 @@ class Http2Link(asyncio.BufferedProtocol):
             elif kind is ResponseReceived or kind is TrailersReceived:
                 if (stream := streams.get(event.stream_id)) is not None:
                     stream.on_headers(event.headers, kind is TrailersReceived or event.end_stream)
+            # An earlier event may have closed the connection. The branches above then find `streams` empty.
             elif self.closed:
                 return
             elif kind is RequestReceived:

@@ -163,6 +163,7 @@ class Http2Exchange(Exchange):
         self.send(head, b"" if self.method == "HEAD" or status in (204, 304) else body, ())
 
     def start(self, status: int, headers: Headers) -> None:
+        # If the client is waiting for 100 Continue, that must precede the response headers.
         self.resume_body()
         self.send(self._head(status, headers), b"", None)
 
@@ -228,6 +229,7 @@ class Http2Exchange(Exchange):
         limits = self._connection.settings.limits
         if unsent := connection.unsent(self._stream):
             before, since = self._progress
+            # Keep the old time if data was already waiting at the last check, and has not decreased since.
             self._progress = (unsent, since if 0 < before <= unsent else now)
             # A stream may wait indefinitely, as in the native protocol, because keepalive detects a dead client.
             if not self.is_streaming and now - self._progress[1] >= limits.stall_s:
@@ -297,6 +299,7 @@ class Http2Connection(Http2Link):
 
     def resume_writing(self) -> None:
         super().resume_writing()
+        # The client has read data, so it is alive. Keepalive must not count the time in which reading was paused.
         self.read_at = self.loop.time()
         if not self.link.is_closing():
             # Later reads run in the context of `resume_reading`, which must not be that of a handler.
@@ -354,6 +357,7 @@ class Http2Connection(Http2Link):
     def check_timeouts(self, now: float) -> None:
         limits = self.settings.limits
         if self.closed:
+            # `on_finished` has set `_abort_at`. Allow more time if responses are still being written.
             if now >= self._abort_at + (limits.stall_s if self.link.get_write_buffer_size() else 0.0):
                 self.abort()
             return

@@ -61,9 +61,12 @@ class GrpcDialect:
         text = headers[self.timeout_header]
         # grpc-timeout ends with its unit. Connect's header has none, and is always in milliseconds.
         digits, unit = (text[:-1], text[-1:]) if self.timeout_header == "grpc-timeout" else (text, "m")
+        # gRPC allows 8 digits and Connect 10. The limit of 20 is lenient, and only keeps the conversion safe.
         if not (digits.isascii() and digits.isdigit() and len(digits) <= 20 and unit in _UNITS):
             code = Code.INTERNAL if self.timeout_header == "grpc-timeout" else Code.INVALID_ARGUMENT
             raise RpcError(code, f"invalid {self.timeout_header} header: {text!r:.40}")
+        # A timeout such as "99999999H" is valid, so it is capped instead of rejected. Unlike the native protocol, gRPC
+        # can exceed `MAX_TIMEOUT_S`. The factor is a margin: the cap, 497 days, only has to outlast any real call.
         return min(int(digits) * _UNITS[unit], 1000 * MAX_TIMEOUT_S)
 
     def start(self, exchange: Exchange, headers: Headers) -> None:

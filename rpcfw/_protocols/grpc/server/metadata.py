@@ -38,6 +38,7 @@ def add_trailers(metadata: Metadata | Pairs) -> None:
 
 
 def _pairs(metadata: Metadata | Pairs) -> Pairs:
+    # `as_mapping` keeps the repeated values of a mapping whose iteration yields pairs, like `grpc.aio.Metadata`.
     given: Any = as_mapping(metadata) if isinstance(metadata, Mapping) else metadata
     pairs: Pairs = given.items() if isinstance(given, Mapping) else given
     return pairs

@@ -283,6 +283,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         headers = call.exchange.headers
         descriptor = call.codec.descriptor
         query = query_of(call.exchange)
+        # The version is "v1" in the query of a GET request, and "1" in a header. It may be omitted.
         if (version := query.get("connect", "v" + headers.get("connect-protocol-version", "1"))) != "v1":
             raise HttpError(400, f"unsupported Connect version {version!r:.40}; use version 1")
         coding = query.get("compression") if query else headers.get(dialect.encoding_header)
@@ -336,6 +337,7 @@ def _check_get(exchange: Exchange, dialect: GrpcDialect, route: GrpcRoute) -> No
 
 def _unsupported_type(message: str) -> HttpError:
     error = HttpError(415, message)
+    # Status 415 would otherwise map to INVALID_ARGUMENT.
     error.code = Code.UNIMPLEMENTED
     return error
 

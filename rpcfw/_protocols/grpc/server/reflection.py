@@ -77,6 +77,7 @@ class FileIndex:
                 )
             for name, place in places.items():
                 comment = "".join(f" {line}\n" for line in layout.comments[name].splitlines())
+                # A location requires a span (line and columns), but this file has no source text.
                 file.source_code_info.location.add(path=place, span=(0, 0, 0), leading_comments=comment)
         self._commented[file.name] = file.SerializeToString()
         return pool

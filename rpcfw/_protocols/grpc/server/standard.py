@@ -46,7 +46,7 @@ def standard_routes(
     hidden = {spec.name for spec in host.specs} - {spec.name for spec in specs}
 
     def statuses(_: object) -> dict[str, Any]:
-        # The empty name stands for the whole server.
+        # The empty name stands for the whole server. `_custom` has the names that are not services, such as "liveness".
         names = [name for name in ("", *host.health.services(), *host.health._custom) if name not in hidden]
         return {"statuses": {name: _status(host.health.status(name)) for name in names}}
 
@@ -57,6 +57,7 @@ def standard_routes(
         routes += [
             GrpcRoute(check, _Adapter(f"{HEALTH}.Check", lambda request: (request.service,), _status)),
             GrpcRoute(watch, _Adapter(f"{HEALTH}.Watch", lambda request: (request.service,), _status)),
+            # List runs `check("")` only so that middleware applies. `statuses` ignores the result.
             GrpcRoute(check, _Adapter(f"{HEALTH}.List", lambda _: ("",), statuses)),
         ]
     if reflection:
@@ -94,6 +95,7 @@ class _Adapter(ProtoMethod):
         self.descriptor = POOL.FindMethodByName(name)
         self.has_header = False
         self.path = f"/{self.descriptor.containing_service.full_name}/{self.descriptor.name}"
+        # The base class reads these three attributes to convert JSON. There are no declared Python parameter types.
         self._request = self.descriptor.input_type
         self._response = self.descriptor.output_type
         self._types = ()

@@ -89,6 +89,7 @@ class CompiledConnection(Http1Connection):
         planner = self.planner
         if planner.observers is not planner.dispatcher.observers:  # the server has added an observer since
             return None
+        # Only the Python path reads an access token from the query string (`gateway._use_query_token`).
         if path in planner.other_paths or QUERY_TOKEN in query:
             return None
         try:

@@ -139,6 +139,7 @@ class Planner:
         headers = exchange.with_extra(call.usual_headers)
         is_http11 = exchange.is_chunked  # until a response starts, this means that it may use chunks
         needs_connection_header = not (is_http11 and exchange.keep_alive)
+        # The core always sends a body. From 204 on, a status may need special handling, which `HttpCall._send` has.
         sends_result = exchange.method != "HEAD" and status < HTTPStatus.NO_CONTENT
         return RequestPlan(
             method=self._method(call.codec, call.media_type),
