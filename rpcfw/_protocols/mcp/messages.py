@@ -58,6 +58,7 @@ class Meta(msgspec.Struct):
         merged = dict(headers)
         if self.traceparent:
             merged["traceparent"] = self.traceparent
+            # The header's `tracestate` belongs to the `traceparent` that was just replaced.
             merged.pop("tracestate", None)
         if self.tracestate:
             merged["tracestate"] = self.tracestate
@@ -103,6 +104,7 @@ def read_request(body: bytes) -> JsonRpcRequest:
     try:
         return _decode(body.removeprefix(codecs.BOM_UTF8))
     except msgspec.ValidationError as error:
+        # msgspec's message includes the path of the invalid value, such as `$.params.name`.
         number = INVALID_PARAMS if "`$.params" in str(error) else INVALID_REQUEST
         raise ProtocolError(number, f"expected a single JSON-RPC request ({error!s:.200})") from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -130,10 +132,12 @@ def check_headers(request: JsonRpcRequest, headers: Mapping[str, str]) -> None:
     mirrored = {"MCP-Protocol-Version": meta.version, "Mcp-Method": request.method, "Mcp-Name": name}
     for key, value in mirrored.items():
         given = _unescaped(headers.get("mcp-name")) if key == "Mcp-Name" else headers.get(key.lower())
+        # An earlier revision may omit a header, but a header that is present must always match the body.
         if value is not None and (is_current or given is not None) and given != value:
             raise ProtocolError(
                 HEADER_MISMATCH, f"the header {key} must be {quoted(value)}, got {given!r:.100}"
             )
+    # `initialize` negotiates the revision, so `McpCall._describe` answers an unknown one with a supported one.
     version = meta.version or (None if request.method == "initialize" else header)
     if version not in (None, *VERSIONS):
         data = {"supported": VERSIONS, "requested": version}

@@ -99,6 +99,7 @@ class Mcp(HttpProtocol):
     @property
     def tools(self) -> Sequence[str]:
         """The names of the tools. Available once the server has been created."""
+        # The server attaches a copy of this object (see `for_server`), and `_latest` is that copy.
         return [*(self._latest or self)._catalog.tools]
 
     @property
@@ -129,12 +130,14 @@ class Mcp(HttpProtocol):
                 f"MCP has no tools to serve; mark at least one{exposed} method with @rpcfw.mcp.tool"
             )
         methods = [tool.spec for tool in tools.values()]
+        # Requests that call no tool, such as `tools/list`, run as calls of this method, so its access rules apply.
         reflection = host.dispatcher.methods[f"{REFLECTION}/list"]
         self._resource.attach(host.middleware, methods)
         self._resource.report_unused_scopes([*methods, reflection.spec])
         services = [each for each in self._specs if any(method.service == each.name for method in methods)]
         server_info = {
             "name": self._name or ", ".join(each.name for each in services),
+            # MCP requires a version, even if no service declares one.
             "version": ", ".join(dict.fromkeys(each.version for each in services if each.version)) or "0",
         }
         self._catalog = Catalog(tools, self._resource, server_info, self._instructions)
@@ -156,6 +159,7 @@ class Mcp(HttpProtocol):
                 raise ValueError(
                     f"the path {both[0]} is already in use; remove its route, or move MCP with path= or listen="
                 )
+        # A service with grpc-gateway routes trusts X-Forwarded-For, so calls over MCP must add to that header too.
         for http in (each for each in self._host.protocols if isinstance(each, Http)):
             self._catalog.forwarded.update(http._gateway.proto_services)
         await super().start(dispatcher)

@@ -40,6 +40,7 @@ def output_schema(spec: MethodSpec) -> tuple[Json, bool]:
 
     Any result other than an object is wrapped, because MCP versions before 2026-07-28 require an object.
     """
+    # Clients validate results against this schema, so a wrong guess of a serializer's type would fail a valid call.
     schemas = Schemas(guesses_serializers=False)
     result = schemas.of(spec.result, "serialization")
     if spec.kind.streams_out:
@@ -127,6 +128,7 @@ def _portable(schema: Json) -> Json:
     kept = {keyword: value for keyword, value in schema.items() if keyword in _PORTABLE_KEYWORDS}
     if kept.get("additionalProperties") is False:
         del kept["additionalProperties"]
+    # Without constraints and required fields, a value may match several members, which `oneOf` would reject.
     if "oneOf" in kept:
         kept["anyOf"] = kept.pop("oneOf")
     return _map_subschemas(kept, _portable)

@@ -44,12 +44,14 @@ class Tool:
         self._has_media = holds_media(self._result)
         try:
             _check_method(spec)
+            # The empty dict means no additional encodings, because MCP only uses JSON.
             self.codec = codec_class(operation)(operation, method, {})
         except TypeError as error:
             fix = f"remove {marker!r}, or mark another method that calls this one"
             raise InterfaceError(f"{spec.path} cannot be a tool: {error}; {fix}") from None
         check_media(self._result, spec.path)
         self._names = [each.name for each in operation.in_body]
+        # This decoder only rejects unknown argument names. `FieldNames` does that for the fields inside arguments.
         self._keys: msgspec.json.Decoder[Any] = msgspec.json.Decoder(
             raw_struct(tuple(self._names), is_closed=True)
         )
@@ -85,6 +87,7 @@ class Tool:
         if self._has_media:
             return {"content": [*content_blocks(self._result, msgspec.json.decode(data))]}
         structured = b'{"result":%b}' % data if self._is_wrapped else data
+        # The model reads a string result without JSON's quotes and escapes, and any other result as JSON.
         text = json.loads(data) if self.codec.is_text and data[:1] == b'"' else data.decode()
         return {"content": [{"type": "text", "text": text}], "structuredContent": msgspec.Raw(structured)}
 

@@ -15,6 +15,7 @@ from rpcfw._core.tree import node_of
 
 _ONE_ITEM = b"\x91"
 """The first byte of an array with one item."""
+# `GUARDED_BYTES` is a number of items here: the most values that a message can hold without being counted first.
 _BATCH = Annotated[list[msgspec.Raw], msgspec.Meta(max_length=GUARDED_BYTES)]
 
 

@@ -155,6 +155,7 @@ class BusyPoller(PollPause):
         self._active = False
         self._fresh = False
         self._turns_left = 0
+        # The number of iterations to poll for. The extra one directly follows a read or write, and does not wait.
         self._limit = turns + 1
         self._large_left = 0  # the number of further writes that count as part of a large transfer
         self._heard = 0  # the number of reads in the current polling period
@@ -182,6 +183,7 @@ class BusyPoller(PollPause):
                 self._written_at = perf_counter()
         elif self._record.pause > _SAMPLES and not self._large_left:
             # Ignore most of the pause. Only its last `_SAMPLES` writes are timed, as the baseline without polling.
+            # The current write is the first ignored one, so 1 is subtracted.
             self.left, self._record.pause = self._record.pause - _SAMPLES - 1, _SAMPLES
             self._written_at = 0.0
         elif self._record.pause:
@@ -226,6 +228,7 @@ class BusyPoller(PollPause):
             self._heard += 1
             if self._heard % _FORGOTTEN_EVERY == 0:
                 self._long_yields = 0
+                # Conditions can change, so a long polling period is interrupted to measure the baseline again.
                 if self._heard >= _COMPARED_EVERY:
                     self._period_record.pause = _SAMPLES
                     self._period_record.compare()

@@ -55,6 +55,7 @@ class DatagramChannel:
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
+        # This stays 0, because a call ends as soon as its datagram is sent.
         self.in_flight = 0
         # As in a `Channel` without a connection, this keeps calls off the cluster's fast path.
         self.sole = None
@@ -86,6 +87,7 @@ class DatagramChannel:
             call.traffic.request(self.endpoint.address, len(body))
         metadata = pack_metadata({**call.metadata, METHOD_NAME: spec.path})
         data = with_metadata(metadata, body)
+        # 0 means no timeout, which also replaces a timeout that is too long for the header.
         extra = ticks_of(left_s) if (left_s := call.remaining_s(loop)) <= MAX_TIMEOUT_S else 0
         link.send(frame(REQUEST, END | METADATA | ONEWAY, BY_NAME, 0, extra, data))
 
@@ -187,6 +189,7 @@ class DatagramServer(asyncio.DatagramProtocol):
             if not method.spec.oneway:
                 message = f"{method.spec.path} expects a reply, but UDP supports only one-way calls"
                 raise RpcError(Code.UNIMPLEMENTED, message)
+            # Without a connection, there is no GOAWAY to stop the sender. Only logs and observers see this error.
             if self._dispatcher.draining:
                 raise RpcError(Code.RESOURCE_EXHAUSTED, "the server is not accepting new calls")
             plan = method.codec.arguments

@@ -65,9 +65,11 @@ def unpack_failure(codec: MethodCodec, body: bytes | memoryview, *, refused: boo
             message = f"{codec.path}: failed to decode the {name} error sent by the server: {problem}"
             return RpcError(Code.INTERNAL, message, origin=Origin.CONNECTION, executed=True)
     error = unpack_error(body)
+    # The REFUSED flag describes this call. The body's `executed` may describe a nested call that the handler made.
     error.executed = not refused
     if REDIRECT_TO in error.details:
         redirect = Redirect(message=error.message)
+        # Keep the code, details and other attributes as they were received.
         redirect.__dict__.update(error.__dict__)
         return redirect
     return error

@@ -54,6 +54,7 @@ _LARGEST_FRAME_BYTES = 256 * 1024
 """The maximum size of an outgoing frame. Larger messages are split into chunks so as not to delay other calls."""
 _COMPRESSED_CHUNK_BYTES = 64 * 1024
 """The maximum size of a chunk before compression. Compressing one takes a millisecond or two."""
+# The end of a message is sent uncompressed once fewer than this many bytes are left.
 _MIN_COMPRESSED_BYTES = 1024
 _SKIPPED_BYTES = 1024 * 1024
 """The number of bytes to send uncompressed after an incompressible chunk, before trying again."""
@@ -110,6 +111,7 @@ class _ChunkedMessage:
     def take_compressed(self, limit: int) -> list[Buffer]:
         """Remove the next chunk of at most `limit` bytes, and return its frame, compressed if it shrinks."""
         stream, kind = self.stream, CHUNK
+        # The next bytes are metadata or follow an incompressible chunk, so they are sent uncompressed.
         if self.size > self.compress_at:
             count = min(limit, self.size - self.compress_at)
             return [_pack(count, kind, 0, 0, stream, self.total), *self.take(count)]
@@ -179,6 +181,7 @@ class FrameWriter(WriteBatcher):
         # The borrowed request whose final frame waits until the transport's buffer is empty.
         self._held: _ChunkedMessage | None = None
         self.is_pending: Callable[[int], bool] = _always
+        # The number of chunks in the next write; see `_write_chunks`.
         self._burst = 1
         self._pumping = False
         self.congested = False
@@ -214,6 +217,7 @@ class FrameWriter(WriteBatcher):
             pacer.read_number = self._read_number = pacer.read_number + 1
             if most > 1 or pacer.is_timing:
                 # Every reply is counted, but stream traffic keeps the usual batch size.
+                # Frames sent far in excess of those received indicate an upload. The `elif` below excludes downloads.
                 joins = pacer.joins(frames) and most > 1 and sent <= _SIMILAR * frames
         if not alone:
             wanted = MAX_BATCH
@@ -323,6 +327,7 @@ class FrameWriter(WriteBatcher):
         total = sum(len(part) for part in parts)
         kind, flags, _, _, _ = header
         is_borrowed = kind == REQUEST and memoryview in map(type, parts)
+        # Errors are never compressed, as docs/guide/compression.md promises.
         compress = self.compresses and total >= LARGE_BYTES and not flags & ERROR
         if not compress and total <= min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES):
             self.queue.append(HEADER.pack(total, *header))
@@ -424,6 +429,7 @@ class FrameWriter(WriteBatcher):
         if bulk.size > limit:
             bulk.started = True
             parts += [_pack(limit, CHUNK, 0, 0, stream, bulk.total), *bulk.take(limit)]
+            # The final frame of a borrowed request must wait for `_may_continue`, however small it is.
             if bulk.size >= min(limit, COPIED_BYTES) or bulk.is_borrowed:
                 return False  # a small remainder is sent together with the last chunk
         parts += [_pack(bulk.size, kind, flags, method, stream, extra), *bulk.take(bulk.size)]

@@ -31,6 +31,7 @@ Sent = list[tuple[int, Any]]
 """The references in a message: each new ID, or 0 if the receiver owns the object, and the object."""
 
 _ID: Final = struct.Struct("<Q")
+# One ID fewer keeps the body below `COPIED_BYTES`, so that it is sent as a small frame.
 _IDS_PER_FRAME: Final = COPIED_BYTES // _ID.size - 1
 
 
@@ -48,7 +49,7 @@ class ReferenceTable(Protocol):
     """The references that the two ends of a connection hold, as the native protocol uses them."""
 
     returned: list[int]
-    """The IDs of this end's own objects in the message that was decoded last."""
+    """The IDs of this end's own objects that the peer has passed back in the most recently decoded message."""
 
     @property
     def is_in_use(self) -> bool:
@@ -67,7 +68,10 @@ class ReferenceTable(Protocol):
         ...
 
     def keep_returned(self, kept: dict[int, Callable[[float], None]]) -> None:
-        """Call `keep` for each object with cleanup hooks in `returned`, unless it is already in `kept`."""
+        """Delay the cleanup of the objects in `returned` that have cleanup hooks.
+
+        `kept` belongs to one call. Each object that is not in it yet is added, with the function that ends its delay.
+        """
 
     def resolve(self, token: str, interface: type) -> Any:
         """Return the proxy or the local object for a token."""
@@ -138,7 +142,8 @@ class _Encoding:
         try:
             token, number = self._table.export(target, interface)
         except (InterfaceError, *UNSENDABLE_REFERENCE) as error:
-            # Continue with a placeholder, so that the remaining objects are also cleaned up, once each.
+            # Do not raise yet. An object's cleanup hooks only run if it is exported and then released, so the encoder
+            # must reach the remaining objects. `encode` raises the first failure afterwards.
             token = f"{id(target)}!"
             if self._failure is None:
                 self._failure = MessageError(str(error)) if isinstance(error, InterfaceError) else error
@@ -167,10 +172,19 @@ class LinkedCodecs:
         return self._table.keep(self._last_exported)
 
     def keep_last_after(self, reply: asyncio.Future[Any], delay_s: Callable[[Any], float]) -> None:
-        """Keep the objects in the arguments that were just encoded for `delay_s(error)` after a stream has ended."""
+        """Delay the cleanup of the objects in the arguments that were just encoded, once a streamed reply ends.
+
+        If the stream fails, a retry may send the same objects again, so their cleanup hooks must not have run yet.
+
+        Args:
+            reply: completes when the stream ends.
+            delay_s: receives the stream's error or None, and returns the delay, which is 0 if no retry can follow.
+        """
+        # Bind the IDs now, because the next message replaces `_last_exported`.
         keep = functools.partial(self._table.keep, self._last_exported)
 
         def on_end(done: asyncio.Future[Any]) -> None:
+            # A cancelled call is not retried, and `exception()` would raise CancelledError.
             if not done.cancelled():
                 release_after = keep()
                 release_after(delay_s(done.exception()))
@@ -178,7 +192,10 @@ class LinkedCodecs:
         reply.add_done_callback(on_end)
 
     def skip_arguments(self) -> None:
-        """Call this before `keep_received` in place of decoding arguments that have no references."""
+        """Clear the previous message's `returned`, so that `keep_received` does not keep its objects for this call.
+
+        Decoding normally clears it. Call this if the arguments are only decoded after authentication.
+        """
         self._table.returned.clear()
 
     def keep_received(self, items: Plan | None) -> tuple[Plan | None, Callable[[], None]]:
@@ -186,7 +203,8 @@ class LinkedCodecs:
 
         Return the plan that decodes the stream, and a function to call when the call has ended.
         """
-        # No object has the ID 0. That entry keeps the connection open, since the result may have references.
+        # Even without objects, `keep` marks the table as in use. The connection then stays open during the call, whose
+        # result may have references. The key is 0 because no object has that key.
         kept = {0: self._table.keep(())}
         self._table.keep_returned(kept)
 
@@ -251,6 +269,7 @@ class LinkedCodecs:
                 self.last_encoded = {id(target) for _, target in unsent[-1]}
 
         def on_sent(count: int | None) -> None:
+            # Settle the references in the oldest `count` items. None means all items, because the stream has ended.
             self._settle(
                 [each for _ in range(len(unsent) if count is None else count) for each in unsent.popleft()]
             )

@@ -281,6 +281,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         progress, now = self._reader.progress, self._loop.time()
         if progress == 0 or progress != self._progress:
             self._progress, self._progress_at = progress, now
+        # A tunnel shares the table of its outer session. Here and below, only that outer session manages the table.
         if self.references is not None and not self.is_tunnel and self.references.is_stalled(timeout_s):
             return True
         return progress != 0 and now - self._progress_at >= timeout_s
@@ -333,6 +334,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             if isinstance(reader.error, UnexpectedHttp) and not self.closed:
                 self.link.write(_HTTP_DISABLED)
                 self.close(problem)
+            # This does nothing if the session was closed above, so an HTTP client receives no GOAWAY frame.
             self.fail(Code.INVALID_ARGUMENT, problem)
         elif self.writer.congested and self._waits_for_reader:
             self._hold_reading()
@@ -343,6 +345,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self.link.pause_reading()
 
     def eof_received(self) -> bool:
+        # False makes asyncio close the transport. The protocol does not use half-closed connections.
         return False
 
     def pause_writing(self) -> None:
@@ -385,6 +388,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             timeout_s = min(timeout_s, self._liveness.timeout_s)
         if self._timer is not None:
             self._timer.cancel()
+        # Use the connection's context, so that the timer does not keep the current call's context alive.
         self.context.copy().run(self.keep_alive, interval_s, timeout_s)
 
     def _reference_table(self) -> ReferenceTable:
@@ -410,6 +414,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
     def _pong(self, flags: int, method: int, stream: int, extra: int, body: bytes | memoryview) -> None:
         if body:
             try:
+                # The limits only need to exceed the few entries of a real load report.
                 load = msgpack.unpackb(body, max_map_len=64, max_array_len=64)
             except (ValueError, RecursionError, msgpack.UnpackException) as error:
                 raise ProtocolError(f"invalid load report in PONG frame: {error}") from None
@@ -468,6 +473,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         for waiter in self._waiting_pongs.values():
             if not waiter.done():
                 waiter.set_exception(ConnectionError(reason))
+        # These callbacks refer to the connection that owns this session, and must not run after it has closed.
         self.on_references_unused, self.has_calls = _ignore, _never
         self._on_lost(reason, exc)
         if self.references is not None and not self.is_tunnel:

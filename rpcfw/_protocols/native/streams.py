@@ -40,6 +40,7 @@ _BATCH_S = 0.005
 
 This keeps items flowing even if the producer never awaits.
 """
+# The size of the largest array header that `_flush` writes ("array 16").
 _ARRAY_HEAD_BYTES = 3
 _LENGTH_BYTES = {0xDC: 2, 0xDD: 4}
 """The size of the length field for each msgpack array type that has one."""
@@ -107,6 +108,7 @@ class ItemSender:
                 if self.check is not None:
                     self.check(data)
                 size += len(data)
+                # If this item would make the batch exceed the peer's message limit, send the earlier items first.
                 if size > most:
                     self._check_size(len(data), most)
                     await self._send_batch()
@@ -143,6 +145,7 @@ class ItemSender:
         """Send an empty batch, which shows that the stream has started, unless a batch has already been sent."""
         if not self._is_announced and self._due_at == -math.inf:
             self._is_announced = True
+            # The batch has one byte and no items.
             self._window.credit -= cost_of(1, 0)
             self._writer.send(ITEMS, 0, 0, self._stream, 0, b"\x90")  # an empty msgpack array
 

@@ -45,6 +45,7 @@ class Tunnel:
         if self._outer.closed:
             return
         writer, view = self._outer.writer, memoryview(data)
+        # Bodies below `COPIED_BYTES` are small frames, which are never chunked and so stay in order.
         for start in range(0, len(view), COPIED_BYTES - 1):
             writer.send(
                 REFERENCE, self._action, 0, self._number, 0, bytes(view[start : start + COPIED_BYTES - 1])

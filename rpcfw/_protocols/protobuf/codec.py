@@ -93,6 +93,7 @@ def _python_codec(
     node = node_of(plan.type)
     converter = Converter(plain=True, direction=direction)
     write_plain, read_plain = build(converter)
+    # Datetimes stay objects, because they become Timestamps. Only requests reveal the values of secrets.
     as_data = data_converter(datetime.datetime, reveal=direction.is_request)
     to_data = _explaining(then(plan.reducer(with_prefixes, reveal=direction.is_request), as_data), form, plan)
     convert = plan.converter(BUILT_IN)

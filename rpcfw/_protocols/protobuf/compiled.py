@@ -169,6 +169,7 @@ def _check_type(node: Node, *, in_model: bool = False) -> None:
         case Choice(is_literal=True):
             _require(all(type(value) in (str, int) for value in node.arguments))
         case Choice():
+            # Reject an enum that customizes how its members are compared or what their values are.
             own = [vars(cls) for cls in node.cls.__mro__ if cls.__module__ not in ("enum", "builtins")]
             _require(not any(name in each for each in own for name in ("__eq__", "__hash__", "value")))
         case Record():
@@ -255,6 +256,7 @@ class _Builder:
         self._known: dict[tuple[Form, object], object] = {}
         self._depth = 0
 
+    # The next three methods have the signatures of those in `Converter`, so `fields` and `field` are unused.
     def record(self, form: Form, fields: Sequence[object]) -> object:
         """Return the layout of a method's arguments."""
         for parameter in self._declared.children:
@@ -373,6 +375,8 @@ class _Builder:
 
     def _in_model(self, field: _Field, member: RecordField, model: Any, shape: Shape) -> _Field:
         """Add the rules of `model_fields` to a model's field."""
+        # A Flag or a `ProtoEnum` is left to Python, where pydantic receives the number. `_scalar` would create the
+        # member before validation.
         _require(member.form.kind != "number")
         info = model.model_fields[member.name]
         if not field.flags & (_PRESENCE | _REPEATED) and field.type != FieldDescriptor.TYPE_ENUM:
@@ -393,6 +397,7 @@ class _Builder:
         if not member.is_nullable and not self._direction.omits(member):
             # The default is not a constant, as for a new UUID, so the value is always sent.
             return field.with_flags(_ANY_DEFAULT | _LISTED_IF_UNSET)
+        # Without a flag for the default, the compiled encoder leaves the message to Python if this field is unset.
         return field
 
     def _with_constant(self, field: _Field, default: object, validate: Convert | None) -> _Field:
@@ -407,6 +412,7 @@ class _Builder:
         field = field.with_flags(_KNOWN_DEFAULT)._replace(default=default)
         if not (self._direction.omits_defaults and isinstance(default, _SCALARS)):
             return field.with_flags(_LISTED_IF_UNSET)
+        # An omitted default other than zero must be listed, or a receiver without that default would read zero.
         is_zero = not getattr(default, "value", default)
         return field.with_flags(_OMITTED if is_zero else _OMITTED | _LISTED_IF_UNSET)
 
@@ -425,6 +431,7 @@ def _scalar(form: Form, field: Any, validate: Convert | None) -> _Field:
     if form.kind == "text":
         read = validate or functools.partial(msgspec.convert, type=form.cls)
         return made._replace(flags=_UUID if form.cls is uuid.UUID else 0, read=read, text_class=form.cls)
+    # A Literal has no class, so its values are already plain.
     write, read_number = Converter(plain=form.cls is None).single(form, field)
     if form.kind == "number":
         # None is not a number, so it makes the compiled codec leave the message to Python.

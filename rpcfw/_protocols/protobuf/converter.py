@@ -55,6 +55,7 @@ Pair = tuple[Convert | None, Convert | None]
 _TEXT_READERS: Final[dict[Any, Convert]] = {datetime.time: truncated}
 _TEXT_DECODERS: Final[dict[str, Convert]] = {
     "hex": bytes.fromhex,
+    # This accepts both the standard and the URL-safe alphabet, with or without padding.
     "base64": lambda text: base64.b64decode(
         text.rstrip("=") + "=" * (-len(text.rstrip("=")) % 4), b"-_", validate=True
     ),
@@ -172,7 +173,9 @@ class Converter:
         # The extra fields are a google.protobuf.Struct, which maps each name to a Value.
         entry = last.message_type.fields_by_name["fields"].message_type
         value = entry.fields_by_name["value"].message_type
+        # `is_recursive` selects `model_fields.with_flags`, which preserves whole floats and the marks of unset fields.
         extra = _extra(last, *self.message(Form("any", is_recursive=True), value))
+        # The reader rejects an extra field that the receiver declares with a message class; see `with_extra`.
         has_classes = {
             each.name: any(part.name and part.kind == "record" for part in each.form.walk())
             for each in form.members
@@ -299,12 +302,14 @@ class Converter:
         write, read = self.single(form.parts[1], field)
         write_key: Convert = same
         read_key: Convert = same
+        # protobuf's map keys can only be strings, integers or booleans, so other keys are sent as text.
         if form.parts[0].kind in ("str", "any") and self._plain:
             write_key = _unmarked
         elif form.parts[0].kind == "float":
             write_key = repr
             read_key = float
         elif form.parts[0].kind == "datetime":
+            # There is no `read_key`, because validation parses the text.
             write_key = msgspec.to_builtins
         elif key_type(form.parts[0]) == "string" and form.parts[0].kind == "enum":
             write_key = str
@@ -312,6 +317,8 @@ class Converter:
             read_key = lambda text: choices.get(text, text)  # noqa: E731
         write_value = write or not_none
         read_value = read or same
+        # Create each value's message here, so that an error names its field: `located` does not search maps. The
+        # writers of untyped values already return messages.
         if field.message_type is not None and field.message_type.full_name not in well_known.UNTYPED:
             cls = GetMessageClass(field.message_type)
             write_fields = write_value
@@ -533,6 +540,7 @@ def _model_field(member: RecordField, field: Any, pair: Pair, direction: Directi
             return default
         try:
             message = GetMessageClass(field.containing_type)(
+                # Use a new copy of the default, because the writer of a model modifies its data.
                 **{field.name: (write or same)(default_data(member, reveal=reveal))}
             )
             return (read or same)(getattr(message, field.name))

@@ -169,6 +169,8 @@ class _Context:
         if not node.notes and not _may_recur(node):
             return self
         has_serializer = bool(serializers_of(node))
+        # A serializer's text has a known encoding only if a model's `val_json_bytes` decodes it. That is not the case
+        # outside models, or if a validator receives the raw input (`takes_input`).
         is_format_unknown = has_serializer and (not self.text_encoding or takes_input(node))
         return _Context(
             aliases=(*self.aliases, node) if _may_recur(node) else self.aliases,
@@ -243,6 +245,7 @@ class Forms:
                 form = self.of(wire, context)
                 form.needs_validation = True
                 return form
+        # Types such as `Base64Bytes` and `Json[...]` are sent as text. A union gets a form for each member below.
         if has_encoding(node) and not isinstance(node, Union):
             return Form("str", bytes if node.cls is bytes else None, needs_validation=True)
         inside = context.inside(node)
@@ -321,6 +324,7 @@ class Forms:
         if not is_secret(node):
             kind = foreign_kind(node.cls) or "str"
             return Form("str" if kind in _TEXT else kind, needs_validation=True)
+        # `SecretBytes` and `SecretStr` have no type argument, unlike `Secret[T]`.
         implied = bytes if "Bytes" in node.cls.__name__ else str
         content = self.of(node.children[0] if node.children else node_of(implied), context)
         # A secret is sent as its content, and validation wraps that in the secret's class again.
@@ -352,6 +356,7 @@ class Forms:
             return RecordField(field.name, _without_none(form), absent, is_nullable=True, needs_presence=True)
         if default is REQUIRED:
             return RecordField(field.name, form, needs_presence=field.may_be_absent)
+        # A custom class may be sent as a list, but its truth value need not show whether that list is empty.
         is_custom = isinstance(field.node, Custom) or is_described(field.node)
         # protobuf reads an absent list or map as empty, so a field with an empty default needs no presence.
         is_empty = form.kind in ("list", "map") and default is not UNKNOWN and not is_custom and not default
@@ -415,6 +420,7 @@ def _without_none(form: Form) -> Form:
             count -= 1
         return dataclasses.replace(form, parts=form.parts[:count], part_names=form.part_names[:count])
     others = [part for part in form.parts if part.kind != "null"]
+    # `Any` and a bare None have no parts, so they keep their form.
     rest = _union(others or [form])
     rest.needs_validation |= form.needs_validation
     return rest

@@ -185,6 +185,7 @@ class _Described:
         ours, definitions = described_method(spec)
         found = self._comparisons.get(id(definitions))
         if found is None:  # store the definitions too, so that their id cannot be reused
+            # An older server's schema omits constraints such as `max_length`, so they cannot be compared.
             has_constraints = bool(self._schema.get("constrained"))
             comparison = Comparison(self._schema["definitions"], definitions, constraints=has_constraints)
             found = definitions, comparison

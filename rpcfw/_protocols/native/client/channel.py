@@ -140,6 +140,7 @@ class Channel(Pool, RetryableHandler):
             if len(self._ready) < self._pool_size and not (is_first and not connection.pending):
                 connection = await self._spread(call, connection)
         except RpcError as error:
+            # If the channel has closed before a resend, report the original failure, not the use of a closed client.
             if unsent and self._closed:
                 raise Unsent(Code.UNAVAILABLE, unsent, origin=Origin.CONNECTION, executed=False) from None
             if unsent:
@@ -197,6 +198,7 @@ class Channel(Pool, RetryableHandler):
         if self._filling is None and loop.time() >= self.retry_at and not self._closed:
             self._filling = loop.create_task(self._fill(), context=contextvars.Context())
         if self._filling is not None and first.pending:
+            # Leave at least half of the remaining time for the call itself.
             patience_s = min(max(self._connector.took_s, _SPREAD_S), call.remaining_s(loop) / 2)
             await asyncio.wait([self._filling], timeout=patience_s)
         return min(self._ready, key=lambda connection: connection.pending, default=first)
@@ -214,6 +216,7 @@ class Channel(Pool, RetryableHandler):
     def _opened(self, connection: PooledConnection) -> None:
         """Add a new connection to the pool."""
         self._ready.append(connection)
+        # A native connection uses the pool to send all calls with references over the oldest connection.
         if isinstance(connection, ClientRequests):
             connection.pool = self._ready
         self.sole = connection if self._pool_size == 1 else None
@@ -267,6 +270,7 @@ class Channel(Pool, RetryableHandler):
                 self._replace(connection)
         if self._ready and not self._closed:
             nearest = min(idle_s - connection.idle_s for connection in self._ready)
+            # The minimum delay prevents a busy loop if the timer fires just before a connection has been idle enough.
             self._reaper = asyncio.get_running_loop().call_later(max(nearest, idle_s / 100), self._reap)
 
     # Shutdown

@@ -103,6 +103,7 @@ class ClientConnection(ClientRequests):
             raise ProtocolError("received a second HELLO")
         self.hello = Hello.unpack(body)
         self.session.writer.limits = self.hello.settings
+        # `begin` inlines `FrameWriter.send_small`, which requires a body smaller than `COPIED_BYTES`.
         self._small_bytes = min(COPIED_BYTES - 1, self.hello.settings.max_message_bytes)
         if self.hello.compression and self.session.allows_compression:
             self.session.start_compression()

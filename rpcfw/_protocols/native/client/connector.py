@@ -158,6 +158,7 @@ class Connector:
     def _failed(self, error: RpcError) -> None:
         """Record a failed connection attempt, and compute how long to wait before the next one."""
         options, rng = self._shared.options, self._shared.rng
+        # The factor and the jitter are the same as in gRPC's connection backoff.
         backoff = Backoff(options.first_backoff_s, options.max_backoff_s, 1.6, rng, jitter=(0.8, 1.2))
         self.retry_at = asyncio.get_running_loop().time() + backoff.delay_s(self._failures)
         self._failures += 1

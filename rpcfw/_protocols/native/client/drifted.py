@@ -54,6 +54,7 @@ class _DriftedPlan(Plan):
 
     def decoding_error(self, error: Exception, data: Buffer) -> MessageError:
         """Return a decoding error that also lists the relevant schema differences between client and server."""
+        # Before Python 3.14, `super()` without arguments fails in a dataclass with `slots=True`.
         problem = str(Plan.decoding_error(self, error, data))
         return MessageError(problem + _differences(self.refused, problem))
 

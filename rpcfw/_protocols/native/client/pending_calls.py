@@ -227,6 +227,7 @@ class PendingCalls(Caller, PooledConnection):
     def abandon(self, which: Callable[[Call], bool]) -> None:
         """Stop waiting for an unresponsive server, and fail the unary calls that match a predicate with `Abandoned`."""
         for stream, (_, codec, call) in list(self._pending.items()):
+            # A one-way call waits for no reply. It is only pending while its large request is being written.
             if codec.is_unary and not codec.spec.oneway and which(call):
                 error = Abandoned(Code.UNAVAILABLE, f"{codec.path}: {self.peer} is not responding")
                 error.endpoint = self.peer

@@ -179,6 +179,7 @@ class ClientRequests(PendingCalls):
             return None
         if not codec.is_unary:
             return await self._streams.call(call, codec, stream, head, body)
+        # `codec.observed` keeps the reply off the fast path, so that `_settle` reports its size to `call.traffic`.
         future = self._expect(call, codec if call.traffic is None else codec.observed, stream)
         writer.send(REQUEST, flags, method, stream, extra, body)
         try:
@@ -208,6 +209,7 @@ class ClientRequests(PendingCalls):
 
     def _retry_wait_s(self, call: Call, error: BaseException | None) -> float:
         """Return how long a retry may take to follow an attempt, or 0 if there cannot be one."""
+        # A reference ends with its connection, so a call in a closed tunnel cannot be retried on another one.
         if not isinstance(error, RpcError) or (self.session.is_tunnel and self.session.closed):
             return 0.0
         is_safe = error.executed is False or call.method.idempotent or has_key(call.metadata_bytes)
@@ -268,7 +270,8 @@ class ClientRequests(PendingCalls):
 
         async def describe(service: str) -> Any:
             deadline = min(call.deadline, self._loop.time() + _DESCRIBE_TIMEOUT_S)
-            # Forward the metadata, since the server may require a token. Protocol entries only apply to this call.
+            # Forward the metadata, since the server may require a token. Names that start with ":" are rpcfw's own
+            # entries, which only apply to the original call.
             metadata = {name: value for name, value in call.metadata.items() if not name.startswith(":")}
             try:
                 return await self.call(Call(DESCRIBE, (service,), deadline, pack_metadata(metadata)))

@@ -83,6 +83,7 @@ class ServerConnection(ServerRequests):
         """Close the connection and cancel its running handlers."""
         self.session.close(reason)
         for exchange in list(self._exchanges.values()):
+            # `insist` also interrupts a handler that is shielded, or is cleaning up after an earlier cancellation.
             self._cancel(exchange, insist=True)
 
     def send_away(self, reason: str) -> None:

@@ -51,6 +51,8 @@ def remote_objects(codec: MethodCodec, found: Found, result: Any) -> Found:
     # An ORM row has a marker in place of an interface.
     found = [(target, interface) for target, interface in found if isinstance(interface, type)]
     certain = [(target, interface) for target, interface in found if not _may_be_value(target, node)]
+    # Only encoding shows how the other objects are sent. Skip it if the type has serializers, validators or custom
+    # types, because the user's code could then run an additional time.
     if len(certain) == len(found) or is_serialized(node) or not needs_decoding(node):
         return certain
     dry_run = DryRunScope()
@@ -89,6 +91,7 @@ def _outline(node: Node) -> Any:
         return Any
     match node.children[-1]:
         case Record(class_kind="model" | "dataclass") as item if item.declared is item.cls:
+            # A serializer or a root model may write something other than a map or an array.
             if not (is_serialized(item) or item.shape.is_wrapper):
                 return list[_Message] if node.cls is list else dict[Any, _Message]
     return Any
@@ -98,6 +101,7 @@ def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
     """Raise RpcError if the client would reject a result or item. The encoder only checks the classes of messages."""
     node = node_of(codec.spec.result)
     # Decode the whole value if that can find errors without running the user's code. Otherwise, check its outline.
+    # `needs_decoding` excludes `bytes`, but the encoder of a stream does not check that its items are bytes.
     is_whole = needs_decoding(node) or (codec.items_out and codec.spec.result is bytes)
     if not is_whole and _outline(node) is Any:
         return

@@ -74,7 +74,7 @@ class Limits:
 
     def __post_init__(self) -> None:
         resolve_aliases(self, spin_turns="busy_poll_turns")
-        # If a pool size is None, the executor's default is used.
+        # Each keyword gives the value that replaces None. A pool size stays None, which selects the executor's default.
         check_numbers(
             self, Limits, max_connections=sys.maxsize, min_ping_interval_s=0.0, threads=None, processes=None
         )

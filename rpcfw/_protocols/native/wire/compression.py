@@ -37,6 +37,7 @@ def decompress_chunk(body: bytes | memoryview) -> bytes:
     """Return the chunk in a frame body. Raises ProtocolError if it is corrupt or does not have the declared size."""
     size, inflater = chunk_size(body), zlib.decompressobj()
     try:
+        # The limit bounds the memory. One extra byte reveals a chunk that is longer than declared.
         chunk = inflater.decompress(body[_SIZE.size :], size + 1)
     except zlib.error as error:
         raise ProtocolError(f"invalid COMPRESSED frame: {error}") from None

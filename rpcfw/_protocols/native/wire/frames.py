@@ -176,6 +176,8 @@ def unpack_error(body: bytes | memoryview) -> RpcError:
         code, message, details = Code(fields["code"]), fields["message"], fields.get("details")
         if not isinstance(message, str) or not isinstance(details, dict | None):
             raise ValueError("malformed error reply: 'message' must be a string and 'details' must be a map")
+        # An absent `executed` becomes False here, but callers never see that value: `unpack_failure` always replaces it
+        # according to the frame's REFUSED flag.
         error = RpcError(
             code, message, details, origin=Origin.REMOTE, executed=fields.get("executed") is True
         )

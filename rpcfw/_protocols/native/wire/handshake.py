@@ -58,6 +58,7 @@ class Hello:
                 for name, (version, methods) in self.services.items()
             },
         }
+        # `places` is a separate entry, because older clients require exactly [id, fingerprint] for each method.
         places = {
             name: {method: entry.places for method, entry in methods.items() if entry.places}
             for name, (_, methods) in self.services.items()
@@ -74,6 +75,7 @@ class Hello:
     def unpack(cls, body: bytes | memoryview) -> Hello:
         """Decode a HELLO body, ignoring unknown entries. Raises ProtocolError if it is invalid."""
         try:
+            # Maps list the services and methods. Arrays are only pairs and the list of compression algorithms.
             fields = msgpack.unpackb(body, max_map_len=10_000, max_array_len=16)
             version = fields["version"]
             if version != VERSION:

@@ -50,8 +50,8 @@ class LargeBody:
             may_part: whether the body may be received in parts.
             of_arguments: whether the body contains the arguments of a call, as opposed to its result.
         """
-        # If a result is a map, its parts may have to be joined again. Joining is too slow for a lazily allocated body,
-        # which can have any size.
+        # A result that is a map may have to be joined again before it is decoded. It is therefore only split if `taken`
+        # is true, because a lazily allocated body can have any size, and copying it would be too slow.
         self.head = b""
         self.taken = size if taken else 0
         self._store: _Store | None = None

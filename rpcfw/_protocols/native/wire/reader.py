@@ -44,8 +44,8 @@ A small read lets most of the next frame body be read directly into its final bu
 _TAIL_BYTES = 256
 """The number of bytes at the end of a large binary value that are read into the shared read buffer.
 
-The caller holds a view of the buffer that it reads into, and `bytes` cannot be returned without a copy while a view of
-them exists.
+The transport still holds the view from `target()` while `received` runs, and `LargeBody.whole` would copy the value if
+that were a view of the value's own buffer. The read that completes the value must therefore use another buffer.
 """
 _MESSAGE_FRAMES = frozenset((CHUNK, REQUEST, REPLY, ITEMS))
 """The frame types that carry all or part of a message. Other types may arrive between a message's chunks."""
@@ -57,6 +57,7 @@ _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
 """The first bytes of a TLS alert and a TLS handshake."""
 _TYPE_PLACE = 4
 """The offset of the frame type in the header."""
+# A method and the start of its target: a path, "*" as in HTTP/2's preface, or an absolute "http://" URL.
 _HTTP_REQUEST = re.compile(rb"[A-Z]{3,7} [/*h]")
 
 
@@ -176,7 +177,10 @@ class FrameReader(Splitter):
         return frames
 
     def keep_compressed(self) -> None:
-        """Stop decompressing highly compressed chunks. Their message gets the PACKED flag, and its handler does it."""
+        """Leave highly compressed chunks compressed.
+
+        A message with such chunks gets the PACKED flag. Its frame handler must unpack `packed` before reading the body.
+        """
         self._keeps_compressed = True
         self.parts = False  # the parts could only be joined after decompression
 
@@ -248,6 +252,7 @@ class FrameReader(Splitter):
     def _greet(self, data: bytes) -> None:
         """Raise ProtocolError if the first bytes received from the peer are not the start of an rpcfw handshake."""
         # Check for TLS first, because a TLS alert is shorter than a frame header.
+        # The length field of a real HELLO can start with the same two bytes, so the frame type is checked too.
         if data[:2] in _TLS_RECORDS and len(data) > _TYPE_PLACE and data[_TYPE_PLACE] != HELLO:
             raise ProtocolError(
                 "received TLS data on a plaintext connection; use a tls:// address on both sides"
@@ -331,6 +336,7 @@ class FrameReader(Splitter):
             self.drop(stream)
         large = self._end_large()
         assert large is not None
+        # `earn` returns True if another large message is likely. `target` then keeps the next read short.
         self._after_large = self._early.earn(length)
         self._deliver(header, large, handlers)
         return 1
@@ -346,8 +352,10 @@ class FrameReader(Splitter):
         return large
 
     def _destination(self, header: Header, first: bytes | memoryview) -> tuple[memoryview, int]:
-        """Return the buffer that the body of a frame should be read into."""
-        # The result also includes the number of bytes to skip at the start of `first`.
+        """Return the buffer for the body of a frame, and the number of bytes to skip at the start of `first`.
+
+        `first` is the part of the body received so far. The skipped bytes are already stored in `LargeBody.head`.
+        """
         # If the frame is part of a chunked message, the buffer is a slice of that message's buffer. Otherwise a new
         # buffer is allocated.
         length, kind, flags, _, stream, extra = header
