@@ -146,6 +146,7 @@ class LeaseKeeper:
             self._drop(block)
         task, self._task = self._task, None
         if task is not None:
+            # The task exits once it has removed the registrations. Do not wait for that if the store is failing.
             if not self._problem:
                 await asyncio.wait([task], timeout=LEAVING_S)
             await end_all([task])
@@ -235,10 +236,12 @@ class LeaseKeeper:
             self._renew_at = now
         if now >= self._renew_at and self._held:
             desired = {key: stack[-1].registration for key, stack in self._held.items()}
+            # Pending registrations need no renewal, because the loop below writes them.
             kept = [registration for key, registration in desired.items() if key not in self._pending]
             if kept:
                 for key in await self._store.renew(kept):
                     self._pending.setdefault(key, desired[key])
+            # The jitter spreads out the renewals of servers that started together. It never delays a renewal.
             self._renew_at = now + self._lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
         while self._pending:
             key, last = next(iter(self._pending.items()))
@@ -250,6 +253,7 @@ class LeaseKeeper:
             if self._desired(key) is not block:
                 continue  # the registration changed during the request, so send it again
             self._pending.pop(key, None)
+            # Also wake earlier blocks with this key. Their registration was superseded, so they would time out.
             for waiting in self._held.get(key, ()):
                 if not waiting.stored.done():
                     waiting.stored.set_result(None)

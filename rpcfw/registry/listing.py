@@ -65,6 +65,7 @@ class Listing:
             urls = written
             if isinstance(written, Mapping):
                 version, urls = _table(service, written)
+            # `parsed` holds the previous list's endpoints by URL, so that unchanged URLs are not parsed again.
             _, parsed = previous._entry(service) if previous else ("", {})
             self._services[service] = version, _endpoints(service, urls, parsed)
 

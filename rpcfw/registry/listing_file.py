@@ -110,6 +110,8 @@ def _refuse_unquoted(path: str, text: str, name: str, value: Any) -> None:
             break
         parts.append(key)
         value = value[key]
+    # Only a list or a table can be a service's entry. For other values, quotes would not help, so
+    # `Listing` reports the error.
     if len(parts) == 1 or not isinstance(value, list | Mapping):
         return
     whole = json.dumps(".".join(parts), ensure_ascii=False)

@@ -44,6 +44,7 @@ class MemoryStore:
         self._entries: dict[str, _Entry] = {}
         self._by_service: dict[str, dict[str, Registration]] = {}
         self._next = itertools.count().__next__
+        # The subscribers by subscription ID. Unlike a `WeakSet`, this notifies them in a deterministic order.
         self._registries: weakref.WeakValueDictionary[int, MemoryRegistry] = weakref.WeakValueDictionary()
 
     # ------------------------------------------------------------------------------------------- outages

@@ -68,6 +68,7 @@ def open_registry(
     known = registry_schemes(openers=openers)
     schemes = ", ".join(f"{scheme}://" for scheme in known)
     message = f"{without_password(registry)!r} is not a registry URL; supported schemes: {schemes}"
+    # `SCHEMES` are endpoint schemes, such as tcp. They are not misspellings, and get their own hint below.
     if (near := near_scheme(registry, known)) and scheme not in SCHEMES:
         message += f"; did you mean {near}://?"
     if scheme in SCHEMES:

@@ -199,6 +199,7 @@ def seconds(url: str, name: str, text: str) -> float:
     try:
         value = float(text)
     except ValueError:
+        # The range check below rejects this value with the same message as other invalid values.
         value = 0.0
     if not 0 < value <= 86_400:
         raise ValueError(

@@ -123,6 +123,7 @@ class SnapshotHub:
                 self._first(service)
             while not self.closed:
                 known = self.known(service)
+                # The identity test is a shortcut: `==` compares all members even if both sets are the same object.
                 if known is None or known is seen or known == seen:
                     await self._notifier.next_change(service)
                     continue

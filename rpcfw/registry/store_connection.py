@@ -37,6 +37,7 @@ def check_tls_files(url: str, options: Mapping[str, str]) -> None:
 
     Use this for client libraries that pass the file paths directly to OpenSSL.
     """
+    # `tls_context` converts files in encodings such as UTF-16, so load them again below without that conversion.
     context = tls_context(url, options)
     try:
         if options.get("ca"):
@@ -115,6 +116,8 @@ def address_with_port(text: str, default_port: int) -> str:
 def _reason(error: OSError) -> str:
     if isinstance(error, ssl.SSLError):
         return (error.reason or str(error)).replace("_", " ").lower()
+    # Prefer the system's text, because asyncio replaces it with "Connect call failed". Negative numbers come from
+    # `getaddrinfo`, and `os.strerror` does not know them.
     message = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
     return message.lower()
 

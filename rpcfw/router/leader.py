@@ -28,6 +28,8 @@ class ToLeader:
         """Return only the leader if it is known, otherwise all nodes."""
         service, route = call.method.service, call.route
         if route is not None:
+            # This call was redirected, and `pinned` is the target. The client sends it there, so no
+            # filtering is needed.
             if route.redirects and route.pinned is not None:
                 self._leaders[service] = route.pinned
                 return nodes

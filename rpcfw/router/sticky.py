@@ -70,6 +70,7 @@ class Sticky:
     def _choose(self, nodes: Sequence[Node]) -> Node:
         serving = [node for node in nodes if node.weight > 0] or nodes
         one, other = (serving[int(self._random() * len(serving))] for _ in range(2))
+        # Compare the calls in flight per unit of weight. Cross-multiplying avoids division by a weight of 0.
         return other if other.in_flight * one.weight < one.in_flight * other.weight else one
 
 

@@ -40,6 +40,7 @@ class ByTag:
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
         """Return the nodes that match the call's tag."""
         by_tag = self._by_tag.of(nodes)
+        # Testing the bytes first avoids creating a dict for a call without metadata.
         tag = call.metadata.get(self._metadata, "") if call.metadata_bytes else ""
         if isinstance(tag, bytes):
             tag = tag.decode("utf-8", "replace")
@@ -50,4 +51,5 @@ class ByTag:
         groups: dict[str, list[Node]] = {}
         for node in weighted(nodes):
             groups.setdefault(node.labels.get(self._label, ""), []).append(node)
+        # If all nodes are untagged, return the original list, because balancers cache their state by list identity.
         return {"": nodes} if len(groups.get("", ())) == len(nodes) else groups

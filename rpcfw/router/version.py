@@ -93,6 +93,7 @@ class Canary:
                 raise ValueError(
                     f"the traffic share of version {version!r} must be between 0 and 1, got {share!r}"
                 )
+        # The tolerance allows for floating-point rounding in shares that add up to 1.
         if not shares or sum(shares.values()) > 1 + 1e-9:
             raise ValueError(
                 f"shares must be a non-empty mapping whose values add up to at most 1, got {dict(shares)!r}"
@@ -106,6 +107,7 @@ class Canary:
         """Choose a version for the call and return its nodes."""
         by_version = self._by_version.of(nodes)
         key = self._key(call) if self._key is not None else None
+        # The shares are consecutive ranges between 0 and 1. Pick a point, and find the range that contains it.
         rest = self._random() if key is None else _unit(key)
         for version, share in self._shares.items():
             rest -= share
@@ -138,9 +140,11 @@ def _by_prefix(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
         parts = node.version.split(".", _MAX_PARTS)[:_MAX_PARTS]
         for name in {node.version, *accumulate(parts, "{}.{}".format)}:
             groups.setdefault(name, []).append(node)
+    # If all nodes match, return the original list, because balancers cache their state by list identity.
     return {name: nodes if len(found) == len(nodes) else found for name, found in groups.items()}
 
 
 def _unit(key: bytes) -> float:
     """Hash a routing key to a number between 0 and 1."""
+    # `person` makes this hash independent of the one that consistent hashing computes from the same key.
     return int.from_bytes(blake2b(key, digest_size=8, person=b"canary").digest(), "little") / 2**64

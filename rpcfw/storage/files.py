@@ -58,6 +58,7 @@ class FileStorage(SteppedStorage):
         if not self._closed:
             self._closed = True
             await asyncio.get_running_loop().run_in_executor(self._thread, self._directory.close)
+            # The only thread runs operations in order, so all of them have finished by now.
             self._thread.shutdown(wait=False)
 
     async def __aenter__(self) -> FileStorage:
@@ -126,6 +127,7 @@ class _Directory:
         return (self.path / name).read_bytes()
 
     def create(self, name: str, data: bytes) -> None:
+        # `_write` would reuse an open descriptor, and so would not truncate the file.
         self._close_file(name)
         self._write(name, data, os.O_TRUNC)
 
@@ -152,6 +154,7 @@ class _Directory:
             os.close(file)
 
     def rename(self, old: str, new: str) -> None:
+        # An open descriptor would send later appends to the file that is being replaced.
         self._close_file(new)
         replace_file(self.path / old, self.path / new)
 

@@ -111,6 +111,7 @@ class SteppedStorage:
         yield "write"
         self._files.append(name, data)
         if sync:
+            # A simulation can crash here, with the data written but not yet synced.
             crash_point("appended")
             yield from self._sync(name)
 

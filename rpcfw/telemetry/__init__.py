@@ -44,6 +44,7 @@ _OPTIONAL = {
         "opentelemetry",
         "pip install opentelemetry-sdk",
     ),
+    # msgspec is always installed. This entry only defers the import, which loads the server.
     "Statistics": ("rpcfw.telemetry.statistics", "msgspec", "pip install rpcfw"),
     "Tracing": ("rpcfw.telemetry.tracing", "opentelemetry", "pip install 'rpcfw[tracing]'"),
 }
@@ -68,6 +69,8 @@ def __getattr__(name: str) -> Any:
 def __dir__() -> list[str]:
     """Omit the classes whose library is missing, because `help` reads every listed name."""
     libraries = {name: library for name, (_, library, _) in _OPTIONAL.items()}
+    # Check `sys.modules` first, because `find_spec` raises ValueError for a loaded module without a
+    # spec, such as a mock.
     found = [
         name for name, each in libraries.items() if sys.modules.get(each) or importlib.util.find_spec(each)
     ]

@@ -112,6 +112,7 @@ class AccessLog(Observer):
     def call_id(self, call: Call) -> str:
         """Return the ID of a call. `JsonFormatter` adds this ID to records logged by the call's handler."""
         context = call.server_context
+        # An outgoing call has no context to store its ID in. `begin` passes the ID to `end` as the token instead.
         if not isinstance(context, ServerContext):
             return f"{self._id_prefix}-{next(self._numbers)}"
         if not context.log_id:
@@ -177,6 +178,7 @@ class AccessLog(Observer):
             "peer": as_line(refused.peer),
             "refused": True,
         }
+        # A request for an unknown method is the caller's error, even though UNIMPLEMENTED is in `FAULTS`.
         level = logging.WARNING if refused.code in FAULTS and refused.known else logging.INFO
         if self._logger.isEnabledFor(level):
             self._log(level, fields)
@@ -185,6 +187,7 @@ class AccessLog(Observer):
         took = f" {fields['duration_ms']:.1f} ms" if "duration_ms" in fields else " refused"
         logger = self._logger
         arguments = fields["rpc_method"], fields["rpc_status_code"], took, fields["peer"]
+        # A custom logger class or record factory may rely on `Logger.log`, so it does not get the shortcut below.
         if type(logger) is not logging.Logger or logging.getLogRecordFactory() is not logging.LogRecord:
             logger.log(level, _MESSAGE, *arguments, extra=fields)
             return
@@ -236,6 +239,8 @@ class _Sampled(Observer):
         self._log.log(seen, token)
 
 
+# The attributes of a record that are not extra fields. Formatters add `message` and `asctime`, and
+# Python 3.12 adds `taskName`.
 _STANDARD_FIELDS = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
@@ -294,6 +299,8 @@ def _trace_of(metadata: bytes) -> Mapping[str, str]:
         if span.is_valid:
             return {"trace_id": f"{span.trace_id:032x}", "span_id": f"{span.span_id:016x}"}
     try:
+        # Search the bytes first, to avoid decoding metadata without a trace. On Python 3.11, `find` is
+        # faster than `in`.
         value = unpack_metadata(metadata).get("traceparent") if metadata.find(b"traceparent") >= 0 else None
     except RpcError:  # malformed metadata
         return {}

@@ -76,6 +76,7 @@ class MethodCounts(CallCounter):
         """Return the duration histogram for failed calls with the given code and declared error."""
         known = self.failures.get((code, declared))
         if known is None:
+            # `setdefault` keeps the histogram that another thread may have added since the lookup.
             known = self.failures.setdefault((code, declared), Distribution(self.successes.bounds))
         return known
 
@@ -104,6 +105,7 @@ class MethodCounts(CallCounter):
     def in_progress(self) -> int:
         """The number of calls in progress."""
         ended = sum(outcome.count for outcome in list(self.failures.values()))
+        # Calls can begin and end while another thread reads these counters, so the difference can be negative.
         return max(0, self.begun - self.quick - self.successes.count - ended)
 
     def traffic(self) -> tuple[int, int, int, int]:
@@ -112,6 +114,7 @@ class MethodCounts(CallCounter):
         The totals include streams that are still in progress.
         """
         with self._totals_lock:
+            # `self` has the totals of finished calls, under the same attribute names as a stream in progress.
             seen = (self, *(self.streaming or ()))
             return (
                 sum(each.request_bytes for each in seen),
@@ -165,6 +168,7 @@ class CallMetrics(Observer):
         counts: MethodCounts = token
         took_s = seen.ended_at - seen.began_at
         if seen.code is not None:
+            # `failed` requires an exception, so create one if the call ended with only a code.
             error = seen.error or RpcError(seen.code, "")
             counts.failed(took_s, seen.code, error, refused=seen.refused)
         else:

@@ -29,9 +29,11 @@ def _convert(value: Any, parents: tuple[int, ...]) -> Any:
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, float):
+        # orjson rejects subclasses of float.
         return float(value)
     if isinstance(value, int):
         try:
+            # `int.__repr__` also returns digits for a subclass with its own repr, such as an `IntEnum`.
             return orjson.Fragment(int.__repr__(value))  # orjson rejects integers of more than 64 bits
         except ValueError:  # more digits than Python converts to decimal
             return hex(value)
@@ -44,6 +46,7 @@ def _convert(value: Any, parents: tuple[int, ...]) -> Any:
 
 
 def _key(key: object) -> str:
+    # As in the `json` module, the keys None, True and False become "null", "true" and "false".
     return orjson.dumps(key).decode() if key is None or isinstance(key, bool) else text_of(key)
 
 

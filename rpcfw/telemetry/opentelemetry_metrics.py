@@ -59,6 +59,7 @@ class OpenTelemetryMetrics(Observer, MetricProducer):
 
     def produce(self, timeout_millis: float = 10_000) -> Iterable[ScopeMetrics]:
         """Return all current metrics. Called by the SDK's metric reader."""
+        # `timeout_millis` is part of the SDK's interface. It has no effect, because the metrics are already in memory.
         now = time.time_ns()
         metrics = [self._metric(measurement, now) for measurement in self._store.measure()]
         return [ScopeMetrics(InstrumentationScope("rpcfw", schema_url=SCHEMA_URL), metrics, SCHEMA_URL)]
@@ -93,6 +94,7 @@ class OpenTelemetryMetrics(Observer, MetricProducer):
                     sum=point.value.total,
                     bucket_counts=buckets,
                     explicit_bounds=point.value.bounds,
+                    # These arguments are required, but `Distribution` does not track its extremes.
                     min=None,
                     max=None,
                 )

@@ -67,6 +67,7 @@ class Owners:
             ("event",),
             [Point({"event": kind.value}, events[kind]) for kind in EventKind],
         )
+        # Only a cluster has `Node` objects. Clients of a single server are omitted from the node and breaker gauges.
         nodes = [node for client in clients for node in client.nodes if isinstance(node, Node)]
         states = Counter((node.registration.service, _state(node)) for node in nodes)
         yield Measurement(
@@ -145,6 +146,7 @@ def _of_transactions(servers: list[Server]) -> Iterator[Measurement]:
 def _of_raft(servers: list[Server]) -> Iterator[Measurement]:
     points: dict[tuple[str, str], dict[str, float]] = {}
     for server in servers:
+        # A stopped server is tracked until it is garbage collected. Omit its outdated Raft state.
         if server.health.ended:
             continue
         for monitor in server._raft_monitors():

@@ -74,6 +74,7 @@ class PauseMeter:
         """Handle the start or end of a garbage collection."""
         if phase == "start":
             self._began_at = time.perf_counter()
+        # `_began_at` is 0 if `start()` was called during this collection. The bounds check below is only a precaution.
         elif self._began_at and generation < len(self.pauses):
             self.pauses[generation].add(time.perf_counter() - self._began_at)
 

@@ -169,6 +169,7 @@ class _ServedCounts(MethodCounts):
 
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
         super().failed(took_s, code, error, refused=refused)
+        # The console does not count cancellations and declared errors as errors. `_totals` applies the same rule.
         if code is Code.CANCELLED or declared_name(self.method, error):
             return
         key = code.name, _exception_name(error)
@@ -265,6 +266,7 @@ async def shared_with_workers(server: Server, folder: str) -> AsyncIterator[None
 
     path = reporter._socket = Path(folder, f"{os.getpid()}.statistics")
     listener = await asyncio.start_unix_server(send, path)
+    # A forked child would keep the socket open after this worker dies, so the worker would appear unresponsive.
     close_on_fork(listener.sockets[0])
     try:
         yield
@@ -297,6 +299,7 @@ def _totals(metrics: CallMetrics) -> dict[str, Totals]:
             durations.merge(outcome)
             if not declared and code is not Code.CANCELLED:
                 codes[code.name] = outcome.count
+        # Omit the durations of streams, which measure how long a stream was open rather than its latency.
         is_unary = counts.method is not None and counts.method.kind is CallKind.UNARY
         buckets = {index: count for index, count in enumerate(durations.buckets) if count and is_unary}
         causes = list(counts.causes.values()) if isinstance(counts, _ServedCounts) else []

@@ -134,9 +134,11 @@ class Tracing(Observer):
             what = {"rpcfw.attempt": 1, "rpc.status_code": code.name, **peer_of(seen.peer)}
             trace.get_current_span().add_event("attempt failed", what)
         span: Span | None = token
+        # The token is None for a first attempt, and a `NonRecordingSpan` if the trace is not sampled.
         if span is None or type(span) is NonRecordingSpan:
             return
         span.set_attribute("rpc.status_code", OK if code is None else code.name)
+        # A client may only know its peer after the span has started. On a server, `_start` has already recorded it.
         if seen.side is not Side.SERVER and seen.peer:
             span.set_attributes(peer_of(seen.peer))
         if seen.items_sent or seen.items_received:
@@ -194,6 +196,7 @@ class Tracing(Observer):
         """Start a span and set it as the current span."""
         span: Span
         if self._drops_trace(context):
+            # The span has IDs but no sampled flag, so that the decision propagates. False is the `is_remote` argument.
             span = NonRecordingSpan(SpanContext(*self._new_ids(), False))
         else:
             attributes = {"rpc.system.name": SYSTEM, **attributes, **peer_of(seen.peer)}
@@ -246,6 +249,7 @@ class _QuickTracing(Tracing, Forwarder):
 
     def skip(self, call: Call) -> Call | None:
         """Return an incoming call if it is not sampled, after making its span the current one."""
+        # An outgoing call has no server context, and is never skipped here. Its fast path is `new_entry`.
         try:
             return (
                 call if call.server_context is not None and self.skips_served(call.metadata_bytes) else None
@@ -284,6 +288,7 @@ class _QuickTracing(Tracing, Forwarder):
                 flags = parent.trace_flags
                 if flags & TraceFlags.SAMPLED or parent.trace_state:
                     return b""
+                # If `_child_id` returns 0, the entry is empty, so the call goes through `begin`.
                 return traceparent_entry(parent.trace_id, self._child_id(), flags & INHERITED_FLAGS)
         return traceparent_entry(*self._new_ids(), 0) if self._drops_next_trace() else b""
 
@@ -313,9 +318,11 @@ class _QuickTracing(Tracing, Forwarder):
             and (self._propagator or global_propagator()) is self._w3c
         ):
             own = span.get_span_context()
+            # The entry can only hold the IDs and `INHERITED_FLAGS`. Any other context requires the propagator.
             if own.is_valid and not (
                 own.trace_flags & ~INHERITED_FLAGS or own.trace_state or baggage.get_all()
             ):
+                # `_core/observers/client.py` adds this entry to the metadata of the first attempt.
                 seen.entry = traceparent_entry(own.trace_id, own.span_id, own.trace_flags)
         return span
 

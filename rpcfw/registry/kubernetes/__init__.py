@@ -75,6 +75,7 @@ class KubernetesRegistry:
         api_server: str = "",
         service_account: str | os.PathLike[str] = "",
     ) -> None:
+        # No service is known yet, so check the name with a sample value in place of the placeholder.
         _check_name("Service name", name.replace("{service}", "service"))
         self._options = options = options or KubernetesOptions()
         self._url = _api_url(api_server)
@@ -91,9 +92,11 @@ class KubernetesRegistry:
             self._namespace,
             account,
             timeout_s=options.timeout_s,
+            # The API server's `timeoutSeconds` must be an integer.
             watch_s=math.ceil(options.watch_s),
         )
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
+        # No callback is needed, because the `problem` property reads the error on demand.
         self._problems = Problems(lambda _: None)
         self._tasks = Tasks()
         self._known: dict[str, SelectedSlices] = {}  # by Kubernetes Service
@@ -162,6 +165,8 @@ class KubernetesRegistry:
         if name not in map(self._name_for, self._hub.watched()):
             self._tasks.stop(name)
             self._known.pop(name, None)
+            # A Service has two kinds of errors: `_changed` reports unusable slices, and `_follow`
+            # reports failed requests.
             self._problems.report(name, "")
             self._problems.report(f"watch {name}", "")
 
@@ -225,6 +230,7 @@ def _api_url(url: str) -> str:
 
 def _read_account(path: Path) -> str:
     try:
+        # This encoding removes a byte order mark, which a file that was saved on Windows may have.
         return path.read_text("utf-8-sig").strip()
     except (OSError, UnicodeError) as error:
         raise ValueError(

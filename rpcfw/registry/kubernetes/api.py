@@ -92,6 +92,8 @@ class ApiServer:
             ApiError: If a request fails or times out.
         """
         try:
+            # An empty `ClientTimeout` disables aiohttp's limit of five minutes, which would interrupt a longer watch.
+            # Each request below has its own timeout.
             async with aiohttp.ClientSession(
                 connector=_Connector(ssl=self._tls()), timeout=aiohttp.ClientTimeout()
             ) as session:
@@ -112,6 +114,7 @@ class ApiServer:
                         async for chunk in response.content.iter_any():
                             _append(buffer, chunk)
                             if b"\n" in chunk:
+                                # Each event is one line. An incomplete last line stays in the buffer.
                                 *lines, buffer = buffer.split(b"\n")
                                 for line in filter(None, lines):
                                     version = self._apply(line, slices)

@@ -89,6 +89,7 @@ class KubernetesOptions:
             raise ValueError(f"scheme must be one of {', '.join(NETWORK_SCHEMES)}, got {self.scheme!r}")
         if self.family not in _FAMILIES:
             raise ValueError(f"family must be one of {', '.join(_FAMILIES)}, got {self.family!r}")
+        # Ignore the sign here, so that -1 is rejected rather than treated as the name of a port.
         if str(self.port).lstrip("-").isdecimal() and not 0 < int(self.port) < 65536:
             raise ValueError(f"port must be between 1 and 65535, got {self.port}")
 
@@ -121,6 +122,7 @@ class PodList:
         for name in {**self._slices, **slices}:
             if self._slices.get(name) != slices.get(name):
                 before, after = _pods_of(self._slices, name), _pods_of(slices, name)
+                # These pods were added or removed. A changed pod appears twice, in its old and its new state.
                 for pod, port in before ^ after:
                     self._change(pod, port, is_listed=(pod, port) in after)
         self._slices = slices
@@ -132,7 +134,9 @@ class PodList:
             return
         own = {"zone": pod.zone, "node": pod.node_name, "pod": pod.target_ref.name}
         labels = self._labels | {name: value for name, value in own.items() if value}
+        # Kubernetes defines no meaning for addresses after the first, and kube-proxy ignores them too.
         endpoint = Endpoint(self._scheme, pod.addresses[0], port, labels=MappingProxyType(labels))
+        # Kubernetes does not know the service's version, so do not report the default of "1.0".
         registration = Registration(self._service, endpoint, version="", priority=priority)
         candidates = self._candidates[endpoint.address]
         if is_listed:
@@ -162,6 +166,7 @@ def select(slices: list[EndpointSlice], options: KubernetesOptions) -> SelectedS
         return {}
     used = _of_one_family(filled, options.family)
     empty = [part for part in slices if not part.endpoints]  # they still show which ports the Service has
+    # `zip` stops at the end of `used`, which discards the ports of the empty slices.
     ports = zip(used, _ports_of(used + empty, options), strict=False)
     selected = {part.metadata.name: (part, port) for part, port in ports if port}
     if not selected:

@@ -125,6 +125,7 @@ class RedisRegistry:
 
     @asynccontextmanager
     async def _register(self, keeper: LeaseKeeper, registration: Registration) -> AsyncIterator[None]:
+        # This starts tasks, so it is deferred until the block is entered, when an event loop is certain to be running.
         self._follow_sentinels()
         async with keeper.register(registration):
             yield
@@ -206,6 +207,8 @@ class RedisRegistry:
             try:
                 async with self._server.changes() as changes:
                     while True:
+                        # The name is empty when the subscription starts. That wakes all followers,
+                        # which may have missed changes.
                         service = await changes.next()
                         self._problems.report("receiving changes", "")
                         backoff.reset()

@@ -61,9 +61,11 @@ def open_clients(url: str, timeout_s: float) -> Clients:
         # The caller enforces the timeout. redis-py uses asyncio.wait_for, which loses cancellations before Python 3.12.
         "socket_timeout": None,
         "socket_connect_timeout": timeout_s,
+        # Disable redis-py's retries, because the callers retry with their own backoff.
         "retry": Retry(NoBackoff(), 0),
         "decode_responses": False,
     }
+    # A URL with `ssl_cert_reqs` may disable certificate verification, which the host name check requires.
     if parts.scheme == "rediss" and "ssl_cert_reqs" not in query:
         options["ssl_check_hostname"] = True  # the default from redis-py 6.0 on
     if "sentinel" not in query:

@@ -55,6 +55,7 @@ def forbidden(name: str, prefix: str, message: str, keys: str = "") -> Permissio
         missing, rule = "the changes channel", f"&{channel_of(prefix)}"
     else:
         missing, rule = "the keys", f"~{keys}" if keys else f"~{prefix}:*"
+    # Redis appends " script: " and the script's hash to an error in a script. That part does not help the user.
     message = message.removeprefix("ERR ").partition(" script: ")[0].rstrip(".")
     return PermissionMissing(
         f"redis at {name} denied access to {missing}: {message}; grant access with: ACL SETUSER NAME {rule}"
@@ -76,6 +77,7 @@ def _describe(error: RedisError | OSError) -> str:
         )
     cause = system_error(error)
     if cause is not None:
+        # A server that accepts the connection and then drops it is running, but may require other TLS settings.
         lost = cause.errno in (errno.ECONNRESET, errno.EPIPE)
         check = _HINT if lost else "check that Redis is running and listening on that address"
         return f" cannot be reached: {connection_problem(cause, check)}"

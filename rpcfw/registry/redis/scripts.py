@@ -55,6 +55,7 @@ end
 """
 """Defines `tell()`, which publishes the service's name. A failure does not abort the script, as watchers also poll."""
 
+# Each write also deletes expired entries, but at most 100, because Redis serves no other client while a script runs.
 PUT = f"""{_NOW}{_SETTLE}{_PUBLISH}
 local address, owner, value = ARGV[1], ARGV[2], ARGV[2] .. ' ' .. ARGV[5]
 local before = redis.call('HGET', KEYS[1], address)

@@ -96,6 +96,8 @@ class RedisServer:
         limit = str(MAX_REGISTRATIONS + 1)  # one more, so that `SnapshotHub` detects and logs the excess
         longest = str(MAX_REGISTRATION_BYTES + 100)  # a value also has its owner's ID before the JSON
         packed = await self.run(READ, keys_of(self._prefix, service), limit, longest)
+        # Lua packs arbitrary bytes as strings. With `raw=True`, one entry with invalid UTF-8 cannot
+        # fail the whole read.
         epoch, *flat = msgpack.unpackb(packed, raw=True)
         rows = zip(flat[::3], flat[1::3], flat[2::3], strict=True)
         return epoch.decode(errors="replace"), [

@@ -55,6 +55,7 @@ class RedisFollower:
         """Maps each address to its registration and its lease expiry as of the last read."""
         self._lost: dict[str, tuple[Registration, float]] = {}
         """Registrations kept after a data loss or a long outage, with the end of their grace period."""
+        # The initial value means that there has been no outage, so no grace period applies.
         self._back_at: float | None = -math.inf
         """The time at which Redis recovered from the last outage, or `None` during an outage."""
         self._woken = asyncio.Event()
@@ -115,8 +116,11 @@ class RedisFollower:
             self._lost |= {key: (entry, now + self._grace_s) for key, (entry, _) in self._known.items()}
         elif now < (until := self._back_at + self._grace_s):
             # Redis has only just recovered, so servers may not have had a chance to renew their leases.
+            # Keep only entries whose lease has run out, because one that disappears earlier was removed by its server.
+            # The margin is needed because `end` is measured from the arrival of a reply, and so is slightly late.
             ran_out = now + _AFTER_EXPIRY_S
             self._lost |= {key: (entry, until) for key, (entry, end) in self._known.items() if end <= ran_out}
+        # An empty Redis has no epoch. Keep the previous one, so that the next epoch is recognized as a change.
         self._epoch = epoch or self._epoch
         self._known = {}
         for address, value, left_s in rows:

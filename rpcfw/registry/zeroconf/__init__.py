@@ -79,6 +79,7 @@ class ZeroconfRegistry:
         interface = checked(interface)
         if not 1 <= ttl_s <= LONGEST_TTL_S:
             raise ValueError(f"ttl_s must be between 1 and {LONGEST_TTL_S:g} seconds, got {ttl_s:g}")
+        # 63 bytes is the length limit of a DNS label. The group is only sent in the TXT record, which would allow more.
         if len(group.encode()) > 63:
             raise ValueError(f"group must be at most 63 bytes long, got {len(group.encode())} bytes")
         self.problem = ""
@@ -284,6 +285,7 @@ class ZeroconfRegistry:
         """
         await self._network.open()
         loop = asyncio.get_running_loop()
+        # Try several times, so that a single lost packet is not reported as an outage.
         for _ in range(3):
             queried_at = loop.time()
             self._network.query_received.clear()
@@ -296,6 +298,7 @@ class ZeroconfRegistry:
             # The rate limiter may have dropped our own query, so its absence proves nothing.
             if self._overrun_at >= queried_at:
                 return
+        # Close the sockets, so that the next attempt opens new ones on the interfaces that exist by then.
         await self._network.close()
         raise StoreUnavailable(self._network.no_echo)
 
@@ -320,7 +323,7 @@ class ZeroconfRegistry:
     # ------------------------------------------------------------------------------------ watched services
 
     def _first_watcher(self, service: str) -> None:
-        self._cache.expire(asyncio.get_running_loop().time())  # nothing expires while nothing is watched
+        self._cache.expire(asyncio.get_running_loop().time())  # nothing expires before the queries start
         self._start_queries()
         self._publish({service})
 

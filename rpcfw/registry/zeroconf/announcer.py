@@ -138,6 +138,7 @@ class Announcer:
                     return
             if self.overrun:
                 return
+        # `LeaseKeeper` retries, which opens new sockets on the interfaces that exist by then.
         await self._network.close()
         raise StoreUnavailable(self._network.no_echo)
 

@@ -109,6 +109,7 @@ class RegistrationCache:
                 del self._incomplete[next(iter(self._incomplete))]
             self._incomplete[label] = merged
             return set()
+        # The TTL comes from the SRV record. It is 0 for a packet without one, so the minimum applies.
         ttl_s = min(max(announcement.ttl_s, SHORTEST_TTL_S), LONGEST_TTL_S)
         if known is not None and merged == known.parts:
             known.until = now + ttl_s
@@ -129,6 +130,7 @@ class RegistrationCache:
 
     def _registration(self, label: str, parts: Parts) -> Registration | None:
         assert parts.txt is not None
+        # Use the lowest address, with IPv4 first, so that the choice does not depend on the order of the records.
         credible = sorted(
             filter(self._credible, parts.addresses), key=lambda address: (address.version, int(address))
         )

@@ -121,6 +121,8 @@ class MulticastNetwork:
             self._querier.close()
             opened, self._zeroconf = self._zeroconf, None
             if opened is not None:
+                # Empty the library's registry first, or `async_close` would send goodbye packets for its entries. The
+                # sockets are also closed to recover from errors, which must not withdraw any registrations.
                 opened.zeroconf.registry.async_remove(opened.zeroconf.registry.async_get_service_infos())
                 await opened.async_close()
 
@@ -130,6 +132,7 @@ class MulticastNetwork:
         """Announce a registration and start answering queries for it, replacing any record with the same name."""
         if self._zeroconf is not None:
             self._zeroconf.zeroconf.registry.async_update(info)
+            # The second argument overrides the TTL. None keeps the TTLs in `info`.
             self.send(self._zeroconf.zeroconf.generate_service_broadcast(info, None))
 
     def retract(self, info: ServiceInfo) -> None:
@@ -158,6 +161,7 @@ class MulticastNetwork:
 
     def query(self) -> None:
         """Send a standard multicast DNS query. Servers answer it by multicast, at most once a second."""
+        # The argument holds the DNS header flags, which are 0 for a query.
         out = DNSOutgoing(0)
         out.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
         self.send(out)
@@ -179,6 +183,8 @@ class MulticastNetwork:
         if len(data) > MAX_PACKET_BYTES or len(data) < _DNS_HEADER_BYTES or not self._is_local_source(source):
             return
         is_response = bool(data[2] & RESPONSE_FLAG)
+        # Drop the responses of other programs. Queries are kept even without `MARK`, because a query for a server's
+        # address only contains the name `LABEL.local.`.
         if is_response and MARK not in data:
             return
         if not self._within_rate_limit():
@@ -246,10 +252,12 @@ def announcements_in(message: DNSIncoming) -> dict[str, Announcement]:
         if isinstance(record, DNSText):
             announcement.parts.txt = record.text
         elif isinstance(record, DNSService) and record.server == label + _HOST_SUFFIX:
+            # Addresses are matched by label, so the SRV record must point to the host name with the same label.
             announcement.parts.port = record.port
             announcement.ttl_s = float(record.ttl)
         elif isinstance(record, DNSAddress) and len(record.address) in (4, 16):
             announcement.parts.addresses += (ipaddress.ip_address(record.address),)
+    # Omit the announcements that are still empty because none of their records was usable.
     return {
         label: announcement for label, announcement in announcements.items() if announcement != Announcement()
     }

@@ -95,10 +95,12 @@ class OneShotQuerier:
         `known` maps the DNS label of each cached server to its remaining TTL in seconds.
         """
         number = self._rng.getrandbits(16)
+        # 0 means no header flags. With `multicast=True`, the library would send 0 instead of the query ID.
         question = DNSOutgoing(0, multicast=False, id_=number)
         question.add_question(DNSQuestion(TYPE, _TYPE_PTR, _CLASS_IN))
         for label, left_s in itertools.islice(known.items(), _MAX_KNOWN):
             pointer = DNSPointer(TYPE, _TYPE_PTR, _CLASS_IN, max(0, round(left_s)), f"{label}.{TYPE}")
+            # A time of 0 makes the library send the TTL as it is, without checking for expiry.
             question.add_answer_at_time(pointer, 0)
         self._recent.append(number.to_bytes(2))
         for transport in self._transports:
@@ -111,6 +113,7 @@ class OneShotQuerier:
 
     def receive(self, data: bytes, source: tuple[Any, ...]) -> None:
         """Pass a UDP packet to the `answered` callback if it is a response to a recent DNS query."""
+        # Responders send from port 5353, and repeat the query ID in the first two bytes.
         if source[1] == PORT and len(data) > 2 and data[2] & RESPONSE_FLAG and data[:2] in self._recent:
             self._answered(data, str(source[0]))
 

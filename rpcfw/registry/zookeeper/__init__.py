@@ -92,6 +92,7 @@ class ZooKeeperRegistry:
         self._problems = Problems(functools.partial(setattr, self, "problem"))
         self._followers: dict[str, ZooKeeperFollower] = {}
         self._tasks = Tasks()
+        # The services for which `services()` has logged a permission error, so that each is logged once.
         self._denied: set[str] = set()
         self._lease_keeper = LeaseKeeper(
             EphemeralNodes(self._session, paths),
@@ -99,6 +100,7 @@ class ZooKeeperRegistry:
             timeout_s=timeout_s,
             report=functools.partial(self._problems.report, "registrations"),
             rng=new_rng(),
+            # `name` raises ValueError if the layout cannot hold the registration. The token does not affect that.
             check=lambda registration: paths.name(registration, ""),
         )
 
@@ -165,6 +167,7 @@ class ZooKeeperRegistry:
                 Code.UNAVAILABLE, f"ZooKeeper did not respond within {self._timeout_s:g} s"
             ) from None
         pairs = zip(services, nodes, strict=True)
+        # A service's folder remains after its servers have left, so require a node that the layout accepts.
         return frozenset(service for service, names in pairs if any(map(layout.address, names)))
 
     async def close(self) -> None:
@@ -216,6 +219,7 @@ def hosts_and_login(netloc: str) -> tuple[list[str], tuple[str, str] | None]:
 def _layout(chroot: str, options: dict[str, str]) -> ZnodeLayout:
     """Return the layout that a URL's path and options select, or raise `ValueError`."""
     kind = options.get("layout", "rpcfw")
+    # The default root is the layout's name: /rpcfw or /dubbo.
     names = [name for name in f"{chroot}/{options.get('root') or kind}".split("/") if name]
     root = "/" + "/".join(names)
     if not names or {".", ".."} & {*names} or not root.isprintable():

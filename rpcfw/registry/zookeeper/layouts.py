@@ -17,6 +17,7 @@ from rpcfw.registry.registration import Registration, from_network
 _USES_TLS = {"tcp": False, "grpc": False, "tls": True, "grpcs": True}
 _SHARED_LABELS = {"zone": "zone", "tag": "dubbo.tag"}
 """Maps endpoint labels to the parameters of a Dubbo URL."""
+# The characters that are escaped in a query value, because a URL parser may interpret or remove them.
 _ESCAPES = {ord(each): quote(each) for each in "%&+#;=?\t\r\n"}
 # The gRPC client sends these labels as headers. Each maps to the parameter of a Dubbo URL that supplies its value.
 _HEADER_LABELS = {"tri-service-version": "version", "tri-service-group": "group"}
@@ -131,6 +132,7 @@ class DubboLayout:
         """Return the `host:port` of an enabled Triple provider with a matching version and group."""
         scheme, address, parameters = _split(name)
         version, group = parameters.get("version", ""), parameters.get("group", "")
+        # A consumer can list several groups, as in `group=a,b`.
         is_listed = group and group in map(str.strip, self.group.split(","))
         matches = self.version in ("*", version) and (self.group in ("*", group) or is_listed)
         enabled = parameters.get("enabled", "true").lower() == "true"
@@ -157,6 +159,7 @@ class DubboLayout:
             return checked
         if not re.fullmatch(r"[ -~]{1,1024}", token) or token != token.strip():
             raise ValueError("the token must be at most 1024 printable ASCII characters, without padding")
+        # `ZooKeeperFollower` uses the start time to select the newest token for an address. Dubbo uses milliseconds.
         started_at = float(parameters.get("timestamp", 0)) / 1000
         return _Provider(service, endpoint, version, started_at=started_at, dubbo_token=token)
 
@@ -174,4 +177,5 @@ def _split(name: str) -> tuple[str, str, dict[str, str]]:
         return "", "", {}
     # Only rpcfw escapes values. Older providers prefix the settings that all their services share with "default.".
     own = dict(parse_qsl(url.query if "rpcfw.id=" in url.query else quote(url.query, safe="&=")))
+    # Merge `own` last, so that a parameter such as "weight" overrides "default.weight".
     return url.scheme, url.netloc, {key.removeprefix("default."): value for key, value in own.items()} | own

@@ -57,6 +57,7 @@ class EphemeralNodes:
     async def _same_address(self, registration: Registration) -> list[str]:
         """Return the paths of the service's nodes that have this registration's address, from any process."""
         layout, folder = self._layout, self._layout.folder(registration.service)
+        # Each layout has its own address format, so build a node name without a token and read the address back.
         address = layout.address(layout.name(registration, ""))
         names = await self._session.children(folder)
         return [f"{folder}/{name}" for name in names if layout.address(name) == address]

@@ -228,6 +228,7 @@ class ZooKeeperSession:
         def notify(*_: object, reason: str = "") -> None:
             self._post(functools.partial(self._state_changed, client, client.client_id, reason))
 
+        # Each server gets a third of the request timeout, so that an unresponsive one leaves time to try the others.
         handler = SocketHandler(ensemble.tls, ensemble.timeout_s / 3, lambda reason: notify(reason=reason))
         pause_s = min(LONGEST_PAUSE_S, ensemble.lease_s / 4)  # reconnect before the session expires
         client = KazooClient(
@@ -269,8 +270,11 @@ class ZooKeeperSession:
             # Start with new slots. kazoo may lose requests when a session expires, and theirs are never released.
             self._slots = asyncio.Semaphore(_MAX_REQUESTS)
             return
+        # Make requests wait for the reconnection. During a known outage, they fail immediately instead.
         if not self._problem:
             self._settled.clear()
+        # Replace the client if it stays disconnected; see the module docstring. Wait for at least `timeout_s`, so that
+        # a short lease does not interrupt the connection attempts that a request is waiting for.
         delay_s = max(self._ensemble.lease_s, self._ensemble.timeout_s)
         self._replace_timer = self._loop.call_later(delay_s, self._replace.set)
 
@@ -281,6 +285,7 @@ class ZooKeeperSession:
 
 async def _stop(client: Any) -> None:
     """End a client's session if ZooKeeper responds in time, and join its threads."""
+    # `client.stop` blocks. Unlike a thread of the default executor, this one starts at once and ends with the block.
     with ThreadPoolExecutor(1, "rpcfw ZooKeeper") as thread:
         stopped = asyncio.wrap_future(thread.submit(client.stop))
         try:
