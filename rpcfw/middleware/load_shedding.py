@@ -56,6 +56,7 @@ class LoadShedding:
             loop = asyncio.get_running_loop()
             began_at, durations = loop.time(), expectation.durations
             expected_s, remaining_s = durations.expected_s(began_at), call.deadline - began_at
+            # A call with too little time is either rejected or let through as a probe.
             probe = remaining_s < expected_s
             if probe and not expectation.allows_probe(began_at):
                 raise refusal(

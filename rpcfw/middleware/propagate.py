@@ -108,6 +108,7 @@ def _chosen(data: bytes, names: Collection[str]) -> Metadata:
     except RpcError:  # malformed metadata is reported by the code that reads it
         return NO_METADATA
     return {
+        # "a, b" may be a header that was sent twice. If so, keep its separate values for the outgoing call.
         name: repeated(metadata_values(name), value) if type(value) is str and ", " in value else value
         for name, value in metadata.items()
         if name in names

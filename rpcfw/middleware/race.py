@@ -90,12 +90,14 @@ class Race:
             if self._interrupted:
                 # Another attempt has won and cancelled this task. Undo that, but keep any other cancellation.
                 is_cancelled_by_others = self._caller.uncancel() > self._earlier_cancellations
+                # Also raise this attempt's own final error, and exceptions such as `KeyboardInterrupt`.
                 if (
                     is_cancelled_by_others
                     or is_answer
                     or not isinstance(error, asyncio.CancelledError | Exception)
                 ):
                     raise
+            # No other attempt has won yet. If this error is not final, raise it only if none of them wins later.
             elif is_answer or not isinstance(error, Exception) or not await self._wait_for_others(error):
                 raise
         else:
@@ -130,6 +132,7 @@ class Race:
         if self.running:
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
+        # All attempts have failed. Prefer an error that the method declares to the first attempt's `RpcError`.
         if self.won is None and isinstance(error, RpcError):
             self.won = self._answer
         return self.won is not None

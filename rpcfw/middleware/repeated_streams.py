@@ -48,6 +48,7 @@ class RepeatedReply:
     async def _first(self) -> Batch:
         while True:
             try:
+                # `_items` is None after a failed attempt. The next one starts here, so that its errors are retried too.
                 if self._items is None:
                     self._items = await self._handler(self._call)
                     self._batches = batches_of(self._items)

@@ -106,6 +106,7 @@ class Retry:
         Raises:
             ValueError: If `IdempotencyKeys` is placed after this middleware.
         """
+        # Follow `__wrapped__`, so that `IdempotencyKeys` is also found behind a wrapper such as `only_for`.
         if hasattr(inspect.unwrap(handler, stop=lambda inner: hasattr(inner, _GIVES_KEYS)), _GIVES_KEYS):
             raise ValueError(
                 "IdempotencyKeys must come before Retry, as in middleware=[IdempotencyKeys(), Retry()]; otherwise "
@@ -121,14 +122,19 @@ class Retry:
         def recover(call: Call, began: float, error: RpcError) -> Awaitable[Any]:
             return self._repeat(handler, Attempts(self._rules, call, began, None), error)
 
+        # `attempt` calls `recover` if the first attempt fails. Middleware passes only `call`. The second parameter
+        # matches `calls.Retrying`, which forwards its arguments to this function.
         def retry(call: Call, recover: Recover = recover) -> Awaitable[Any]:
             if call.method.kind is not _UNARY:
                 return self._call_with_streams(handler, call)
             budget.untold += 1  # calls that have not been deposited yet
             if budget.untold >= _DEPOSIT_BATCH:
+                # Pass 0 new calls, because `untold` already includes this one.
                 budget.deposit(asyncio.get_running_loop().time(), 0)
             return attempt(call, recover)
 
+        # `calls` is None with the pure-Python core. The C code writes `untold` directly into the budget's memory, so it
+        # cannot use an object that only imitates `RetryBudget`.
         if calls is None or not isinstance(budget, RetryBudget):
             return retry
         # The C extension has a faster equivalent of `retry`.

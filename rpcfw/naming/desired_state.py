@@ -142,6 +142,7 @@ class DesiredState:
 
     def _add_key(self, what: tuple[bool, str]) -> Shard:
         if not self._with_room:
+            # Shards are never deleted, so their count is a unique suffix for the lease ID.
             self._with_room.append(Shard(f"{self._lease}-{len(self.shards)}" if self.shards else self._lease))
         shard = self._shard_of[what] = self._with_room[-1]
         shard.held[what] = []

@@ -263,6 +263,7 @@ async def _find(registry: NamingRegistry, name: str, timeout_s: float) -> Regist
         answers: list[Answer] = await registry.ask(lambda asked: asked.find(name))
         found = [answer.bound for answer in answers if answer.bound is not None]
         if found:
+            # Independent registries can disagree after a `rebind`. The most recent binding wins.
             return _read(min(found, key=lambda bound: bound.age_s))
         settling_s = max(answer.settling_s for answer in answers)
         if not settling_s or loop.time() + _POLL_S >= ends_at:

@@ -37,6 +37,8 @@ T = TypeVar("T")
 
 SLOWER_S = 0.3
 """How long to wait for the other registries after the first has answered."""
+# With these options, a silent registry is detected in 5 s, which is half of a default lease. A restarted one is tried
+# at least every 0.5 s, so that servers register again quickly. Registry calls do not need the latency of busy polling.
 _OPTIONS = ConnectionOptions(
     attempt_s=1.0,
     keepalive_s=3.0,
@@ -106,6 +108,7 @@ class NamingRegistry:
         self._replicas = [
             RegistryReplica(
                 address,
+                # `middleware=[]` disables the default `Retry`. The replica retries its own requests.
                 Client(
                     [endpoint], timeout_s=timeout_s, middleware=[], options=_OPTIONS, transports=transports
                 ),
@@ -201,6 +204,7 @@ class NamingRegistry:
             RpcError: with code UNAVAILABLE if no registry responds.
         """
         self._check_open()
+        # Skip the registries that are known to be down. If all are, try them anyway.
         replicas = [replica for replica in self._replicas if not replica.problem] or self._replicas
         asking: dict[asyncio.Future[T], RegistryReplica] = {
             asyncio.ensure_future(question(replica.stub)): replica for replica in replicas
@@ -237,6 +241,7 @@ class NamingRegistry:
         """Keep a registration or name in the registries for the duration of an `async with` block."""
         self._check_open()
         try:
+            # This only validates the registration. For example, it rejects the address 0.0.0.0.
             bytes_of(entry.registration)
         except ValueError as error:
             raise RpcError(Code.INVALID_ARGUMENT, str(error), executed=False) from None

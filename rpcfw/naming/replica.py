@@ -30,6 +30,7 @@ from rpcfw.registry.remote import EntryReader, Tasks, store_backoff, wait_until
 
 log = get_logger("rpcfw.registry")
 
+# Upper bounds for values from a registry: its `retry_after_s`, and other durations (see `_plausible`).
 _MAX_RETRY_HINT_S, _MAX_TIME_S = 5.0, 86_400.0
 _FIRST_PAUSE_S, _PAUSE_S = 0.1, 0.5
 """The delay before a new session, reduced by up to half for jitter.
@@ -201,6 +202,7 @@ class RegistryReplica:
         if terms.run != self._run:
             self._run = terms.run
             self._observer.registry_restarted(self)
+        # No registry can be configured with a lease under 0.1 s (see `requests.check_lease`).
         self.lease_s = _plausible(terms.lease_s, at_least_s=0.1, default_s=LEASE_S)
         self.is_up, self.problem = True, ""
         self._start("lease", self._keep_registered(), f"rpcfw registrations at {self.address}")
@@ -266,6 +268,7 @@ class RegistryReplica:
                 succeeded = await self._try("registering", self._renew)
                 if succeeded:
                     renew_at = self._next_renewal()
+            # Send rejected entries again on each pass, because their name or quota may have become free.
             if self.confirmed != self._desired.number or self._refusals:
                 succeeded &= await self._try("registering", self._register)
                 renew_at = min(renew_at, self._next_renewal())  # the registry may have shortened its leases

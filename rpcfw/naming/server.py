@@ -207,6 +207,8 @@ def serve(
     server = serve_service(
         service,
         listen=listen,
+        # Each open stream counts as a running call. The 1000 is a margin for unary calls, such as renewals, when all
+        # streams are in use.
         limits=limits or Limits(max_connections=bounds.max_leases, max_running=bounds.max_streams + 1000),
         grace_s=grace_s,
         transports=transports,

@@ -164,6 +164,7 @@ class LeaseTable:
         claimed = {claim.name for claim in claims}
         for name in [name for name in lease.claims if name not in claimed]:
             self._release(lease, name)
+        # Remember a lost name only while the client still claims it.
         lease.lost = {claim.name: lease.lost[claim.name] for claim in claims if claim.name in lease.lost}
         return refused + [
             refusal for claim in claims if (refusal := self._claim(now, lease, claim)) is not None
@@ -302,6 +303,7 @@ class LeaseTable:
         of_service.entries[registration.key] = Listed(registration.endpoint.address, text, now), lease
         of_service.size += len(text)
         of_service.listed = None
+        # If only the owner or the time has changed, watchers need no update.
         if before is None or before[0].registration != text:
             self._next_revision(registration, of_service)
 

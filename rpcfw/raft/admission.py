@@ -41,6 +41,7 @@ class Admission:
         self._identity = identity
         self._key = None if secret is None else secret.encode()
         self._logged: set[tuple[str, str]] = set()
+        # Tokens rarely change, so cache them instead of signing and parsing one for each message.
         self._encode = lru_cache(_MAX_REMEMBERED)(self._encode_token)
         self._decode = lru_cache(_MAX_REMEMBERED)(self._decode_token)
         self._token_in = lru_cache(_MAX_REMEMBERED)(_token_in)
@@ -67,6 +68,8 @@ class Admission:
         except LookupError:
             token = ""
         claim = self._check(sender, token)
+        # These are the requests that make a node follow their sender. A leader also sends `TimeoutNow`, but that only
+        # starts an election.
         from_leader = not isinstance(message, RequestVote | TimeoutNow)
         # A peer on an earlier release sends no identity, so only the membership can show whether it belongs here.
         if claim is None and identity.current.final and sender not in node.log.configuration.members:

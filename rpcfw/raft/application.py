@@ -112,6 +112,7 @@ class Application:
     def load(self, snapshot: Snapshot, state: bytes) -> None:
         """Replace the contents of the state machine with a snapshot received from the leader."""
         self.backlog.clear()
+        # Otherwise, a state that was copied from another member is already at least as recent as the snapshot.
         if snapshot.index > self.skips_until:
             self.adopt(snapshot.index, state)
         self.applied = self._raised_after = snapshot.index
@@ -276,6 +277,7 @@ class Application:
 
     def _as_outcome(self, error: Exception, index: int) -> Exception:
         """Return the exception for the proposer of a failed command, or raise it if it must stop the member."""
+        # These three errors are specific to this member. The others may have applied the command successfully.
         is_outcome = isinstance(error, self._outcome_errors) and not isinstance(
             error, MemoryError | UnknownCommand | Diverged
         )

@@ -40,6 +40,7 @@ class Audit:
         self._compare_state_s = compare_state_s
         self._reported_at = self._compared_at = now
         self._reports: dict[str, StateReport] = {}
+        # By follower: the entry on which a majority disagrees with it, and the entry last logged as different.
         self._outvoted: dict[str, int] = {}
         self._logged: dict[str, int] = {}
 

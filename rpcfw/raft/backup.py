@@ -50,6 +50,7 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
         messages_after_sync=(),
         committed=(),
         reads=(),
+        # Only `Node.advance` reads `written`, so its value has no effect here.
         written=(snapshot.index, 0),
     )
     await journal.write(ready)
@@ -90,6 +91,7 @@ async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, in
     entries = deque(entry for entry in stored.entries if entry.index > stored.snapshot.index)
     last = entries[-1] if entries else stored.snapshot
     if isinstance(machine, ServiceMachine):
+        # The machine looks ahead in these entries to skip redundant comparisons of its state.
         machine.upcoming = entries
     while entries:
         entry = entries.popleft()
@@ -125,6 +127,7 @@ async def _read(storage: Storage, force: bool) -> Stored:
     log = JournalContents(Stored())
     try:
         name, content, end = await log.read(storage)
+        # `end` is where the readable records stop. A write that a crash cut off after that point is not damage.
         if not is_torn(content, end):
             raise JournalDamaged(f"journal file {name} is damaged at byte {end}")
     except JournalDamaged as error:
@@ -135,6 +138,8 @@ async def _read(storage: Storage, force: bool) -> Stored:
         log = JournalContents(Stored())
         await log.read(storage, force=True)
         logger.warning("%s; dropped all later commands", error)
+    # `held[0]` is the oldest snapshot file. Use it if the journal names an older snapshot, whose file is therefore
+    # gone, or if the journal names none (index 0) and its readable entries end before that file's index.
     if (
         force
         and (held := await snapshots_in(storage))

@@ -91,6 +91,7 @@ class Driver:
         self._state = b""  # application state of the snapshot being processed
         # The term in which this member was the leader at the last check, or 0. A change reveals a lost leadership.
         self._term_led = 0
+        # False once the log is known not to be new, so that `propose` can skip `_wait_for_voters`.
         self._may_be_new = True
 
     # ----------------------------------------------------------------------------------------------------- time
@@ -104,6 +105,7 @@ class Driver:
         self._timer = None
         self._guard(self._catch_up)
         if self._writes and self._loop.time() - self._disk_since > _SLOW_DISK_S:
+            # Move the start forward, so that the same stuck write triggers the next attempt only after this interval.
             self._disk_since += _HAND_OVER_S
             self.hand_over()
         self._audit.tick(self._now)
@@ -200,6 +202,7 @@ class Driver:
         self._check()
         if index > self.node.commit:
             self.node.learn_commit(term, index)
+            # This runs inside a peer's call, whose context the node's work must not inherit.
             self._context.copy().run(self._guard, self._do_all)
 
     def _check(self) -> None:
@@ -327,7 +330,8 @@ class Driver:
         led, node = self._term_led, self.node
         self._term_led = node.term if node.role is Role.LEADER else 0
         if led and led != self._term_led and self.application.proposals.waiting:
-            # The next leader usually commits or replaces these entries soon.
+            # The next leader usually commits or replaces these entries soon, so do not fail their calls yet. An
+            # election timeout lasts up to twice `election_ticks`, so this delay allows for two of them.
             delay_s = 4 * self._election_ticks * TICK_S
             why = f"{node.id} is no longer the leader"
             self._loop.call_later(delay_s, partial(self.application.proposals.give_up, why, last_term=led))
@@ -388,6 +392,7 @@ class Driver:
 
     def stop(self, why: str) -> None:
         """Cancel the timer and fail all waiting calls."""
+        # `failed.done()` also means "stopped". After `fail`, this has no effect and the error is kept.
         self.failed.cancel()
         if self._timer is not None:
             self._timer.cancel()

@@ -68,8 +68,11 @@ async def open_journal(
     found = await _load_identity(storage)
     identity = found or StoredIdentity(address)
     first = Stored.first(*voters)
+    # `acknowledged` is an entry that the journal is known to have held, or 0. If it is missing, the journal is damaged.
     journal, stored = await Journal.open(storage, first, acknowledged=acknowledged)
+    # `stored == first` means that the journal is empty, so there is nothing to move.
     if stored != first and _must_move(found, stored, address, voters):
+        # The journal and the identity file cannot change atomically. `moving` lets the next start finish after a crash.
         await storage.replace(_FILE, msgspec.json.encode(msgspec.structs.replace(identity, moving=True)))
         term, index = stored.hard_state.term + 1, Log(stored.snapshot, stored.entries).last_index + 1
         entry = Entry(index, term, configuration=Configuration((address,)))
@@ -82,6 +85,7 @@ async def open_journal(
             messages_after_sync=(),
             committed=(),
             reads=(),
+            # Only `Node.advance` reads `written`, so its value has no effect here.
             written=(index, 0),
         )
         await journal.write(ready)
@@ -164,6 +168,8 @@ def conflict(sender: Claim, receiver: Claim) -> str:
             )
         if one.members and other.members and not other.has_log:
             # Empty storage has no ID, so only the configured voters show which cluster the member is meant for.
+            # The receiver's address proves nothing: if it was reused, both clusters list it. Without another shared
+            # member, `other` must have been started with the voters from which the cluster ID was derived.
             shared = (one.members & other.members) - {receiver.member}
             if not shared and not one.cluster.startswith(_fingerprint(other.members)):
                 return (
@@ -236,6 +242,8 @@ class Identity:
             self.propose()
         elif self.is_saved and node.log.configuration_index <= node.commit:
             matches, others = node.matches, members - {node.id}
+            # Each other member must have acknowledged the ID in this term, and must hold log entries. Its match is 0
+            # while it has none or is recovering from data loss.
             if all(self._acknowledged.get(other) == node.term and matches.get(other) for other in others):
                 self._set(self.current.cluster, final=True)
 
@@ -249,6 +257,7 @@ class Identity:
         """Record that a peer has stored the cluster ID in its reply."""
         if not self.current.final and sender.cluster and sender.cluster == self.current.cluster:
             self._acknowledged[sender.member] = term
+            # A reply can also report that the ID is final.
             self.on_request(sender, is_from_leader=False)
 
     def _set(self, cluster: str, final: bool) -> None:

@@ -73,6 +73,7 @@ class Run:
         self.digest = digest
         self.is_shared = False
         self._owner = context_of(call)
+        # `after_exit` is None unless an `around` middleware encloses the cache (see `whole_call.py`).
         if self._owner is not None and self._owner.after_exit is not None:
             self.state.commit = OuterCommit()
             self._owner.after_exit += (self._on_exit,)
@@ -97,6 +98,7 @@ class Run:
             commit.exited.set_result(
                 unknown_outcome(method, "the call was cancelled before it was committed")
             )
+        # If the handler has not returned, the task may keep running for a retry, so do not wait for it.
         if commit.returned.done():
             await asyncio.wait((self.task,))
 
@@ -138,6 +140,7 @@ class Run:
         is_needed = is_first and (state.commit is not None or codec_of(call.method).has_references)
         if state.waiting and not is_needed:
             return None
+        # The context's `shielded` is nonzero while exit code runs. `owner` is None for a call without a context.
         is_shielded = state.is_storing or getattr(owner, "shielded", False)
         # The end of the grace period always cancels the handler. Before that, it continues if a retry waits for it, if
         # it is already cleaning up after a cancellation, or if its result is being committed or stored.

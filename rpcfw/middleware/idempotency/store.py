@@ -149,6 +149,7 @@ class MemoryIdempotencyStore:
 
     async def forget(self, key: bytes, method: MethodSpec) -> None:
         """Release an idempotency key that was reserved with `begin()`, without storing an outcome."""
+        # This method is optional for a store. The cache calls it if a request was rejected before its handler ran.
         _, is_retry = self._running.pop(key, (0.0, False))
         if is_retry:
             self._running_retries -= 1

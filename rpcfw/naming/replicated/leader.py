@@ -116,6 +116,7 @@ class Leader(RegistryLeader):
         if lease not in self._expiring and self._machine.table.is_whole(lease):
             self._grant(lease)
         else:
+            # Only a log command can restore a missing registration, or be ordered after a pending `Expire`.
             refused = await self._share((lease, number), Renew(self._clock.now(), lease, number))
         return Granted(self._lease_s, refused) if refused is not None else None
 
@@ -216,6 +217,7 @@ class Leader(RegistryLeader):
             await asyncio.gather(*self._in_progress.values(), return_exceptions=True)
 
     async def _expire(self, now: float) -> None:
+        # Skip the leases with a pending `Register` or `Renew` command, which is about to extend them.
         busy = {key[0] for key in self._in_progress}
         ended = [lease for lease in self._ended(now) if lease not in busy]
         if not ended:
@@ -226,6 +228,7 @@ class Leader(RegistryLeader):
         try:
             await self._propose(Expire(ended))
         except RpcError:
+            # Track these leases again, so that a later check expires them. One that was renewed keeps its new time.
             for lease in ended:
                 self._ends.setdefault(lease, now)
             raise

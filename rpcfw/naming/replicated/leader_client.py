@@ -69,6 +69,7 @@ class LeaderClient:
                     if asking.done():
                         return asking.result()
                 except RpcError as error:
+                    # Any other error, such as a redirect or a lost connection, is retried until `ends_at`.
                     if error.code in _FOR_CLIENTS:
                         raise RpcError(error.code, error.message) from None
                 finally:

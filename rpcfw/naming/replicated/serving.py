@@ -27,10 +27,13 @@ from rpcfw.transport import Transport
 
 _IDENTITY = "registry.json"
 _FORMAT = 1
+# For requests to the leader. A connection attempt and its backoff must be much shorter than the 3 to 4 s for which
+# `RegistryMember` waits for a leader.
 _OPTIONS = ConnectionOptions(attempt_s=0.3, first_backoff_s=0.05, max_backoff_s=0.2, busy_poll_turns=0)
 _MEMBER_OPTIONS = MemberOptions(
     # Only registrations wait for an election, so use a long timeout (1 to 2 s) that a busy leader will not exceed.
     protocol=Options(election_ticks=100, heartbeat_ticks=20),
+    # The largest allowed value, because one command holds all registrations and names of a lease.
     max_command_bytes=8 * 1024 * 1024,
     compact_after_bytes=16 * 1024 * 1024,
 )
@@ -97,6 +100,7 @@ def serve(  # noqa: PLR0913
     member = Member(
         own, machine, storage, voters=members, connect=connect, options=_MEMBER_OPTIONS, secret=secret
     )
+    # These clients need no `Retry`, because `LeaderClient.ask` retries with whichever member is the leader by then.
     clients = {
         address: connect(address, retry=None, options=_OPTIONS) for address in members if address != own
     }
@@ -113,6 +117,8 @@ def serve(  # noqa: PLR0913
         registry_member.leader,
         member.service,
         listen=endpoints,
+        # Each open stream counts as a running call. The 1000 is a margin for unary calls, such as renewals and Raft
+        # messages, when all streams are in use.
         limits=limits or Limits(max_connections=bounds.max_leases, max_running=bounds.max_streams + 1000),
         grace_s=grace_s,
         transports=transports,

@@ -50,4 +50,5 @@ class Configuration:
 def _reached_by_majority(voters: tuple[str, ...], values: Mapping[str, int]) -> int:
     if not voters:
         return 0
+    # A majority is at or above the lower median: of [3, 5, 7, 9], three voters have reached 5.
     return sorted([values.get(voter, 0) for voter in voters])[(len(voters) - 1) // 2]

@@ -62,6 +62,8 @@ class Election:
         recovering = self._recovering.keys()
         groups = [set(group) for group in (log.configuration.voters, log.configuration.outgoing)]
         is_unanimous = all(group <= recovering | self._granted.keys() for group in groups)
+        # A committed entry is stored on more than half of the voters. If at most half have lost their data, one of the
+        # others still has it. A new log has no commands to lose.
         at_most_half_recover = all(len(group & recovering) * 2 <= len(group) for group in groups)
         return is_unanimous and (log.is_new or at_most_half_recover)
 
@@ -82,12 +84,15 @@ class Election:
         """A human-readable reason why the election has not been won yet."""
         configuration, recovering = self._replica.log.configuration, self._recovering.keys()
         voters = {*configuration.voters, *configuration.outgoing}
+        # The voters that have replied: with a rejection, a vote, or a vote while recovering.
         heard = {voter for voter in voters if not self._open[voter]} | self._granted.keys() | recovering
         silent = ", ".join(sorted(voters - heard))
+        # If every voter that replied is recovering, this looks like a new cluster, whose disks all start empty.
         if silent and voters & heard <= recovering:
             return f"a new cluster needs all of its voters to start; no response from {silent}"
         if silent and configuration.reached(dict.fromkeys(heard, 1)) == 0:
             return f"a majority of the members cannot be reached; no response from {silent}"
+        # All voters have replied, but those that still have their data are not a majority.
         if not silent and recovering and configuration.reached(dict.fromkeys(voters - recovering, 1)) == 0:
             return f"too many voters have lost their stored data: {', '.join(sorted(recovering))}"
         return ""
@@ -104,8 +109,9 @@ def answer(replica: Replica, request: RequestVote, hears_leader: bool) -> bool:
     Returns:
         Whether the vote was granted.
     """
-    # A node that has heard from a leader recently rejects the request and does not update its term. Otherwise a
-    # disconnected or removed node could disrupt a healthy leader (section 6), and lease reads would be unsafe. A
+    # A node that has heard from a leader recently must not vote or update its term. Otherwise a disconnected or removed
+    # node could disrupt a healthy leader (section 6), and lease reads would be unsafe. For a real vote,
+    # `Node._on_request_vote` enforces this by dropping the request, so `hears_leader` only affects pre-votes here. A
     # pre-vote always gets a reply, so that a sender with an old term can catch up.
     log = replica.log
     up_to_date = (request.last_term, request.last_index) >= (log.last_term, log.last_index)

@@ -106,6 +106,7 @@ class Leadership:
     def _send_heartbeat(self, peer: str) -> None:
         replica, recovery = self._replica, self._recoveries.pending.get(peer)
         recovered = recovery.number if recovery is not None and recovery.is_notified else 0
+        # Beyond `match`, the follower may hold conflicting entries, which it must not commit.
         commit = min(replica.commit, self.progress[peer].match)
         replica.send(
             peer, Heartbeat(replica.term, replica.id, commit, self._round, recovered, replica.pause_ticks)
@@ -127,6 +128,7 @@ class Leadership:
         if self.successor is not None:
             raise NotLeader(self._replica.id, self.successor, is_leaving=True)
         if not self.takes_commands:
+            # Naming this node as the leader means "retry here": the new cluster is still initializing.
             raise NotLeader(self._replica.id, self._replica.id)
         return self._append(data)
 
@@ -151,6 +153,7 @@ class Leadership:
             self._begin_round()
         replica, last = self._replica, self._replica.log.last_index
         for peer, progress in self.progress.items():
+            # A probe or snapshot can be due even if there are no new entries.
             if (progress.next <= last or progress.flow is not Flow.PIPELINE) and peer != replica.id:
                 progress.send(peer, replica, self._now, self._round)
 
@@ -159,6 +162,7 @@ class Leadership:
 
         Return None if the follower has been removed, or has lost its stored data since it sent the reply.
         """
+        # `to_round` is the heartbeat round that the reply answers, or 0 for an `AppendReply`, which has none.
         progress = self.progress.get(reply.sender)
         if progress is None:
             return None
@@ -227,6 +231,8 @@ class Leadership:
         """Complete the recovery of members that restarted with empty storage and have now caught up with the log."""
         replica, progress = self._replica, self.progress
         configuration = replica.log.configuration
+        # Recovering voters cannot commit an entry, so one that all voters have stored also counts as safe. Otherwise a
+        # new cluster, in which every voter is recovering, could never start.
         had_by_all = min(progress[voter].match for voter in (*configuration.voters, *configuration.outgoing))
         safe_index = max(replica.commit, had_by_all)
         for member, recovery in [*self._recoveries.pending.items()]:

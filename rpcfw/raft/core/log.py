@@ -123,6 +123,7 @@ class Log:
         """Return the index and term of the last log entry that this node and a peer may have in common."""
         # This is the last entry up to `index` whose term is at most `term`. The leader and the follower both use this
         # method to skip a whole term of conflicting entries at a time (section 5.3 of the Raft paper).
+        # The returned term is 0 if it is unknown because the entry was compacted.
         index = min(index, self.last_index)
         if index < self.start_index:
             return index, 0

@@ -342,6 +342,7 @@ class Node:
     def _hear(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> Following | None:
         """Record a message from a leader. If the message has an outdated term, reject it and return None."""
         if message.term < self.term:
+            # Only the term of this reply matters: it makes the outdated leader step down.
             self._replica.send(message.sender, AppendReply(self.term, self.id, accepted=False, index=0))
             return None
         if self._following is None or message.term > self.term or self.leader != message.sender:

@@ -114,6 +114,8 @@ class Progress:
             self._in_flight.popleft()
         if self.flow is Flow.PIPELINE:
             self.next = max(self.next, match + 1)
+        # The follower has everything before `next`, so the probe or snapshot has succeeded. Continue after the entries
+        # that it has received or that are still on their way.
         elif received >= self.next - 1:
             self.flow = Flow.PIPELINE
             self.next = max(received, *self._in_flight, 0) + 1
