@@ -166,6 +166,7 @@ class ReferenceLost(RpcError):
 
     def __init__(self, message: str, *, origin: Origin = Origin.LOCAL, executed: bool | None = False) -> None:
         super().__init__(Code.FAILED_PRECONDITION, message, origin=origin, executed=executed)
+        # The message of a connection error can contain the peer's address.
         self.names_nodes = origin is Origin.CONNECTION
 
 
@@ -241,6 +242,7 @@ class ServiceError(CopiedError):
         base = error_info(cls)
         # A class with its own code does not inherit the HTTP status, which belongs to the code of its base.
         status = http_status or (None if code else base.http_status)
+        # `int` converts an `http.HTTPStatus` to a plain number.
         info = ErrorInfo(reason or _default_reason(cls), code or base.code, status and int(status))
         setattr(cls, "__rpcfw_error__", info)  # noqa: B010  # an annotation would declare a dataclass field
         dataclasses.dataclass(eq=False)(cls)

@@ -99,6 +99,7 @@ def _grpc_reflection(client: Caller, metadata: Metadata | None) -> ReflectionCli
 
     def stub_of(schema: Schema) -> GenericStub:
         stub = GenericStub(client, service_from_schema(schema))
+        # gRPC reflection is a streaming call, to which the client's default timeout would not apply.
         return stub.with_options(timeout_s=client.timeout_s, metadata=metadata)
 
     return ReflectionClient(stub_of)

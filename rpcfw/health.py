@@ -25,6 +25,7 @@ __all__ = ["Health", "Status"]
 HEALTH = "rpcfw.Health"
 WATCH = f"{HEALTH}/watch"
 _PROBES = ("liveness", "readiness", "startup")
+# An open watch keeps its service name in memory, even an unknown one, so the length is limited.
 _MAX_NAME = 1024
 _RAFT_PEER = "raft.Peer"
 """The service through which Raft members reach each other. It keeps serving while the server is not ready."""

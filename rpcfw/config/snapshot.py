@@ -85,6 +85,7 @@ class ConfigSnapshot(Generic[T]):
         self._secrets: set[str] = set()
         self._layers: list[Layer] = []
         self._placeholders: list[tuple[str, Key]] = []
+        # The layer, name and value of each variable that was read from a file, for `_check_variables`.
         self._variables: list[tuple[Layer, str, Variable]] = []
         self._typos: list[ConfigError] = []
         self._secret_sources = {"secrets_dir"}  # the sources whose values are all secret
@@ -106,6 +107,7 @@ class ConfigSnapshot(Generic[T]):
         if self._typos and not self._layers:
             raise self._typos[0]
         self._check_variables()
+        # An empty secret would match between all words of an error message.
         self._secrets.discard("")
         self.value = self._validate()
         self._warn_about_placeholders()
@@ -120,6 +122,7 @@ class ConfigSnapshot(Generic[T]):
         """Warn about each ${NAME} in a document that has been neither overridden nor expanded by a validator."""
         shown = dict(leaves(self._masked(self.value))) if self._placeholders else {}
         for name, key in self._placeholders:
+            # A masked value cannot be inspected, so assume that it still has the placeholder.
             if self._source_of(key) == name and (shown.get(key) == _MASK or "${" in str(shown.get(key))):
                 reason = "${...} is not expanded here; use this setting's environment variable or a .env file"
                 warn_once(name, dotted((*self._section, *key)), reason)
@@ -218,6 +221,7 @@ class ConfigSnapshot(Generic[T]):
         path = written and self._respelled_path(source, written, is_file=is_file)
         if not path or not value:
             return False
+        # A file's value keeps its class, by which `KeyMatcher` recognizes secrets and binary data.
         if not self._add_tables(source, _nested_at(path, value if is_file else str(value))):
             return False
         _, added = self._layers[-1]
@@ -261,6 +265,7 @@ class ConfigSnapshot(Generic[T]):
     def _add_tables(self, name: str, document: dict[str, Any]) -> bool:
         """Add this class's section of a document as a layer. Returns False if the section is empty."""
         if not self._section:
+            # A class without a section reads the whole document, except for rpcfw's own tables.
             document = {key: value for key, value in document.items() if folded(key).split(".")[0] != "rpcfw"}
         values = select(document, self._section, name, self._typos)
         self._add(name, values)
@@ -284,6 +289,7 @@ class ConfigSnapshot(Generic[T]):
                     _nested_at(path, {key: values[key] for key in values if key in own}),
                     is_strict=False,
                 )
+                # Warn if an ignored variable would have overridden a value in the table.
                 for field in (values.keys() - own - links) & table.keys():
                     warn_once(name, dotted((*path, field)), "ignored; use an env_prefix for this table only")
 
@@ -304,6 +310,7 @@ class ConfigSnapshot(Generic[T]):
             raise ConfigError("env_file", "", "the file has the wrong encoding; save it as UTF-8") from None
         sources = model.settings_customise_sources(model, arguments, environment, dotenv, secrets)
         if arguments not in sources:
+            # `_validate` passes the merged values as arguments, so the top-level class must accept those.
             if model is not self._model:
                 return [], []
             raise TypeError(f"{model.__name__}.settings_customise_sources must return init_settings")
@@ -389,6 +396,7 @@ class ConfigSnapshot(Generic[T]):
         if value is None or isinstance(value, bool):
             return value
         plain = to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="strings", serialize_unknown=True)
+        # `_secrets` holds `str(value)`, which is the `repr` for bytes.
         if (
             hidden
             or (isinstance(value, bytes) and repr(value) in self._secrets)
@@ -438,6 +446,7 @@ def _qualified(model: type[BaseModel], prefix: str) -> set[str]:
         for name, field in model.model_fields.items()
         for key in names_of(name, field)
         if not field.validation_alias
+        # The last name is that of the field itself, and the others are its aliases.
         or all(folded(each).startswith(prefix) for each in names_of(name, field)[:-1])
     }
 
@@ -453,6 +462,7 @@ def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> d
         return {}
     reader = _ExactEnvironment(model)
     options = bool(reader.case_sensitive), bool(reader.env_ignore_empty), reader.env_parse_none_str
+    # A `BinaryValue` keeps its class, so that `KeyMatcher` converts it from hexadecimal to bytes.
     text = value if isinstance(value, BinaryValue) else str(value)
     reader.env_vars = parse_env_vars(dict.fromkeys(spellings, text), *options)
     return _evaluate(source, reader)
@@ -461,8 +471,8 @@ def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> d
 def _check_variable(source: str, name: str, value: Variable) -> None:
     if value.is_incomplete:
         reason = "a variable in ${...} is not set; set it, write ${NAME:-default}, or use single quotes"
-        # A partly expanded secret or rpcfw option is an error. A name such as CACHE_KEY does not count as a secret
-        # here.
+        # A partly expanded secret or rpcfw option is an error, whereas an empty one only causes a warning. The suffix
+        # _KEY is removed, so that CACHE_KEY does not count as a secret here, although API_KEY does.
         if value and (
             is_secret(re.sub(r"(?<!api)_keys?$", "", folded(name))) or folded(name).startswith("rpcfw_")
         ):

@@ -210,6 +210,7 @@ def _edit(
     for key in old.keys() - new.keys():
         del table[key]
     for key, value in new.items():
+        # An empty table is assigned as a whole, because deleting `b` from `a.b = 1` would also remove the table `a`.
         if value and isinstance(value, dict) and isinstance(old.get(key), dict):
             _edit(table[key], old[key], value, item)
         elif key not in old or old[key] != value:
@@ -258,6 +259,7 @@ def _parse_env(text: str) -> Any:
                 is_unset = False
             for part in parts:
                 value += part.resolve(known)
+                # Without a limit, each line such as A=${A}${A} would double the size.
                 if len(value) > 64 * 1024:
                     raise TextError("the value is longer than 64 KiB", line)
             variables[binding.key] = variable = Variable(value)

@@ -27,6 +27,8 @@ class WrittenFloat(float):
 
 def parse_float(text: str) -> float:
     """Return a number that keeps its digits if a float would change them."""
+    # The pattern excludes inf, nan and exponents of three or more digits, which stay ordinary floats. A value such as
+    # 1e999999 therefore never becomes a huge `Decimal`.
     if repr(float(text)) == text or not re.fullmatch(r"[-+\d_.]+([eE][-+]?\d\d?)?", text):
         return math.nan if "nan" in text else float(text)  # one NaN object, so that documents compare equal
     number = WrittenFloat(text)

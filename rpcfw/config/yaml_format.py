@@ -26,10 +26,12 @@ def parse(text: str) -> Any:
     try:
         root = yaml.compose(text, yaml.SafeLoader)
     except yaml.MarkedYAMLError as error:
+        # YAML reads an unquoted value that starts with * or ! as an alias or a tag. Omit it, as it may be a password.
         problem = re.sub(r"""(alias|handle) ['"].*""", r"\1; put the value in quotes", error.problem or "")
         problem = problem.replace(r"'\t' that cannot start any token", "TAB; indent with spaces")
         # Pasted text often contains a Markdown fence or a non-breaking space.
         if suspect := re.search(r"^```|(?<=:)\xa0|\xa0(?=:)|^ *\xa0", text, re.MULTILINE):
+            # Without the dot, `hint_at` would report a lone non-breaking space as empty input.
             problem += hint_at(suspect[0].lstrip(" ") + ".", 0)
         raise TextError(problem, error.problem_mark.line + 1 if error.problem_mark else 0) from None
     except yaml.YAMLError:
@@ -64,6 +66,7 @@ class _Converter:
         self._size += _NODE_SIZE + len(node.value)
         if self._size > _MAX_EXPANDED_SIZE:
             raise TextError("the document is too large after expanding its aliases", line)
+        # PyYAML gives a lone = the tag "value". Like a timestamp, it is returned as a string.
         if kind not in ("map", "seq", "null", "bool", "int", "float", "str", "timestamp", "value"):
             raise TextError("tags are not supported; put a value that starts with ! in quotes", line)
         if isinstance(node, yaml.MappingNode):

@@ -305,6 +305,7 @@ class Outlier:
         if sum(now < until for until in self.out.values()) >= self._max_ejected_nodes():
             return None
         rules, record = self._rules, self._records[node_id]
+        # Stop counting at `max_ejection_s`. A higher count would only take longer to decrease after a recovery.
         record.times = min(record.times + 1, math.ceil(rules.max_ejection_s / rules.ejection_s))
         record.streak = 0
         record.clear()

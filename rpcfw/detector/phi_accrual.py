@@ -97,6 +97,7 @@ class PhiAccrual:
         """Record a heartbeat received at `now`."""
         if now <= self._heard_at:
             return
+        # The first heartbeat has no interval (the deadline is infinite), and one after the deadline ends an outage.
         if now < self._deadline < math.inf:
             self._learn(now - self._heard_at)
         self._heard_at = now

@@ -130,5 +130,6 @@ class RetryBudget(PendingDeposits):
         self._counts = counts[-_PARTS:]
         self._past = sum(self._counts)
         self._current = 0
+        # If the whole window has expired, or this is the first call (`_next` is -inf), start the buckets from now.
         self._next = now + self._part_s if passed > _PARTS else self._next + passed * self._part_s
         self._tokens = min(self._tokens, self.capacity)

@@ -32,6 +32,7 @@ class Durations:
         self._share = share
         self._max_age_s = max_age_s
         self._durations: deque[float] = deque(maxlen=kept)
+        # The number of samples that were added since `quantile_s` was computed.
         self._unsorted = 0
         self._at = -math.inf
         self.quantile_s = 0.0

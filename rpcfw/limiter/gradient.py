@@ -20,12 +20,16 @@ MAX_KINDS = 1000
 """Maximum number of call groups (usually methods) with their own latency statistics. Further groups are combined."""
 TARGET_LAG_S = 0.05
 
+# A window ends after `WINDOW_S` if it has this many samples, and otherwise after `_LONGEST_WINDOW_S`.
 _WINDOW_SAMPLES = 20
 _LONGEST_WINDOW_S = 1.0
+# The weights of the newest window in the moving averages of the limit and of the throughput.
 _SMOOTHING = 0.4
 _RATE_SHARE = 0.2
+# The gradient is the factor for the limit. These are its minimum, and its maximum after a call was dropped.
 _LEAST_GRADIENT = 0.5
 _DROPPED_GRADIENT = 0.8
+# The samples that are needed to update a baseline between probes, and to end a probe on time.
 _FLOOR_SAMPLES = 100
 _PROBE_SAMPLES = 30
 _SETTLING = 3
@@ -238,6 +242,7 @@ class Gradient:
     def _next_limit(self, latency_ratio: float, *, is_near_limit: bool) -> float:
         """Return the new limit. `latency_ratio` is the latency divided by the baseline, or 0 if that is unknown."""
         limit = self._limit
+        # `room` is the headroom for a short queue. The gradient never exceeds 1, so only `room` raises the limit.
         gradient, room = 1.0, 0.0
         if latency_ratio:
             gradient, room = min(1.0, self._tolerance / latency_ratio), math.sqrt(limit)
@@ -259,8 +264,10 @@ class Gradient:
         """
         self._probing = True
         self._limit_before = self._limit
+        # `needed` is only an estimate, so one probe never lowers the limit below a quarter.
         self._limit = max(float(self.min_limit), self._limit / 4, min(self._limit, needed) / 2)
         self._probed_at = now
+        # Let the calls settle, and then measure for as long again, or up to three times as long if samples are rare.
         self._settled_at = now + _SETTLING * rtt_s
         self._probe_until = now + 2 * _SETTLING * rtt_s
         self._give_up_at = now + 4 * _SETTLING * rtt_s
@@ -273,6 +280,7 @@ class Gradient:
                 after += known.total_s
                 known.floor_s = known.total_s / known.count
                 known.batch, known.batch_s = 0, 0.0
+        # The throughput only says something about the lowered limit if the calls have reached that limit.
         same_throughput = (
             self._peak >= self.limit
             and self._count > (now - self._began_at) * self._rate_per_s * _SAME_THROUGHPUT

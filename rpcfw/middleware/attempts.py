@@ -36,6 +36,7 @@ _STREAM_CONSUMED = "the request stream has already been read"
 # Keys in `RpcError.details`.
 _RETRY_AFTER: Final = "retry_after_s"  # seconds until a retry can succeed
 _WAITED: Final = "waited_s"  # how long the call has already waited for an available node
+# The native client adds this detail to the calls of a lost connection. The handshake calls a store's ID its "memory".
 _MEMORY_OF_PEER: Final = "memory"  # ID of the idempotency store of the server that received the call
 
 
@@ -182,7 +183,8 @@ class Attempts:
 
     def _why_too_late(self, wait_s: float, least_s: float, now: float) -> str:
         """Return the reason why the call cannot wait for its next attempt, or an empty string."""
-        is_pinned = self._store_id and self._call.deadline != math.inf  # no other server knows the outcome
+        # If only one server knows the outcome, wait as long as it asks, provided that a deadline limits the wait.
+        is_pinned = self._store_id and self._call.deadline != math.inf
         if least_s > self._rules.max_wait_s and not is_pinned:
             return f"the required delay of {least_s:.1f} s exceeds max_wait_s"
         if self._call.deadline - now <= wait_s:
@@ -204,6 +206,7 @@ class Attempts:
         """Return whether a replicated service has failed a call only because a member or its leadership was lost."""
         if not self._is_replicated or error.code is not Code.UNAVAILABLE:
             return False
+        # The handler may have run without learning whether its command was committed. The outcome is then "unknown".
         return error.executed is not True or error.details.get("outcome") == "unknown"
 
     def _give_up(self, error: RpcError, why: str, now: float) -> None:
@@ -237,6 +240,8 @@ class Attempts:
             return "the client would reject the call again" if is_local and not _retry_after_s(error) else ""
         if error.code is not Code.UNAVAILABLE:
             return "the call ran on the server and failed"
+        # The call may have run, so a retry must be harmless. `_is_deduplicated` comes last, because it also pins the
+        # call to its server, which the other two cases do not need.
         if method.idempotent or self._is_replicated or self._is_deduplicated(error):
             return ""
         if method.kind is not CallKind.UNARY or KEY not in self._call.metadata:
@@ -264,6 +269,8 @@ class Attempts:
             return False
         if call.deadline == math.inf:
             return self._is_failover(error) and self._loop.time() - self._failed_at < _FAILOVER_S
+        # A replicated call continues until its deadline, to outlast an election. Any other idempotent call stops at the
+        # attempt limit, because its caller can safely send it again.
         if self._is_replicated or call.method.idempotent:
             return self._is_replicated
         return bool(self._store_id) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
@@ -336,7 +343,9 @@ class Attempts:
         before, route.redirects = self._call.route, redirects
         if before is not None:
             route.tried, route.notes, route.every = before.tried, before.notes, before.every
-        if before is self._route:  # the caller did not supply a route
+        # If the caller supplied no route, `before` and `_route` are both None or both the previous internal route. The
+        # new route is then internal too, and `_note` skips it, because nobody could read the notes.
+        if before is self._route:
             self._route = route
         self._call = msgspec.structs.replace(self._call, route=route)
 

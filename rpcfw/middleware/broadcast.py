@@ -62,6 +62,7 @@ class Broadcast:
                 route.tried, route.notes = given.tried, given.notes
             outcomes = await handler(msgspec.structs.replace(call, route=route))
             if not isinstance(outcomes, Outcomes):  # the client has a single endpoint
+                # Only a cluster reports the addresses of its nodes, so the key is empty.
                 return {"": outcomes} if self._all else outcomes
             if given is not None:
                 failed = sum(isinstance(outcome, BaseException) for _, outcome in outcomes)

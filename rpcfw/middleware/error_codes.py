@@ -55,6 +55,7 @@ class ErrorCodes:
             except Exception as error:
                 self._raise_mapped(call, error)
                 raise
+            # If the method has not returned a stream, pass its result on, so that the dispatcher reports that.
             if call.method.kind.streams_out and hasattr(result, "__aiter__"):
                 ended = functools.partial(self._raise_mapped, call)
                 return through(result, lambda items: WatchedItems(items, ended))

@@ -61,6 +61,7 @@ class Failsafe:
     def _end(self, call: Call, error: BaseException | None) -> None:
         if isinstance(error, RpcError):
             _log(call, error)
+            # `WatchedItems` raises this in place of the error, so the reader sees a normal end of the stream.
             raise StopAsyncIteration from None
 
 
@@ -73,6 +74,7 @@ def _own(result: Any) -> Any:
     """Return a copy of a mutable result. A hashable one may be a sentinel, so it keeps its identity."""
     try:
         hash(result)
+    # A writable memoryview raises ValueError.
     except (TypeError, ValueError):
         return snapshot(result)
     return result

@@ -40,6 +40,7 @@ class Forking:
             raise ValueError(f"forks must be at least 2, got {forks}")
         self._forks = forks
         self._only_idempotent = only_idempotent
+        # `Race` keeps the tasks of additional attempts here until they finish, because asyncio holds tasks weakly.
         self._ending: set[asyncio.Task[Any]] = set()
 
     def __call__(self, handler: Handler) -> Handler:

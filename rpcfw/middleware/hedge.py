@@ -99,6 +99,7 @@ class Hedge:
         self._max_hedges = max_hedges
         self._latencies: dict[MethodSpec, Durations] = {}
         self._timer = _HedgeTimer()
+        # `Race` keeps the tasks of additional attempts here until they finish, because asyncio holds tasks weakly.
         self._ending: set[asyncio.Task[Any]] = set()
 
     def __call__(self, handler: Handler) -> Handler:
@@ -200,6 +201,8 @@ class _HedgedCall(Race):
             self._hedge.budget.refund()
         if error.code is Code.RESOURCE_EXHAUSTED or "retry_after_s" in error.details:
             self._hedge._timer.discard(self)
+        # Only the failure of an additional attempt starts the next one early, and only if one is still scheduled. The
+        # first attempt's failure is only reported while another attempt is already running.
         elif not is_first and self._hedge._timer.discard(self):
             self.start_next(asyncio.get_running_loop().time())
 
@@ -217,6 +220,7 @@ class _HedgeTimer:
         self._dues: dict[_HedgedCall, float] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._next = math.inf  # when the earliest timer fires
+        # True during the wait of `_READING_S`, so that a loop that is always late cannot postpone hedging forever.
         self._is_reading = False
 
     def add(self, race: _HedgedCall, due: float) -> None:
@@ -252,6 +256,7 @@ class _HedgeTimer:
             race.start_next(now)
         self._next = math.inf
         if self._dues:
+            # The minimum delay limits how often `_dues` is scanned.
             self._schedule(max(min(self._dues.values()), now + _MIN_DELAY_S))
 
 

@@ -26,6 +26,7 @@ _RETRY_S = 1.0
 
 def open_all(given: Sequence[str | os.PathLike[str] | Source]) -> list[Source]:
     """Open the sources, and return them in the order in which they override each other."""
+    # Files and folders come first, so that stores override them. The sort keeps the order within each group.
     return sorted(map(_opened, given), key=lambda source: not isinstance(source, DiskSource))
 
 
@@ -97,6 +98,8 @@ class Follower:
 
     async def wait(self, timeout_s: float = FIRST_READ_S) -> None:
         """Wait until `is_ready` is true, or the timeout expires."""
+        # A call without a deadline passes infinity. The cap only has to exceed `FIRST_READ_S`, so that `_time_out` sets
+        # `is_ready` first. Otherwise, `calls.py` would report that the call's deadline has expired.
         await asyncio.wait([self._ready], timeout=min(max(timeout_s, 0.0), 2 * FIRST_READ_S))
 
     async def release(self) -> None:
@@ -184,6 +187,8 @@ class Follower:
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._set_ready()
+        # The task can also be cancelled without `release`, such as when the loop shuts down. After an error, the
+        # follower stays in use with its last rules.
         if task.cancelled():
             self._on_end(self)
         elif task.exception():

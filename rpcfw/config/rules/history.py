@@ -31,6 +31,7 @@ log = get_logger("rpcfw.rules")
 
 FORMAT = 1
 BY_HAND = "(by hand)"
+# The oldest changes are dropped beyond these limits. The whole history must fit in `MAX_BYTES` of `stores/store.py`.
 MAX_CHANGES, MAX_BYTES = 200, 200_000
 _LEASE_S = 2.0
 """How long other writers wait for an announced change."""
@@ -113,6 +114,7 @@ class _History(msgspec.Struct):
             self.announced = None
         for change in self.changes:
             is_same = change.id > own.id and (change.rule, change.value) == (own.rule, own.value)
+            # The other process has copied the announcement's time, or assumed a change by hand if it saw none.
             if is_same and (change.author == BY_HAND or change.time == own.time):
                 change.author = own.author
                 return
@@ -195,6 +197,7 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
         while not is_announced:
             stored = await peek(history_source)
             history = _parse(stored, history_source)
+            # With `abs`, an announcement from a clock that is far ahead does not block other writers.
             if history.announced and abs(time.time() - history.announced.time) < _LEASE_S:
                 await asyncio.sleep(0.02)
                 continue
@@ -222,6 +225,7 @@ async def record_retained(source: Source, retained: Retained) -> None:
         if history.retained and history.retained.read_at >= retained.read_at:
             raise _Abort
         history.retained = retained
+        # The history may have been lost too. `_damage` only reports a lost file if the history lists its rules.
         history.rules = history.rules or [*stored_rules(retained.document, source).items()]
         return _dump(history)
 

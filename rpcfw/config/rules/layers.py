@@ -66,6 +66,7 @@ class _Unchecked(BaseSettings):
 def environment() -> Layer:
     """Return the layer of the `RPCFW_RULES` variables, which overrides all sources."""
     names = sorted(name for name in os.environ if name.upper().partition("__")[0] == "RPCFW_RULES")
+    # An empty variable counts as unset.
     return "environment", {name: Variable(os.environ[name]) for name in names if os.environ[name]}
 
 
@@ -133,6 +134,8 @@ class _Combiner:
             except ConfigError as error:
                 self.problems.append(str(error))
                 self._rejected[rule] = _Rejected(value, str(error))
+                # Keep the previous version of this rule, and any rule that has disappeared because of this typo, such
+                # as `retries` after it was changed to `retires`.
                 kept = [
                     old for old in before if old == rule or (old not in written and _is_typo_of(rule, old))
                 ]
@@ -212,6 +215,7 @@ def split(name: str, document: dict[str, Any], problems: list[str] | None = None
     try:
         ConfigSnapshot(Rules, "rpcfw.rules", [(name, {"rpcfw": {"rules": section.model_extra}})], {})
     except ConfigError as error:
+        # Without any services, the unknown key may be a misspelling of `services`. Raising keeps the previous rules.
         if not section.services:
             raise
         if problems is not None:
@@ -249,6 +253,7 @@ def _split_services(services: dict[str, Any]) -> dict[RuleKey, Any]:
                 continue  # a YAML table whose entries are all commented out
             if kind in KEYED and isinstance(value, dict):
                 for key, each in value.items():
+                    # The key of a route is its name. Other keys are addresses, which have several spellings.
                     is_address = key and kind != "route"
                     found[target, kind, _address(key) if is_address else key] = each
             else:
@@ -263,6 +268,7 @@ def _valid_files(document: dict[str, Any]) -> dict[str, dict[RuleKey, Any]]:
         return found
     for file, part in document.files.items():
         with contextlib.suppress(ConfigError):
+            # The list discards the errors that leave other rules usable. `add_layer` reports those.
             found[file] = split(file, part, [])
     return found
 

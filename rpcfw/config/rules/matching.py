@@ -56,6 +56,7 @@ def unmatched(
         for kind, value in table.model_dump(exclude_defaults=True).items():
             # Without a `reason`, the target may be a method, which only supports the kinds in `METHOD_RULES`.
             problem = reason
+            # If `instances` is incomplete, shop.Orders.place only counts as a method if shop.Orders is known.
             if (
                 kind not in METHOD_RULES
                 and not reason

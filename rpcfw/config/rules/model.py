@@ -14,6 +14,7 @@ from rpcfw._core.text.addresses import as_url
 FORMAT = 1
 METHOD_RULES = ("timeout_s", "retries", "rate_limit")
 """The rules that can be set for a single method. All others apply to a whole service."""
+# Matches shop.Orders, shop.Orders.place, shop.Orders/place, and gRPC's /shop.Orders/Place.
 _TARGET = re.compile(r"\w[\w.-]*(/\w+)?|/\w[\w.-]*/\w+")
 
 
@@ -109,6 +110,7 @@ class TargetRules(_Table):
     canary: Canary | None = None
     route: dict[Annotated[str, Field(min_length=1)], Route] = {}
     by_tag: MetadataName | None = None
+    # Forces all routing rules of the service: if one leaves no instance, the call fails instead of ignoring it.
     force: bool | None = None
 
 

@@ -179,7 +179,8 @@ class Routing:
         plan = self._plan(nodes, known, call, lambda *_: True)
         # If no known node has the call's tag, other nodes would do no better, so it adds no penalty.
         counted = [rule for rule in plan.ignored if rule not in self._tag or rule.apply(known, call)]
-        # Ignoring an exclusion costs more than ignoring every route and the tag and canary filters together.
+        # Ignoring an exclusion costs as much as ignoring all other filters together. Those are the routes and four
+        # more: `_tag`, `_untagged`, `_canary` and `_stable`.
         penalty = sum(len(self._routes) + 4 if rule in self._exclusions else 1 for rule in counted)
         return plan.nodes, penalty, any(rule.is_forced for rule in plan.ignored)
 
@@ -188,6 +189,7 @@ class Routing:
 
         `_client/cluster/handover.py` checks this before it moves a pending call off an unresponsive node.
         """
+        # Skip a canary that is not forced, because its calls may also move to the stable nodes.
         return any(
             not cast("Any", node).peer.stalled
             for node in self._plan(nodes, known, call, lambda rule, *_: not self._allows_failover(rule)).nodes
@@ -257,7 +259,9 @@ class Routing:
                 dropped.append(rule)
         for rule in plan.ignored:
             self._ignore(rule, call)
-        # If the rules excluded every node that has the method, fail here, so that the error names a rule.
+        # If the rules excluded every node that has the method, fail here, so that the error names a rule. A native node
+        # lists its methods in the handshake, so the call would fail anyway. A gRPC node is only known to have rejected
+        # an earlier call (`Node.lacks_method`), so the call is still sent, and the server decides.
         if not (candidates.has_method(plan.nodes) or node.endpoint.is_grpc) and candidates.has_method(
             candidates.reachable
         ):
@@ -322,6 +326,7 @@ class Routing:
         assert canary is not None
         if (rule.name, tag) in self._mixed:
             return False
+        # Look for a node that is certainly stable. If the canary selects by version, the node's version must be known.
         if any(
             not selects(canary, node) and (version_of(node) or not canary.version)
             for node in rule.apply(known, call)
@@ -359,6 +364,7 @@ class Routing:
     def _ignore(self, rule: _Filter, call: Call) -> None:
         """Record that a rule was skipped because it leaves no node. Raises RpcError if the rule is forced."""
         if rule.is_forced:
+            # `Retry` does not retry an error with the detail `waited_s`, whatever its value.
             raise blame(
                 unavailable(f"no permitted instance is reachable for {call.method.path}", {"waited_s": 0.0}),
                 rule.name,

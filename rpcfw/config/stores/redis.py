@@ -50,6 +50,7 @@ class RedisSource(StoreSource):
             database = "".join(_DATABASE.findall(parts.path))
             key = key_of(parts.path.removeprefix(database))
             address = client_url(url, parts._replace(path=database), options)
+            # Here, `prefix` and `keys` only determine the key that a permission error suggests granting access to.
             return cls(url, key, RedisServer(address, prefix=key, timeout_s=timeout_s, keys=key))
 
     async def _get(self) -> StoredValue | None:

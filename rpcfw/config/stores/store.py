@@ -130,6 +130,8 @@ class StoreSource(abc.ABC):
                 data = dump_document(change(self._parse(base)), self.name, self._format, previous)
                 self._check_size(len(data))
                 if await self._put(data, None if stored is None else stored.version):
+                    # If the key is lost before the next read, the next update must start from this data. A source
+                    # without `_last`, such as a `sibling`, retains nothing. `_put` does not return the new version.
                     if self._last:
                         self._last = StoredValue(data, None)
                     return

@@ -60,6 +60,7 @@ class _Column(tuple[Any, ...]):
 def given_arguments(method: MethodSpec, values: Iterable[Any]) -> dict[str, Any]:
     """Return the arguments by name, without defaults, so that a retry matches after a deploy has added a parameter."""
     pairs = zip(method.parameters, values, strict=False)
+    # `or ...` prevents a match if neither the value nor the default is comparable, in which case both are None.
     given = {
         each.name: value for each, value in pairs if _comparable(value) != (_comparable(each.default) or ...)
     }
@@ -132,6 +133,7 @@ def digest_of(
             stack.pop()
             if not stack:
                 return FORMAT + digest
+            # Only scalars have parts that are not tuples, so this detects a short list of scalars.
             is_flat = label is _LIST and len(parts) < _MIN_ROWS and tuple not in map(type, parts)
             part = (None, parts) if is_flat else (digest,)
             seen[id(parent)] = part, parent
@@ -191,6 +193,7 @@ def _comparable(value: Any) -> object:
     """Return a form to compare with a default, or None. The `__eq__` of other types may miss a difference, or raise."""
     cls: Any = type(value)
     if cls in _CONTAINERS:
+        # An empty container is compared by its label, so that [] equals ().
         return None if value else _reader(cls, True)[0]
     if cls is float or cls is decimal.Decimal:
         return False, _number(value)
@@ -202,6 +205,7 @@ def _encode(parts: Any) -> bytes:
     try:
         return _pack(parts)
     except (OverflowError, UnicodeError):  # msgpack has no integers above 64 bits, and no surrogates
+        # Parts are never maps, so wrapping the substitute in one keeps it distinct from real values.
         return _pack({0: [*map(_encode, parts)] if isinstance(parts, list | tuple) else ascii(parts)})
 
 
@@ -324,6 +328,7 @@ def _tag(cls: Any) -> str:
         shape = read_shape(cls)
     except Exception:  # an annotation uses a local name
         return str(cls.__qualname__)
+    # Fields such as `kind: Literal["cat"] = "cat"` are omitted as defaults elsewhere. `__value__` unwraps a type alias.
     literals = {
         each.attribute: each.default
         for each in shape.fields

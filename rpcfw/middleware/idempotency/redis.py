@@ -123,7 +123,9 @@ class RedisIdempotencyStore:
         loop = asyncio.get_running_loop()
         seen_at = ""  # Redis's time when the call was last seen running
         while True:
-            # The script reads an empty string as "not set". A first attempt has no age.
+            # The script reads an empty string as "not set". A first attempt has no age. The timeout is added because
+            # the script may run that much later. `since` can be -inf, and all ages from `keep_s` on have the same
+            # effect.
             age_ms = "" if since is None else _ms(min(loop.time() - since + self._timeout_s, self._keep_s))
             try:
                 state, value = await self._run(records.BEGIN, key, token, age_ms, seen_at)
@@ -133,6 +135,7 @@ class RedisIdempotencyStore:
                 if isinstance(error, asyncio.CancelledError):
                     raise
                 why = "the idempotency store is unavailable"
+                # If the call was seen running elsewhere, the error must not say that it did not run.
                 if seen_at:
                     return unknown(method, why)
                 message = f"{method.path}: {why}; retry with the same key"
@@ -171,6 +174,7 @@ class RedisIdempotencyStore:
 
     async def _renew(self, key: bytes, token: str) -> None:
         while key in self._reserved:
+            # Renew three times per lease, so that the lease survives one failed renewal.
             await asyncio.sleep(self._lease_s / 3)
             with contextlib.suppress(StoreUnavailable):
                 await self._run(records.RENEW, key, token)
@@ -201,6 +205,7 @@ class RedisIdempotencyStore:
                 try:
                     result = await self._server.run(script, keys, *arguments)
                 except StoreUnavailable:
+                    # The connection may be stale, for example after a failover. Every script is safe to repeat.
                     result = await self._server.run(script, keys, *arguments)
         except (StoreUnavailable, TimeoutError) as error:
             problem = str(error) or "redis did not respond in time"
