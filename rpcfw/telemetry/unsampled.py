@@ -21,6 +21,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from rpcfw._core.metadata import pack_metadata
 
+# The fields are the version, a nonzero trace ID, a nonzero span ID and the flags (1: sampled, 2: random trace ID).
 UNSAMPLED_PARENT = re.compile(r"00-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-0[02]")
 """The usual `traceparent` of an unsampled span."""
 INHERITED_FLAGS: int = getattr(TraceFlags, "RANDOM_TRACE_ID", 0)
@@ -45,6 +46,7 @@ def traceparent_entry(trace_id: int, span_id: int, flags: int) -> bytes:
     """Return the encoded metadata for an unsampled span, or ``b""`` if an ID is zero."""
     if not trace_id or not span_id:
         return b""
+    # Callers pass no flags other than `INHERITED_FLAGS`, so the only nonzero value is 2 (random trace ID).
     text = f"00-{trace_id.to_bytes(16).hex()}-{span_id.to_bytes(8).hex()}-{'02' if flags else '00'}"
     return _ENTRY_HEAD + text.encode()
 
@@ -55,6 +57,7 @@ class UnsampledSpan(NonRecordingSpan):
     _built: SpanContext | None = None
 
     def __init__(self, traceparent: str, span_id: int) -> None:
+        # The base initializer is skipped, because it requires a `SpanContext`.
         self._traceparent = traceparent
         self._span_id = span_id
 
@@ -81,10 +84,13 @@ def follows_parent(tracer: Any) -> bool:
     is_known = type(sampler) is sampling.ParentBasedTraceIdRatio or any(
         sampler is each for each in (sampling.DEFAULT_ON, sampling.DEFAULT_OFF)
     )
+    # With this setting, the SDK's own metrics count unsampled spans too, so the tracer must see them.
     counts_dropped_spans = os.environ.get("OTEL_PYTHON_SDK_INTERNAL_METRICS_ENABLED")
     return is_known and not counts_dropped_spans
 
 
 def w3c_propagator(given: TextMapPropagator | None) -> TextMapPropagator | None:
     """Return the propagator, given or global, that is known to follow W3C Trace Context and to do nothing else."""
+    # `tracing.py` only takes its shortcuts while the propagator in use is the object returned here. If `given` is a
+    # custom propagator, returning the default therefore disables them.
     return given if type(given) is TraceContextTextMapPropagator else DEFAULT_PROPAGATOR

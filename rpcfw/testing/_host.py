@@ -220,6 +220,7 @@ class Host:
         result.add_done_callback(self._life.results.discard)
         self._life.mains.add(task)  # asyncio itself keeps no reference to tasks
         task.add_done_callback(self._life.mains.discard)
+        # An empty context belongs to no host, so the result is delivered even if the calling host is paused or crashes.
         task.add_done_callback(lambda ended: _pass_on(ended, result), context=Context())
         return result
 

@@ -96,6 +96,7 @@ def find(target: str) -> Scenario:
             + (f"available scenarios: {known}" if known else "the module defines no scenarios")
         )
     try:
+        # Check that the function accepts one positional argument. None is a placeholder for the simulation.
         signature_of(scenario).bind(None)
     except (TypeError, ValueError):
         raise ScenarioError(

@@ -82,6 +82,7 @@ class Simulation:
         self.schedules: list[Schedule] = []
         self.fails_on: type[BaseException] | tuple[type[BaseException], ...] = ()
         self._duplicates = Duplicates(self.loop.rng("duplicates"), self.trace)
+        # For each host, the futures of the crashes scheduled with `crash_at`, which `pass_points` cancels.
         self._waiting: dict[str, list[asyncio.Future[None]]] = {}
         self._failure: asyncio.Future[BaseException] | None = None
 
@@ -114,6 +115,7 @@ class Simulation:
                 try:
                     return self.loop.run_until_complete(self._play(scenario))
                 finally:
+                    # The tasks of a paused host could not handle the cancellation in `finish`.
                     for host in self.hosts.values():
                         host.resume()
                     self.loop.finish()

@@ -65,6 +65,7 @@ async def in_memory(  # noqa: PLR0913  # independent options
             assert await client.stub(Orders).get(7) == Order(7)
         ```
     """
+    # Each block has its own transport, so several blocks can listen on "mem://test" at the same time.
     transports = {"mem": MemoryTransport()}
     if store is not None and transactions is None:
         raise TypeError("store replaces the database of a Transactions object; also pass transactions=...")

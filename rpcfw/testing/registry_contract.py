@@ -65,6 +65,7 @@ __all__ = [
     "registration",
 ]
 
+# `cancelling_while_registering_leaves_nothing` cancels after 0, 1, 2, ... loop iterations, up to this limit.
 _TURNS = 12
 
 
@@ -293,6 +294,7 @@ async def cancelling_while_registering_leaves_nothing(place: Place) -> None:
                 task.cancelled(),
                 f"expected the task to be cancelled after {turns} loop iterations, got {task!r}",
             )
+        # An empty watch could just be out of date. A snapshot with only `marker` is from after the cancellations.
         async with server.register(marker):
             await watch.until(marker)
         await watch.until()
@@ -327,6 +329,7 @@ async def _closing_ends_watches(place: Place, size: int) -> None:
     waiter = asyncio.create_task(ended(waiting))
     await asyncio.sleep(0)
     await registry.close()
+    # Closing a registry twice must be harmless.
     await registry.close()
     done, _ = await asyncio.wait([waiter], timeout=place.patience_s)
     if not done:
@@ -371,6 +374,7 @@ async def the_next_run_of_a_dead_server_replaces_it(place: Leases) -> None:
         await place.crash(dying)
         async with server.register(new):
             await watch.until(new, other)
+            # The expiry of `old` must have no visible effect. Once `other` disappears, `old` has expired too.
             await place.crash(witness)  # this server's lease expires later
             await watch.until(new)
             await ended.aclose()
@@ -399,6 +403,7 @@ async def an_outage_changes_nothing_for_a_watcher(place: Outages) -> None:
             await place.start_backend()
             more.cancel()
             await asyncio.wait([more])
+        # Cancelling `more` may have ended the first watch's async generator, so start a new one.
         again = Watch(place, client)
         await soon(place, lambda: not server.problem, "the server's `Registry.problem` to be cleared")
         async with server.register(two):
@@ -474,6 +479,7 @@ async def listing_services_during_an_outage_is_unavailable(place: Outages) -> No
     async with opened(place) as reader:
         await place.stop_backend()
         try:
+            # Registries that can never list services, such as DNS and Kubernetes, raise UNIMPLEMENTED.
             await refused(place, reader.services(), Code.UNAVAILABLE, Code.UNIMPLEMENTED)
         finally:
             await place.start_backend()

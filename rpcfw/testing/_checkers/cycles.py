@@ -48,6 +48,7 @@ class Graph:
     """
 
     def __init__(self, size: int) -> None:
+        # `after[first][second]` is the bit mask of the edge types from `first` to `second`.
         self.after: list[dict[int, int]] = [{} for _ in range(size)]
 
     def add(self, first: int, second: int, kind: int) -> None:
@@ -65,6 +66,7 @@ class Graph:
     def _cycles_in(self, scc: list[int]) -> Iterator[Cycle]:
         found = False
         # Each cycle has one edge of the type `needed` and of no type in `unless`. Its other edges are in `mask`.
+        # `unless` avoids reporting a cycle again as a milder kind: an edge that is both WW and WR only counts as WW.
         for kind, mask, needed, unless in (
             (CycleKind.G0, ORDER, WW, 0),
             (CycleKind.G1C, FLOW, WR, ORDER),
@@ -93,7 +95,7 @@ class Graph:
         ]
 
     def _closing(self, scc: list[int], mask: int, needed: int, unless: int) -> list[tuple[int, int]]:
-        """Return those of the given edges that are part of a cycle."""
+        """Return the edges that `_edges` selects with `needed` and `unless`, if they are part of a cycle."""
         # The other edges of the cycle must have one of the types in `mask`. Edges are checked in batches, using a bit
         # set to track reachability between strongly connected components.
         within = set(scc)
@@ -103,6 +105,8 @@ class Graph:
         edges = self._edges(scc, within, needed, unless)
         for start in range(0, len(edges), _EDGES_AT_A_TIME):
             batch = edges[start : start + _EDGES_AT_A_TIME]
+            # Bit `i` of `reaches[c]` is set if component `c` can reach the start of `batch[i]`. An edge is part of a
+            # cycle if its end can reach its start.
             reaches = [0] * len(components)
             for bit, (first, _) in enumerate(batch):
                 reaches[place[first]] |= 1 << bit
@@ -189,7 +193,9 @@ class Graph:
         return components
 
 
+# Limits the size of the bit sets in `_closing`. It does not affect the result.
 _EDGES_AT_A_TIME = 512
+# The approximate number of nodes that `_shortest` may visit. A lower limit can only make the reported cycle longer.
 _NODES_WALKED = 100_000
 
 
@@ -201,4 +207,5 @@ def _last_index(nodes: list[int], node: int) -> int:
 
 
 def _strongest(kinds: int) -> int:
+    """Choose the type to report for an edge that has several. RW is last, because it changes the kind of a cycle."""
     return next(kind for kind in (WW, WR, RT, RW) if kinds & kind)

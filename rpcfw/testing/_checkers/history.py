@@ -115,6 +115,7 @@ class Operation:
         if not isinstance(members, dict) or set(members) != set(FIELDS):
             names = sorted(members) if isinstance(members, dict) else type(members).__name__
             raise HistoryError(f"an operation must have exactly the fields {', '.join(FIELDS)}, got {names}")
+        # `FIELDS` is in the order of the attributes: "call" and "return" become `called` and `returned`.
         operation = cls(*(members[name] for name in FIELDS))
         _validate(operation)
         return operation

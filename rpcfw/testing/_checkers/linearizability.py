@@ -73,6 +73,7 @@ class LinearizabilityResult:
         return "\n".join(parts)
 
 
+# An alias for compatibility.
 Verdict = LinearizabilityResult
 
 
@@ -130,6 +131,8 @@ def check_linearizable(
     return LinearizabilityResult(checked, tuple(counterexamples), tuple(undecided))
 
 
+# These only limit the report: the keys whose counterexamples are minimized, the calls of `Model.step` to minimize each
+# one, and the operations printed in each list.
 _MAX_MINIMISED = 5
 _EXPLAIN_STEPS = 1_000_000
 _MAX_SHOWN = 30
@@ -158,6 +161,7 @@ def _explain(key: Hashable, part: list[Operation], model: Model, max_steps: int)
         else:
             low = middle + 1
     needed, free = _prefix(part, by_return, high)
+    # The conflict appears when the last of these operations returns, so that operation is always kept.
     culprit = needed.pop()
     # Drop operations in ever smaller chunks while the conflict remains. Try the reads first, because a counterexample
     # with the writes is easier to understand.

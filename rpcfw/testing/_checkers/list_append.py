@@ -130,6 +130,7 @@ class _KeyRecord:
     """The transactions that read or appended to one key's list, and the order of the list's elements."""
 
     reads: list[_Read] = field(default_factory=list)
+    # `writer` maps each element to the transaction that appended it. `appends` maps each transaction to its elements.
     writer: dict[Hashable, int] = field(default_factory=dict)
     appends: dict[int, list[Hashable]] = field(default_factory=lambda: defaultdict[int, list[Hashable]](list))
     order: tuple[Hashable, ...] = ()
@@ -188,6 +189,7 @@ class _Check:
                 record.appends[number].append(value)
                 continue
             mine = own[key]
+            # A read must end with the transaction's own appends. The rest is the version that other transactions wrote.
             version = value[: len(value) - len(mine)]
             if value[len(version) :] != mine or len(version) + len(mine) != len(value):
                 self._found(
@@ -268,6 +270,7 @@ class _Check:
             for element, number in unread:
                 self._add(last_writer, number, WW, (key, last_element, element))
         following = _following(record)
+        # For each version, identified by its length: an ordered set of the transactions that read it and also appended.
         updaters: dict[int, dict[int, None]] = defaultdict(dict)
         for read in record.reads:
             length = len(read.version)
@@ -294,6 +297,7 @@ class _Check:
     def _check_parts(self, key: Key, record: _KeyRecord, place: dict[Hashable, int]) -> None:
         """Check that each transaction's appends are read in order, and that it does not read them in advance."""
         for number, elements in record.appends.items():
+            # The position `len(place)` puts an element that was never read after all the others.
             places = [place.get(element, len(place)) for element in elements]
             if places != sorted(places):
                 self._found(
@@ -309,6 +313,7 @@ class _Check:
                     self._found(Kind.INTERNAL, [read.reader], text)
 
     def _check_whole(self, key: Key, record: _KeyRecord, read: _Read, place: dict[Hashable, int]) -> None:
+        """Report an intermediate read if `read` has some of its last writer's appends, but not the final one."""
         last = read.version[-1]
         writer = record.writer[last]
         elements = record.appends[writer]
@@ -321,6 +326,8 @@ class _Check:
 
         Transitive edges are omitted.
         """
+        # Each event is `(time, is_return, transaction)`. On a tie, calls sort first, so the transactions are
+        # concurrent.
         events: list[tuple[float, int, int]] = []
         for number, operation in enumerate(self.operations):
             if self.committed[number]:
@@ -334,6 +341,7 @@ class _Check:
                     self.graph.add(earlier, number, RT)
             else:
                 called = self.operations[number].called
+                # Drop the transactions that returned before this one started. They precede later ones through this one.
                 latest = [earlier for earlier in latest if _returned_after(self.operations[earlier], called)]
                 latest.append(number)
 
@@ -356,6 +364,8 @@ class _Check:
 
 
 _MAX_SHOWN = 20
+# Without a limit, the number of edges would be reads times unread appends. A cycle that needs an omitted edge is
+# missed, so a test should end by reading every key.
 _UNREAD_LINKED = 64
 """The maximum number of unread appends that get an anti-dependency edge from each read."""
 

@@ -110,6 +110,7 @@ class Search:
             if configuration.base == len(self.known):
                 return True
             taken = configuration.taken
+            # `seen` maps a configuration, ignoring `taken`, to the values of `taken` with which it was reached.
             tried = seen.setdefault(configuration._replace(taken=0), [])
             # Skip this state if it was already reached with a subset of these operations with unknown outcomes.
             if any(not fewer & ~taken for fewer in tried):
@@ -158,6 +159,7 @@ class Search:
         for index, after in legal:
             base, window = _take(at.base, at.window, index)
             yield self.known[index], _Configuration(base, window, at.taken, after, False, None)
+        # If a read was chosen above, the operations with unknown outcomes need not be tried here either.
         if legal and self._reads[legal[0][0]]:
             return
         for index, operation in enumerate(self.unknown):
@@ -168,6 +170,7 @@ class Search:
             if at.taken >> index & 1 or (twin >= 0 and not at.taken >> twin & 1):
                 continue
             after = self._step(at.state, operation)
+            # An operation with an unknown outcome need not have happened, so it only helps if it changes the state.
             if after is None or after == at.state or self._needless(at, operation, after):
                 continue
             yield operation, _Configuration(at.base, at.window, at.taken | 1 << index, after, True, at.state)

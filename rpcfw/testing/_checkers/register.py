@@ -16,6 +16,7 @@ _ARGUMENTS = {"read": 0, "write": 1, "cas": 2, "delete": 0}
 class Held(NamedTuple):
     """The state of a register, which holds its value or None if it is empty."""
 
+    # The value is wrapped because None from `Model.step` means an impossible result, not an empty register.
     value: Hashable
 
     def __str__(self) -> str:
@@ -63,6 +64,7 @@ class Register:
             if known and operation.result != matches:
                 return None
             return Held(freeze(args[1])) if matches else held
+        # The operation is a delete, because `only_reads` has rejected unsupported operations.
         if known and isinstance(operation.result, bool) and operation.result != (held.value is not None):
             return None
         return Held(None)

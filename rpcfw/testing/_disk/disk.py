@@ -252,6 +252,7 @@ class Disk:
 class _Mounted(Disk):
     """A proxy for a simulated disk. Using it raises `OSError` after the host has crashed or stopped."""
 
+    # A slot keeps `_usable` out of `__dict__`, which is shared with the disk and its other proxies.
     __slots__ = ("_usable",)
 
     def __init__(self, disk: Disk, usable: Callable[[], bool]) -> None:
@@ -265,6 +266,7 @@ class _Mounted(Disk):
     def check_power(self, name: str) -> None:
         """Raise `OSError` (EIO) if there is no power or the host has crashed since the disk was mounted."""
         if not self.has_power():
+            # This call raises if the disk has no power. Otherwise, only this proxy is out of date.
             super().check_power(name)
             raise OSError(
                 errno.EIO,
@@ -304,6 +306,7 @@ class SimFile:
         if copy:
             self._disk.begin("write", self.name, len(copy))
             growth = _checked(offset, "offset") + len(copy) - len(inode.cached)
+            # `missing` is the number of bytes that do not fit. The part that fits is written before ENOSPC is raised.
             missing = growth - self._disk.room(growth)
             if missing < len(copy):
                 inode.change(Write(offset, copy[: len(copy) - missing]))

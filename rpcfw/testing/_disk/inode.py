@@ -96,6 +96,7 @@ class Inode:
                 losses.append(f"lost {len(change.data)} bytes at {change.offset}")
             else:
                 change.apply(content)
+        # Only the last surviving change, if there is one, can be torn.
         for change in kept[-1:]:
             if torn and isinstance(change, Write) and len(change.data) > 1 and rng.random() < 0.5:
                 cut = _cut(change, rng)
@@ -124,6 +125,7 @@ def _cut(write: Write, rng: random.Random) -> int:
     The result is at least 1 and less than the size of the write.
     """
     end = write.offset + len(write.data)
+    # The numbers of the sectors that begin inside the write, after its first byte.
     sectors = range(write.offset // SECTOR_BYTES + 1, (end - 1) // SECTOR_BYTES + 1)
     if sectors and rng.random() < 0.5:
         return rng.choice(sectors) * SECTOR_BYTES - write.offset

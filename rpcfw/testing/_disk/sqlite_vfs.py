@@ -29,6 +29,7 @@ __all__ = ["DiskVFS", "apsw"]
 
 _NEW_NAMES = apsw.SQLITE_OPEN_MAIN_JOURNAL | apsw.SQLITE_OPEN_SUPER_JOURNAL | apsw.SQLITE_OPEN_WAL
 """The open flags of the files whose first sync must also sync the directory."""
+# The empty name selects the default VFS, on platforms such as Windows that have no "unix-excl".
 _LOCKS_OF = "unix-excl" if "unix-excl" in apsw.vfs_names() else ""
 """The real VFS that provides file locks. "unix-excl" keeps the write-ahead log's index in memory."""
 _UNIX_EPOCH_MS = 210_866_760_000_000
@@ -73,6 +74,7 @@ class DiskVFS(apsw.VFS):
         # apsw passes `[requested flags, granted flags]`, and expects the second item to be filled in.
         flags[1] = flags[0]
         if name is None:
+            # A temporary file gets a private disk, which never fails or crashes, so the seed has no effect.
             return _File(self, Disk(random.Random(0)), "temporary", flags[0])
         kind = _Database if flags[0] & apsw.SQLITE_OPEN_MAIN_DB else _File
         try:
@@ -140,6 +142,7 @@ class _File:
         try:
             return self._file.pread(amount, offset)
         except OSError as error:
+            # Like the writes of a crashed host's connection, its reads do not fail. The file appears empty.
             if not self._vfs.has_power():
                 return b""
             raise _sqlite_error(apsw.SQLITE_IOERR_READ, error) from error
@@ -178,6 +181,7 @@ class _File:
         return self._file.size if self._vfs.has_power() else 0
 
     def xSectorSize(self) -> int:
+        # SQLite's default sector size. It does not affect where the disk tears writes (`inode.SECTOR_BYTES`).
         return 4_096
 
     def xDeviceCharacteristics(self) -> int:
@@ -205,11 +209,14 @@ class _Database(_File, apsw.VFSFile):
     def __init__(self, vfs: DiskVFS, disk: Disk, name: str, flags: int) -> None:
         _File.__init__(self, vfs, disk, name, flags)
         sharing = disk.shared.get(name)
+        # Use a new lock file unless a usable connection has the old one. `Host.stop` does not clear `disk.shared`, so
+        # connections from before a stop may still hold locks on it.
         if not isinstance(sharing, _Sharing) or not any(file._vfs.has_power() for file in sharing.files):
             disk.shared[name] = sharing = _Sharing()
         sharing.files.add(self)
         self._sharing = sharing
         apsw.VFSFile.__init__(self, _LOCKS_OF, sharing.path, [flags, 0])
+        # "unix-excl" keeps its process-wide lock after `xUnlock`, and tracks all further locks in memory.
         apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)  # "unix-excl" now takes its process-wide lock
         apsw.VFSFile.xUnlock(self, apsw.SQLITE_LOCK_NONE)
 
@@ -254,6 +261,7 @@ class _Sharing:
         """Close all SQLite connections to the database, so that the simulation can be garbage collected."""
         for connection in self._connections():
             with contextlib.suppress(apsw.Error):  # SQLite notices that the disk has no power
+                # The argument is `force`, which closes the connection even if statements are unfinished.
                 connection.close(True)
 
     def _connections(self) -> list[apsw.Connection]:

@@ -41,6 +41,7 @@ class SimStorage(SteppedStorage):
         """
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((steps, done))
+        # If another operation is running, `_run_next_step` starts this one afterwards.
         if len(self._waiting) == 1:
             self._run_next_step()
         return await done

@@ -50,6 +50,8 @@ class Duplicates:
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
         """Wrap the function that sends a client's requests, so that some requests are sent twice."""
+        # Two handlers are not a `RetryableHandler`, so their calls are not duplicated: a `DatagramChannel` (use
+        # `Conditions.duplicate` for UDP), and that of a transaction's stub with one server (`Client._with_node_hook`).
         if self._is_sender or not isinstance(handler, RetryableHandler):
             return handler
         return _DuplicatingHandler(handler, client, self)
@@ -83,6 +85,7 @@ class Duplicates:
                 try:
                     await client.handler(call)
                 except RpcError as error:
+                    # Retry while the server is unreachable. After `ends_at`, the deadline error ends the loop.
                     if error.code is Code.UNAVAILABLE and error.executed is False:
                         await asyncio.sleep(_PAUSE_S)
                         continue
@@ -109,6 +112,7 @@ class _DuplicatingHandler(RetryableHandler):
         if recover is None:
             return self._attempt(sent)
 
+        # Remove `_SentCall` before a retry, which comes through `attempt` again and gets its own random decision.
         def recover_first(failed: Call, began: float, error: RpcError) -> Awaitable[Any]:
             return recover(msgspec.structs.replace(failed, traffic=traffic), began, error)
 
@@ -152,6 +156,7 @@ class _SentCall:
         self._duplicate: Callable[[str], None] | None = duplicate
 
     def request(self, peer: str, size: int, /) -> None:
+        # Send at most one duplicate, even if the channel or cluster resends the request within this attempt.
         duplicate, self._duplicate = self._duplicate, None
         if duplicate is not None:
             duplicate(peer)

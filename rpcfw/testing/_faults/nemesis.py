@@ -191,6 +191,7 @@ class _Injection:
         """Revert all active faults in reverse order, and restart any hosts that are still down."""
         for fault in reversed(self._active.copy()):
             await self.end(fault)
+        # Hosts only remain here if an earlier `end` raised an error after it had removed its fault from `_active`.
         for host in sorted(self._down | self._waiting):
             await self._update_power(host)
 
@@ -212,6 +213,7 @@ class _Injection:
                 self._cluster.drift(host, self._value(fault.kind, host, usual=1.0))
             elif fault.kind == "crash":
                 await self._update_power(host)
+            # This also applies to crash faults: a host that restarts during a pause fault must be paused again.
             self._update_pause(host)
 
     async def _update_power(self, host: str) -> None:
@@ -221,6 +223,7 @@ class _Injection:
             self._paused.discard(host)
             await self._cluster.crash(host)
         elif not crashes and host in self._waiting:
+            # The last crash fault has ended. Disarm the crash points, which also restarts the host if it is down.
             self._waiting.remove(host)
             if await cast("FaultTargetWithPoints", self._cluster).pass_points(host):
                 self._down.discard(host)

@@ -89,6 +89,7 @@ class Fault:
             raise ValueError(
                 f"invalid {self.kind} fault: at_s must be a finite, non-negative number, got {self.at_s!r}"
             )
+        # Comparing `ends_s` also rejects a duration so small that adding it to `at_s` has no effect.
         if not self.at_s < self.ends_s < math.inf:
             raise ValueError(
                 f"invalid {self.kind} fault: lasts_s must be a finite, positive number, got {self.lasts_s!r}"
@@ -244,6 +245,7 @@ def random_schedule(
     unknown = sorted(set(kinds) - set(_ALL_KINDS))
     if unknown:
         raise ValueError(f"unknown fault kinds {unknown}; valid kinds: {', '.join(_ALL_KINDS)}")
+    # Iterate over `_ALL_KINDS`, because `kinds` may be a set, whose order differs between processes.
     drawn: list[Kind] = [
         kind for kind in _ALL_KINDS if kind in kinds and (len(hosts) > 1 or kind not in _BETWEEN)
     ]
@@ -264,6 +266,7 @@ def random_schedule(
     while at_s < span_s:
         kind = rng.choice(drawn)
         begins_s = round(at_s, 3)
+        # Limit the duration to a random part of the remaining time, so that the fault ends within `span_s`.
         lasts_s = round(min(rng.expovariate(1.0 / mean_gap_s), rng.random() * (span_s - at_s)), 3)
         fault = Fault(
             begins_s,
@@ -272,6 +275,7 @@ def random_schedule(
             max(lasts_s, _STEP_S),
             rng.choice(_DRAWN[kind]) if kind in _DRAWN else 0.0,
         )
+        # The hosts that earlier faults still affect when this one begins.
         broken = frozenset[str]().union(*(other.victims for other in faults if other.ends_s > begins_s))
         if fault.ends_s < span_s and len(broken | fault.victims) <= limit:
             faults.append(fault)

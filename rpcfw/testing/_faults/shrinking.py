@@ -46,6 +46,7 @@ def shrink(schedule: Schedule, fails: Callable[[Schedule], bool], *, attempts: i
     faults = _fewest(schedule.faults, oracle)
     for index in range(len(faults)):
         faults = _with_fewer_hosts(faults, index, oracle)
+    # The faults before the latest round of shortening. The empty initial value makes the loop run at least once.
     longer: Faults = ()
     # Repeat until nothing changes: if one fault only has to outlast another, shortening that one helps both.
     while faults != longer:

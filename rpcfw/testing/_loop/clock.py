@@ -67,6 +67,7 @@ def context_on(host: SimHost | None) -> contextvars.Context:
 def settle(context: contextvars.Context) -> None:
     """Associate a `contextvars.Context` with the current simulated host, unless it already belongs to a host."""
     host = current_host()
+    # A context from `context_on(None)` contains the variable, and so stays outside all hosts.
     if host is not None and _HOST not in context:
         context.run(_HOST.set, host)
 

@@ -168,6 +168,7 @@ def _refusing(call: _Call, original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _observing() -> bool:
     """Return whether the call comes from a debugger or from the `logging` module."""
+    # Skip this function and `refuse`, to start at the caller of the guarded function.
     frame: FrameType | None = sys._getframe(2)
     for _ in range(_NEAR_FRAMES):
         if frame is None:

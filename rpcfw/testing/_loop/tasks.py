@@ -50,6 +50,7 @@ class SimTask(asyncio.Task[T]):
         context: contextvars.Context | None = None,
         **options: Any,
     ) -> None:
+        # Set these first, because the base initializer hashes the task and, if the task is eager, runs it.
         self._hash = loop.next_hash()
         self.number = loop.next_task()
         self.host: SimHost | None = current_host() if context is None else host_of(context)
@@ -80,6 +81,7 @@ class GeneratorsInOrder:
 
     def add(self, generator: AsyncGenerator[Any, Any]) -> None:
         """Track a generator of the current host, using a weak reference."""
+        # `_swept` is the size after the last cleanup. Waiting until it has doubled keeps the average cost constant.
         if len(self._kept) > 2 * self._swept + _FEW_GENERATORS:
             self._kept = {number: entry for number, entry in self._kept.items() if entry[0]() is not None}
             self._swept = len(self._kept)

@@ -120,6 +120,7 @@ class Timers:
         taken = [timer for _, _, timer in self.heap if timer.clock is host and not timer._cancelled]
         for timer in taken:
             timer._scheduled = False
+        # Cancelled timers stay in the heap, because `self._cancelled` still counts them.
         self.heap = [entry for entry in self.heap if entry[2].clock is not host or entry[2]._cancelled]
         heapq.heapify(self.heap)
         return taken

@@ -89,6 +89,7 @@ class Trace:
         if " at 0x" in text:
             text = _ADDRESS.sub(" at 0x", text)
         for name, value in details.items():
+            # This is only a shortcut. An int would also pass the checks below.
             if type(value) is int:
                 continue
             if isinstance(value, str):
@@ -117,6 +118,7 @@ class Trace:
 
     def _update_digest(self) -> None:
         """Feed the events that have not been hashed yet into the trace's SHA-256 hash."""
+        # `event[5]` has the details from `record`. Sorting them makes the digest independent of the order of keywords.
         facts = [
             event if len(event) == _MESSAGE_FIELDS else (*event[:5], sorted(event[5].items()))
             for event in self._unhashed

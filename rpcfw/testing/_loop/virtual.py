@@ -57,6 +57,7 @@ def steady_garbage() -> Iterator[None]:
     # The simulated event loop runs the collector at fixed intervals instead. Otherwise, finalizers could schedule
     # callbacks at different times in each run. Existing objects are excluded with `gc.freeze` to keep collections fast.
     enabled = gc.isenabled()
+    # `gc.unfreeze` unfreezes all objects, so do not freeze in a nested block or if other code has already done so.
     frozen = enabled and gc.get_freeze_count() < _FROZEN_BY_PYTHON
     gc.disable()
     if frozen:
@@ -102,6 +103,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.next_task = itertools.count(1).__next__
         """Returns the next task number."""
         hashes = self.rng("hashes")
+        # Hashes determine the iteration order of sets. 60 bits fit into a hash unchanged on 64-bit platforms.
         self.next_hash: Callable[[], int] = (
             (lambda: hashes.getrandbits(60)) if permute else itertools.count(1).__next__
         )
@@ -237,6 +239,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         context: contextvars.Context | None = None,
     ) -> asyncio.Handle:
         """Schedule a callback for the next loop iteration."""
+        # asyncio's own method performs the debug checks, and raises an error if the loop is closed.
         if self._debug or self._closed:
             return super().call_soon(callback, *args, context=context)
         handle = SimHandle(callback, args, self, context)
@@ -351,6 +354,7 @@ def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
         if (_may_move(ready[0]) or _may_move(ready[1])) and rng.getrandbits(1):
             ready.rotate()
         return
+    # None is a placeholder for a callback that keeps its order. After the shuffle, these are filled in one by one.
     drawn = [handle if _may_move(handle) else None for handle in ready]
     fixed = drawn.count(None)
     if fixed == len(drawn):
@@ -364,6 +368,7 @@ def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
 def _may_move(handle: asyncio.Handle) -> bool:
     if type(handle) is SimTimer:
         return handle.clock is not None  # network timers keep their order, to keep TCP segments in order
+    # A callback that is bound to a task starts or resumes that task.
     return isinstance(getattr(handle._callback, "__self__", None), asyncio.Task)  # type: ignore[attr-defined]
 
 

@@ -11,6 +11,7 @@ import random
 from typing import Protocol
 
 _log = math.log
+# The constant of the ratio-of-uniforms method in `Latency.draw`. It equals `random.NV_MAGICCONST`.
 _RATIO = 4 * math.exp(-0.5) / math.sqrt(2.0)
 
 

@@ -65,6 +65,7 @@ class UdpStack:
         takers = [endpoint for endpoint in self.ports.find(*target) if endpoint.takes_from(source)]
         if not takers:
             return False
+        # Several endpoints can share a port with `reuse_port`.
         taker = takers[0] if len(takers) == 1 else self._medium.rng.choice(takers)
         if not taker.put(data, source):
             self._medium.trace.record(
@@ -88,6 +89,7 @@ class SimDatagrams(asyncio.DatagramTransport):
     ) -> None:
         super().__init__({"peername": remote, "socket": None})
         self.port = 0
+        # `Network.create_datagram_endpoint` awaits this future, so that it returns after `connection_made`.
         self.made: asyncio.Future[None] = loop.create_future()
         self._loop = loop
         self._stack = stack
@@ -101,6 +103,7 @@ class SimDatagrams(asyncio.DatagramTransport):
     def bind(self, address: str, port: int, *, share: bool) -> None:
         """Bind to a port. Raises `OSError` if it is in use."""
         self.port = self._stack.ports.bind(address, port, self, share=share)
+        # Like a real socket, a connected endpoint reports its source address instead of the wildcard address.
         if self._remote is not None and address == ANY_ADDRESS:
             address = self._stack._host.source_address(self._remote[0])
         self._extra: dict[str, Any]

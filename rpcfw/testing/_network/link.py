@@ -14,6 +14,7 @@ from rpcfw.testing._network.byte_queue import Data
 from rpcfw.testing._network.tcp import TcpSocket
 from rpcfw.transport.memory import write_buffer_limits
 
+# The maximum size for one call of `data_received`, as in asyncio's socket transports.
 _READ_BYTES = 262_144
 
 
@@ -35,6 +36,7 @@ class SimLink(asyncio.Transport):
             lost: a callback that runs after the protocol's `connection_lost`.
         """
         super().__init__({"peername": socket.remote, "sockname": socket.local, "socket": None})
+        # `Network.create_connection` awaits this future, so that it returns after `connection_made`.
         self.made: asyncio.Future[None] = loop.create_future()
         self._loop = loop
         self._socket = socket
@@ -47,6 +49,7 @@ class SimLink(asyncio.Transport):
         self._scheduled = self._connection_made_called = False
         self._reading_paused = self._writing_paused = False
         self._eof_wanted = self._eof_delivered = False
+        # While only `_closing` is set, buffered data is still being sent. `_ended` means that the socket is closed.
         self._closing = self._ended = False
         self._error: Exception | None = None
         socket.changed = self._wake

@@ -160,6 +160,7 @@ class Medium:
 
     def _bind_to_loop(self) -> asyncio.AbstractEventLoop:
         loop = self._loop = asyncio.get_running_loop()
+        # The fallbacks are for a regular asyncio loop, which has only one clock.
         self.now = getattr(loop, "global_time", loop.time)
         self._call_at = getattr(loop, "call_at_global", None) or _call_at_in(loop)
         return loop

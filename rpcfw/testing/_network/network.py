@@ -117,8 +117,8 @@ class Network:
 
     def cut(self, host: str) -> list[object]:
         """Disconnect a host from the network without notifying its peers, as in a power failure."""
-        # Returns the objects that owned those connections, listeners and ports. Releasing the objects may run the
-        # host's finalizers.
+        # Returns references to the host's transports, servers and UDP endpoints. Releasing them here could run the
+        # host's finalizers, so `Host` passes them to `discard`, which destroys them without running any.
         cut = self.host(host)
         cut.alive = False
         owners = [*self._tcp[host].power_off(), *self._udp[host].power_off()]
@@ -221,6 +221,7 @@ class Network:
         _refuse(options, "create_connection")
         _check_family(options)
         loop = self._medium.loop
+        # Create the host and its TCP stack if this is their first use.
         self.host(host_name)
         remote = self._resolve(host), _port_number(port)
         here = options.get("local_addr")

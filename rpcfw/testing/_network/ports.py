@@ -48,6 +48,7 @@ class Ports(Generic[T]):
 
     def release(self, port: int, owner: T) -> None:
         """Release a port. This is safe to call more than once."""
+        # Compare by equality, because a TCP owner is a bound method, which is a new object on each access.
         left = [entry for entry in self._owners.get(port, ()) if entry[1] != owner]
         if left:
             self._owners[port] = left
@@ -63,7 +64,8 @@ class Ports(Generic[T]):
     def clear(self) -> list[T]:
         """Release all ports and return their owners.
 
-        The counter that is used to choose free ports is not reset.
+        The counter that is used to choose free ports is not reset. A restarted host therefore connects from new ports,
+        and its peers do not confuse the new connections with those from before the crash.
         """
         owners = [owner for entries in self._owners.values() for _, owner, _ in entries]
         self._owners.clear()

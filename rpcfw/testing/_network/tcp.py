@@ -24,6 +24,7 @@ Accept = Callable[["TcpSocket"], None]
 SEND_BUFFER_BYTES = RECEIVE_BUFFER_BYTES = 262_144
 PATIENCE_S = 30.0
 """The time in seconds without an acknowledgement after which a connection times out."""
+# The timeout for connecting. With its default of six SYN retransmissions, Linux takes about as long.
 CONNECT_PATIENCE_S = 130.0
 _FIRST_RTO_S, _LEAST_RTO_S = 1.0, 0.2
 _LONGEST_RTO_S, _LONGEST_CONNECT_RTO_S = 3.0, 64.0
@@ -83,6 +84,7 @@ class RoundTrips:
     __slots__ = ("_mean_s", "_variance_s")
 
     def __init__(self) -> None:
+        # NaN means that there is no sample yet. The factors 2, 4 and 8 in this class are from RFC 6298, section 2.
         self._mean_s = self._variance_s = math.nan
 
     def add(self, round_trip_s: float) -> None:
@@ -101,6 +103,8 @@ class RoundTrips:
             first_s = max(_LEAST_RTO_S, self._mean_s + 4 * self._variance_s)
         if not attempts:
             return first_s
+        # 16 doublings exceed every `longest_s`, so that cap only prevents an overflow. The result is never below
+        # `first_s`, which can exceed `longest_s` on a slow network.
         return min(first_s * 2.0 ** min(attempts, 16), max(longest_s, first_s))
 
 
@@ -143,6 +147,8 @@ class TcpSocket:
         self._unacked_bytes = 0  # bytes received but not yet acknowledged
         self._ack_timer: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
+        # `_due` is the time of the next retransmission or probe, and `_timer_at` is when `_timer` fires. If `_due`
+        # moves later, the timer is left to fire early, and `_on_timeout` sets it again.
         self._due = self._timer_at = 0.0
         self._progress_at = 0.0
         self._attempts = 0
@@ -160,6 +166,7 @@ class TcpSocket:
     @property
     def room(self) -> int:
         """The number of bytes that `write` can currently accept."""
+        # `write` discards data once the connection has ended, so a writer must not wait for space.
         if self.gone:
             return SEND_BUFFER_BYTES
         return max(0, SEND_BUFFER_BYTES - self._unsent.size - (self._next - self._acked))
@@ -206,6 +213,7 @@ class TcpSocket:
 
     def reset(self) -> None:
         """Abort the connection, discarding undelivered data."""
+        # As in RFC 9293, no reset is sent before the peer's SYN has arrived.
         if not self.gone and self._expected:
             self._wire.send(Segment(self._next, self._expected, rst=True), "RST")
         self._terminate(None)
@@ -256,6 +264,7 @@ class TcpSocket:
 
     def _forget_sent(self, now: float) -> None:
         """Remove acknowledged segments from the retransmission queue, and update the round-trip time estimate."""
+        # Whether none of the acknowledged segments was retransmitted.
         clear = True
         round_trip_s = math.nan
         while self._sent and self._sent[0].end <= self._acked:
@@ -301,6 +310,7 @@ class TcpSocket:
         # space.
         owed = self._unacked_bytes
         self._unacked_bytes = owed + size
+        # The chained comparison is only true for the segment that reaches `_ACK_BYTES`.
         if not in_order or self._unacked_bytes >= _ACK_BYTES > owed:
             self._medium.soon(self._flush_ack)
         elif self._ack_timer is None:
@@ -357,6 +367,7 @@ class TcpSocket:
             most = self._wire.segment_bytes
             while self._unsent.size and self._next < self._edge:
                 data = self._unsent.take(min(most, self._edge - self._next))
+                # The zeros are `ack` and `window`, which `_emit` fills in.
                 self._send_new(Segment(self._next, 0, 0, data), f"{len(data)} B")
         if self._fin_wanted and not self._fin_sent and not self._unsent.size:
             self._fin_sent = True
@@ -436,6 +447,8 @@ class TcpSocket:
             else:
                 departs = self._emit(Segment(self._next, probe=True), "probe")
                 self._due = departs + self._rto_s()
+            # Shorten the last wait, so that the backoff does not delay the connection's timeout. The segment that was
+            # just sent still gets `_LEAST_RTO_S` to be acknowledged.
             self._due = min(self._due, max(times_out_at, now + _LEAST_RTO_S))
         self._arm()
 
@@ -485,6 +498,7 @@ class TcpStack:
         if socket is not None:
             socket.arrive(segment)
         elif segment.syn and not segment.ack:
+            # Only a plain SYN opens a connection. A SYN-ACK here answers an abandoned attempt, and gets a reset below.
             self._accept_syn(segment, local, remote)
         elif not segment.rst:
             self._refuse(segment, local, remote)
@@ -497,6 +511,7 @@ class TcpStack:
         accept = listening[0] if len(listening) == 1 else self._medium.rng.choice(listening)
         socket = self._make(local, remote, dials=False)
         socket.changed = lambda: accept(socket) if socket.open and not socket.gone else None
+        # Process the peer's SYN first, so that the SYN that `begin` sends also acknowledges it.
         socket.arrive(segment)
         socket.begin()
 

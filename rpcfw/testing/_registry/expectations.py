@@ -19,6 +19,7 @@ from rpcfw.testing._registry.places import ORDERS, Place
 
 Snapshot = frozenset[Registration]
 _POLL_S = 0.01
+# A margin: it must exceed the loop iterations that an update takes from a registry to the task that watches it.
 _TURNS = 20
 
 

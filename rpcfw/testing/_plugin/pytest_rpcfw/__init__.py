@@ -68,6 +68,7 @@ def pytest_collection(session: pytest.Session) -> None:
     declared = any(line.startswith(_MARK) for line in config.getini("markers"))
     # The plugins include conftest modules.
     plugins = [getattr(plugin, "__dict__", {}) for plugin in config.pluginmanager.get_plugins()]
+    # The second condition means that no plugin defines a `simulation` other than this module's fixture.
     if not declared and all(names.get(_SIMULATION, simulation) is simulation for names in plugins):
         config.addinivalue_line(
             "markers",
@@ -86,6 +87,7 @@ def _seeds_of(item: pytest.Item) -> Sequence[int]:
     try:
         count, first = _read(*mark.args, **mark.kwargs)
     except TypeError:
+        # Invalid arguments get the same error as a count of 0.
         count, first = 0, 0
     if count < 1:
         pytest.fail(
@@ -184,7 +186,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> Generator[None, None, No
 
 @pytest.hookimpl(wrapper=True, trylast=True)
 def pytest_pycollect_makeitem() -> Generator[None, Any, Any]:
-    """Wrap async tests that run in virtual time as sync functions, after other plugins have collected them."""
+    """Wrap async tests that run in virtual time as sync functions, before other plugins see the collected items."""
+    # `pytest_generate_tests` only wrapped the definition, and pytest creates the items from the original function.
+    # `trylast` makes this the innermost hook wrapper, which is the first to receive them.
     made = yield
     for item in made if isinstance(made, list) else [made]:
         if isinstance(item, pytest.Function):
@@ -241,6 +245,7 @@ def _test_of(item: pytest.Function) -> Callable[..., Any]:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Fail a test that has the `seeds` marker but does not use the `simulation` fixture."""
     # Tests that use none of rpcfw's fixtures are not checked.
+    # Ignore a marker on the class or module, which may also contain tests that are not simulated.
     marked = any(mark.name == _MARK for mark in item.own_markers)
     if not marked or not isinstance(item, pytest.Function) or _runs_per_seed(item):
         return
