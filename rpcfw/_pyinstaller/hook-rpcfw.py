@@ -9,6 +9,7 @@ _OMITTED = {"__main__", "_cli", "_pyinstaller", "testing", "transactions"}  # bu
 
 hiddenimports = [
     *collect_submodules("rpcfw", lambda name: _OMITTED.isdisjoint(name.split(".")[:2]), on_error="ignore"),
+    # `protobuf/descriptors.py` imports the modules of the well-known types by name.
     *collect_submodules("google.protobuf", lambda name: name.endswith("_pb2"), on_error="ignore"),
 ]
 datas = collect_data_files("rpcfw", excludes=["**/*.c", "**/*.h"]) + copy_metadata("rpcfw")

@@ -39,8 +39,10 @@ class AsgiApp:
     @contextlib.asynccontextmanager
     async def lifespan(self, app: Any = None) -> AsyncIterator[None]:
         """Start the services, and shut them down gracefully on exit. Pass this as ``FastAPI(lifespan=...)``."""
+        # `app` is unused. Starlette and FastAPI pass it to every lifespan.
         loop = asyncio.get_running_loop()
         server, http = self._create()
+        # If a request has triggered the start, `_started` has already created the future and is waiting for it.
         started = self._running.setdefault(loop, loop.create_future())
         try:
             async with server, _following_uvicorn(server._background.shutting_down):
@@ -67,6 +69,7 @@ class AsgiApp:
             server, application = await self._started()
             await AsgiExchange(scope).run(application, receive, send, server.limits)
         else:
+            # The only other type of scope is a WebSocket, which is not supported.
             await send({"type": "websocket.close"})
 
     def _create(self) -> tuple[Server, Http]:
@@ -89,6 +92,7 @@ class AsgiApp:
                     "as in FastAPI(lifespan=rpc_app.lifespan)"
                 )
             self._running[loop] = loop.create_future()
+            # The server outlives this request, so it must not inherit the request's context variables.
             task = loop.create_task(self._run_until_cancelled(), context=contextvars.Context())
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)

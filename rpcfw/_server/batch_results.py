@@ -97,6 +97,7 @@ class _BatchCopier(Copier):
 
     def _rule(self, cls: Any) -> Any:
         """Return the function that copies the instances of a class, or None if they are shared instead."""
+        # Such an object may be passed by reference, so it must keep its identity.
         if has_cleanup_hook(cls) or hasattr(cls, SERVICE_ATTRIBUTE):
             return None
         is_standard = str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
@@ -128,6 +129,7 @@ def _copied(rules: Copier, result: object) -> object:
 
 
 def _deep_copy(rules: Copier, found: Found, value: object) -> object:
+    # `rules` and `found` are unused, but every rule of a `Copier` receives them.
     return copy.deepcopy(value)
 
 

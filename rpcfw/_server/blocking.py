@@ -156,6 +156,7 @@ class BlockingServer:
             with asyncio.Runner(loop_factory=lambda: loop) as runner:
                 runner.run(self._serve())
         except BaseException as error:
+            # `start` raises an error during startup, and `wait_closed` raises a later one.
             outcome = self._closed if self._started.done() else self._started
             outcome.set_exception(error)
         finally:

@@ -40,10 +40,12 @@ _UNKNOWN = (Any, object, inspect.Signature.empty)
 def on_none_of(guard: Dependency) -> OnNone:
     """Return the effect of None from a guard. Log a warning if its annotation and its source leave that in doubt."""
     function = function_behind(guard.provider)
+    # A generator guard usually has a bare `yield`, whose None is not a decision. A built-in has no source to examine.
     if not isinstance(function, FunctionType) or _is_generator(function):
         return "admit"
     declared = _declared_types(function)
     values = [each for each in declared if each not in _NOTHING]
+    # A lambda cannot contain `raise`, so its result is taken as its decision.
     if values == [bool] or function.__name__ == "<lambda>":
         return "reject"
     if not values or returns_nothing(function):
@@ -51,6 +53,7 @@ def on_none_of(guard: Dependency) -> OnNone:
     if guard.enter or any(class_of(each) in _ENTERED for each in values):
         # The guard returns a context manager, and None is the value of entering it, as with an `asyncio.Lock`.
         return "admit"
+    # The annotation excludes None if the filter above has removed nothing, and no member is as vague as `Any`.
     if values == declared and not any(each in _UNKNOWN for each in values):
         return "reject"  # a guard that is declared `-> User` has found no user
     return infer_on_none(function)

@@ -27,6 +27,7 @@ from rpcfw._core.snapshot import SCALARS, UNSENT, copier_of, is_mapped, slots_of
 from rpcfw._server.batch_results import BatchCaller, BatchResults, has_cleanup_hook
 
 _MAX_DEPTH = 16
+"""How many levels of a result are searched for new objects. Deeper objects count as kept by the service."""
 _by_class: Callable[[Any], Callable[[type], Any]] = functools.lru_cache(maxsize=256)
 _Parts = list[tuple[Any, Any, Any]]
 """The mutable parts of an object, as `(put, key, part)`.
@@ -64,6 +65,7 @@ class _Inference:
         copiers = (copier_of(caller.declared) for caller in callers)
         self._copiers = {id(each): each for each in copiers if each.references}.values()
         numpy = sys.modules.get("numpy")
+        # A `void` is one record of a structured array, and views its memory. Without numpy, `()` matches no class.
         arrays = getattr(numpy, "ndarray", ()), getattr(numpy, "void", ())
         self._buffers: Any = (memoryview, bytearray, array.array, *arrays)
         # These three are keyed by `id()`, because further references would distort the reference counts.
@@ -74,9 +76,11 @@ class _Inference:
         items = [*results]
         self._find_new(items)
         for item in items:
+            # `_parts` cannot look inside a mapping proxy, so even a new one is returned unchanged.
             if id(item) not in self._new or type(item) is MappingProxyType:
                 self._report_views(item)
         has_buffers = any(issubclass(cls, self._buffers) for cls in self._classes)
+        # Nothing needs a copy if there are no buffers, and no new object occurs twice.
         if not has_buffers and all(self._links[key] == 1 for key in self._new):
             self.items = items
             self.disposable = set(self._new)
@@ -164,6 +168,8 @@ class _Inference:
         """Return whether a buffer is one of several views of a result's own memory, which copies would separate."""
         while id(buffer) in self._new and isinstance(base := _base_of(buffer), self._buffers):
             buffer = base
+        # `buffer` is now the innermost base. It belongs to the result if it owns its memory and no further caller
+        # receives it. More than one link means that several parts of the result use it.
         is_own = _base_of(buffer) is None and len(self._users.get(id(buffer), ())) == users
         return is_own and self._links[id(buffer)] > 1
 
@@ -180,6 +186,7 @@ class _Inference:
         ]
         if isinstance(value, tuple):
             items = dict(enumerate(value)) | {key: own for put, key, own in changes if put is None}
+            # `tuple.__new__` would lose any attributes that a subclass stores besides its items.
             is_simple = not getattr(value, "__dict__", None) and not _slots(type(value))
             return tuple.__new__(type(value), items.values()) if changes and is_simple else value
         if not is_unique and (changes or count > users):
@@ -211,6 +218,7 @@ def _set_slot(value: Any, slot: Any, part: Any) -> None:
 
 @_by_class
 def _slots(cls: Any) -> list[Any]:
+    # Some built-in classes, such as `SimpleNamespace`, expose `__dict__` as a slot. `_parts` reads that separately.
     return [slot for slot in slots_of(cls) if slot.__name__ != "__dict__"]
 
 

@@ -59,6 +59,7 @@ def _effect(kinds: frozenset[_Kind]) -> OnNone:
 def _is_ambiguous(kinds: frozenset[_Kind]) -> bool:
     if "lookup" in kinds or "call" in kinds:
         return True
+    # If a guard only returns None or False, None must admit the call, because no call could pass otherwise.
     return "none" in kinds and not kinds <= {"none", "false"}
 
 
@@ -69,6 +70,7 @@ def _returned_kinds(code: CodeType, file: str) -> frozenset[_Kind] | None:
     `file` only extends the cache key, because code objects from two files can compare as equal.
     """
     definition = definition_of(code)
+    # The source is found by line number, so it may be that of another function if the file has changed.
     if not isinstance(definition, ast.FunctionDef | ast.AsyncFunctionDef) or definition.name != code.co_name:
         return None
     kinds = set[_Kind](kind for statement in _returns_in(definition) for kind in _kinds_of(statement.value))
@@ -105,6 +107,7 @@ def _kinds_of(value: ast.expr | None) -> set[_Kind]:
         case ast.Call(ast.Name(name) | ast.Attribute(_, name)) if name in _LOOKUPS:
             return {"lookup"}
         case ast.Call(ast.Name(name)) if name in _PREDICATES:
+            # These built-ins never return None. In contrast, a "condition" such as `user and user.is_admin` can.
             return {"value"}
         case ast.Call() | ast.Await():
             return {"call"}
@@ -123,6 +126,7 @@ def _always_exits(block: Sequence[ast.stmt]) -> bool:
             return _always_exits(body)
         case ast.Try(body, handlers, otherwise):
             return _always_exits(otherwise or body) and all(_always_exits(each.body) for each in handlers)
+        # A `match` only covers all values if its last case matches everything, like `case _:`.
         case ast.Match(_, [*_, ast.match_case(ast.MatchAs(None), None)] as cases):
             return all(_always_exits(each.body) for each in cases)
         case _:

@@ -202,6 +202,7 @@ class Lifespan:
         """Return the timeout for the next context manager's exit. All context managers share `_patience_s`."""
         now = asyncio.get_running_loop().time()
         self._exit_began_at = min(self._exit_began_at, now)
+        # The value is rounded because it appears in the message of the TimeoutError.
         return max(round(self._patience_s - (now - self._exit_began_at), 3), _MIN_EXIT_S)
 
     def _ended(self, task: asyncio.Task[None]) -> None:

@@ -20,6 +20,7 @@ logger = get_logger("rpcfw")
 INTERVAL_S = 1.0
 TIMEOUT_S = 3.0
 _CANCEL_S = 1.0
+"""How long shutdown waits for cancelled checks to end, so that one that ignores cancellation cannot block it."""
 
 
 def check_readiness(checks: object) -> None:
@@ -31,6 +32,7 @@ def check_readiness(checks: object) -> None:
     for check in checks:
         inner = inspect.unwrap(check)
         yields = inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner)
+        # Only the outermost signature counts, because a decorator may supply the arguments of the function it wraps.
         if not callable(check) or yields or requires_arguments(check, follow_wrapped=False):
             raise TypeError(
                 f"a readiness check must be a function without parameters or yield, got {name_of(check)}"

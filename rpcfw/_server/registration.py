@@ -121,7 +121,8 @@ class ServiceRegistration:
     def refusal(self, endpoint: str | Endpoint) -> str:
         """Return a message that explains why the registry is read-only, or an empty string if it is writable.
 
-        You can call this before the server starts.
+        You can call this before the server starts. It has no address yet, so pass the `endpoint` that it will listen
+        on. That endpoint is only used for a trial registration, and only if `advertise` is not set.
         """
         given = [*self._endpoints, Endpoint.parse(endpoint)]
         # The trial registration below needs a service name, so "*" is a placeholder if the server has no services.

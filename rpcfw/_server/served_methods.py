@@ -65,6 +65,7 @@ class ServedMethods:
         _, methods = cast(dict[str, Any], table.hello.services).pop(service, ("", {}))
         for method in methods.values():
             table.entries[method.id] = None
+            # The list is empty with the pure-Python core.
             if table.compiled:
                 table.compiled[method.id] = None
 
@@ -143,6 +144,7 @@ def guarding_replays(
 
         `has_changes` means that the cache also replays the status and headers of the first response.
         """
+        # If a middleware has passed on a new `Call` without a context, use that of the call being served.
         context: Any = context_of(call) or context_of(serving())
         if PACKED_KEY in call.metadata_bytes and not context.begun:
             # The first attempt has run the method, so a rejection must not be reported as "not executed".

@@ -22,6 +22,8 @@ _MAX_SEARCHED_BYTES: Final = 1 << 16
 def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
     """Return the message in a JSON document. Unknown fields are ignored, as are unknown enum names by default."""
     document = json.loads(data.decode(), object_pairs_hook=_unique)
+    # A well-known type has its own JSON form, such as a string for a Timestamp. `reader_of` converts these too, but is
+    # only needed if the document is large enough for `json_format` to be slow.
     if descriptor.full_name in JSON_TYPES and len(data) <= _MAX_SEARCHED_BYTES:
         return parsed(descriptor, document, is_strict)
     try:
@@ -29,6 +31,7 @@ def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
     except UncommonError:
         return parsed(descriptor, document, is_strict)
     try:
+        # A reader returns keyword arguments, or a finished message for a well-known type such as Struct.
         return GetMessageClass(descriptor)(**fields) if type(fields) is dict else fields
     except (TypeError, ValueError) as error:  # a number is out of range
         if len(data) > _MAX_SEARCHED_BYTES:

@@ -135,6 +135,7 @@ class ProtoFileBuilder:
             self.errors[error] = self._type(self._forms.error(error), f"{method.path} errors", "")[1:]
         request = self._forms.arguments(each for each in method.parameters if not each.is_stream)
         request.members += self._forms.item(method).members
+        # If the only parameter is a ``_pb2`` class, that class is the request, and the record above is not used.
         request, result = self._forms.request(method) or request, self._forms.result(method)
         return {
             "input_type": self._type(request, f"{method.path} request", f"{name}Request"),
@@ -158,6 +159,7 @@ class ProtoFileBuilder:
                 self.file.dependency.append(file)
             return f".{form.name}"
         self._lock.use(key, form.name)
+        # A class is defined once per lock file, because two modules may number its fields differently.
         if (form, self._lock) not in self._defined:
             key, name = form.name or key, self._unique(pascal_case(form.name) or name)
             self._defined[form, self._lock] = self._prefix + name
@@ -185,6 +187,7 @@ class ProtoFileBuilder:
 
     def _enum(self, form: Form, key: str, name: str) -> None:
         numbers, unused = self._lock.numbers(key, [repr(value) for value in form.choices.values()])
+        # The end of a reserved range is inclusive in an enum, but exclusive in a message.
         enum = self.file.enum_type.add(name=name, reserved_range=[{"start": n, "end": n} for n in unused])
         seen: set[str] = set()
         for choice, number in [("UNSPECIFIED", 0), *zip(form.choices, numbers, strict=True)]:
@@ -202,6 +205,7 @@ class ProtoFileBuilder:
             message.oneof_decl.add(name="kind")
             members = _alternatives(form)
             for member in members:
+                # `use` ignores an empty name. A ``_pb2`` class has no numbers in the lock file to keep after a rename.
                 self._lock.use(key, "" if member.form.kind == "message" else member.form.name)
         entries = []
         for member in members:

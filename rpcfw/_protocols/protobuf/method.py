@@ -129,6 +129,7 @@ class ProtoMethod:
     def _build_request(self) -> None:
         spec = self._spec
         forms = Forms()
+        # A single ``_pb2`` parameter is the request itself, as is the parameter of a method from a .proto file.
         if not (forms.request(spec) or spec.marker(ProtoDescriptors)):
             self._wrap_parameters(spec, forms)
             return
@@ -162,6 +163,7 @@ class ProtoMethod:
         self.encode_request = lambda arguments: encode(arguments[:at] + arguments[at + 1 :])
         item = forms.item(spec)
         if self.has_header:
+            # The first message may carry only the other arguments, so a missing item is not an error.
             item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
         plan = plan_of(spec.parameters[at].type)
         self.encode_item, self.decode_item = _wrapped(request, item, plan, _REQUESTS)
@@ -170,6 +172,7 @@ class ProtoMethod:
         spec = self._spec
         is_generated = spec.marker(ProtoDescriptors) is not None
         form = Forms().of(node_of(spec.result)) if is_generated else Forms().result(spec)
+        # A form without a name is the record in which `Forms.result` has wrapped a value, such as an `int`.
         build = _whole if is_generated or form.name else _wrapped
         codec = build(self.descriptor.output_type, form, codec_of(spec).result, self._replies)
         self.encode_result, self.decode_result = codec
@@ -247,10 +250,12 @@ def _own_descriptor(types: Sequence[object]) -> Any:
 def _has_unset_fields(spec: MethodSpec) -> bool:
     """Return whether a method's result or errors can contain a pydantic model."""
     result = node_of(spec.result)
+    # A shortcut for the common case of an ordinary model, which avoids building the forms at startup.
     if isinstance(result, Model) and not (result.notes or result.shape.is_wrapper):
         return True
     forms = Forms()
     sent = [forms.of(result), *map(forms.error, spec.raises)]
+    # The inner levels of a recursive alias have no forms of their own, so assume that they contain models.
     return any(part.shape.class_kind == "model" or part.is_recursive for form in sent for part in form.walk())
 
 
@@ -307,6 +312,8 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> C
 
 def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction) -> Codec:
     """Return the codec of a declared error."""
+    # `native` exchanges the values of the error's fields, not an instance. `needs_validation` turns off the direct
+    # conversion in `message_codec`, which would expect and create instances.
     plain = dataclasses.replace(form, needs_validation=True)
     plan = native.plan or plan_of(ERROR_ARGS)
     encode, decode = (_whole if native.plan else _wrapped)(descriptor, plain, plan, direction)

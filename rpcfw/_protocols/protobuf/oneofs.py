@@ -117,6 +117,7 @@ def _record_fit(form: Form, value: Any) -> float:
     if not isinstance(value, dict):
         return _SAME_TYPE
     data = _unmarked(value)
+    # A Literal or enum field, such as `kind: Literal["cat"]`, can identify a class that has no msgspec tag.
     tags = [member for member in form.members if member.form.kind == "enum" and not member.is_nullable]
     has_tags = all(_fit(member.form, data.get(member.name)) for member in tags)
     score = _SAME_TYPE if has_tags else _CONVERTIBLE

@@ -51,7 +51,10 @@ def not_none(value: Any) -> Any:
 
 
 def default_data(member: RecordField, *, reveal: bool = False) -> Any:
-    """Return a field's default as built-in data, or `ABSENT` if it has none or it varies."""
+    """Return a field's default as built-in data, or `ABSENT` if it has none or it varies.
+
+    Secrets in the default are masked, unless `reveal` is true.
+    """
     default = UNKNOWN if member.default is None else member.default()
     try:
         return ABSENT if default is UNKNOWN else data_converter(datetime.datetime, reveal=reveal)(default)
@@ -144,6 +147,7 @@ def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, A
     def read_fields(message: Any) -> list[Any]:
         values = unset.copy()
         for field, value in list_fields(message):
+            # The message may have other fields than the record's, such as those of `model_fields`.
             if field in places:
                 values[places[field]] = value
         for place, name, read, absent in steps:
@@ -169,6 +173,7 @@ def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | 
             field.name,
             write,
             member.is_nullable,
+            # The class of a collection. The form of a map has no `cls`.
             (member.form.cls or dict) if field.is_repeated else None,
         )
         for member, field, write in zip(form.members, fields, writers, strict=True)
@@ -182,6 +187,7 @@ def dataclass_writer(form: Form, fields: Sequence[Any], writers: list[Convert | 
             value = getattr(record, attribute)
             if value is None:
                 if not is_nullable:
+                    # The field's writer may still accept None, as that of `Any` does.
                     written[name] = (write or not_none)(value)
             elif write is None:
                 written[name] = value

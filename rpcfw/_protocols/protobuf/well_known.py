@@ -71,6 +71,8 @@ def fill_value(message: Any, value: Any) -> None:
     elif isinstance(value, int | float):
         message.number_value = value
     elif isinstance(value, datetime.datetime) and value.tzinfo is None:
+        # This matches the native protocol, where an untyped naive datetime also arrives as text. An aware one keeps its
+        # type there, which a Value cannot do, so it is rejected below.
         message.string_value = value.isoformat()
     elif isinstance(value, dict):
         fill_struct(message.struct_value, value)
@@ -84,6 +86,7 @@ def fill_value(message: Any, value: Any) -> None:
 
 def fill_struct(message: Any, value: dict[Any, Any]) -> None:
     """Store a dict in a Struct."""
+    # Mark the Struct as present. Otherwise, an empty dict would leave its Value unset, and be read as None.
     message.SetInParent()
     for key, part in value.items():
         if not isinstance(key, str):

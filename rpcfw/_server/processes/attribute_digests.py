@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, NoReturn
 from rpcfw._server.processes.pickled_attributes import attributes_of, full_name
 
 _FEW_ITEMS = 16
+"""An arbitrary bound on the items that are converted to text, to describe a small set or to build a sort key."""
 _MIN_TABLE_ITEMS = 1024
 """The length from which a collection is tried with `table_digest`."""
 _MAX_BYTES_PER_ITEM = 512
@@ -59,6 +60,7 @@ class _DigestPickler(pickle.Pickler):
             is_simple = is_set and {str, int}.issuperset(map(type, value))
             sort_key: Callable[[Any], str] = repr if is_simple else _sort_key
             items = sorted(value, key=sort_key) if is_set else None
+            # A small set is described in place, so its digest does not depend on whether the set is shared.
             if is_simple and len(value) <= _FEW_ITEMS:
                 return f"{kind.__name__}{items}"
             if table := table_digest(items or value):
@@ -75,6 +77,8 @@ class _DigestPickler(pickle.Pickler):
         if value is str:
             return NotImplemented
         if isinstance(value, type):
+            # A class is identified by its name alone. The outline of a function adds its line and its closure, since
+            # all lambdas of a scope have the same name.
             return str, (full_name(value) + outline_of(value, depth=0),), None
         if isinstance(value, types.FunctionType):
             is_local = "<locals>" in value.__qualname__

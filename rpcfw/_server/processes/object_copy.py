@@ -93,6 +93,7 @@ class ObjectCopy(NamedTuple):
         """
         made = self._create(default) if self.whole is None else pickle.loads(self.whole)
         for name, value in _class_data(made).items():
+            # None means that the server has no digest of this attribute, so there is nothing to compare.
             if self.class_digests.get(name) not in (None, digest_of(value)):
                 report_difference(made, name, f"{DIFFERS} class attributes are not copied")
         return made

@@ -55,6 +55,7 @@ def can_pickle(value: object) -> bool:
     """Return whether a value can be pickled, without keeping the result in memory."""
     with contextlib.suppress(Exception):
         file: Any = types.SimpleNamespace(write=lambda data: None)
+        # Protocol 5 writes the memory of an array without copying it.
         _Pickler(file, protocol=5).dump(value)
         return True
     return False

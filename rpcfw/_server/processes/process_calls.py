@@ -49,6 +49,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
     Raises InterfaceError if the other process cannot import the class.
     """
     cls = type(implementation)
+    # `stored` selects the codec for rpcfw's own copies, in which the implementation's validators do not run again.
     codec = codec_of(method, stored=True)
     if "<locals>" in cls.__qualname__:
         raise InterfaceError(
@@ -74,6 +75,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
             message = f"{what} with {outcome.name}; see the server's log for the traceback"
             raise internal(RpcError(Code.UNAVAILABLE, message), is_logged=True)
         if outcome.error is not None:
+            # `refused=True` would report that the method has not run.
             error = unpack_failure(codec, outcome.error, refused=False)
             if isinstance(error, RpcError):
                 error.origin = Origin.LOCAL  # the other process is a part of this server
@@ -93,6 +95,7 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
                     yield _decoded(codec, data)
             finally:
                 pipe.close()  # the worker then closes the generator
+                # If a process has started the stream, wait for the generator's cleanup and raise its error, if any.
                 if pipe.was_accepted or work.done():
                     await work
                 else:
@@ -305,6 +308,7 @@ def _run_in_process(
         if codec is not None:
             sent = translated(error, codec.spec.raises)
             if isinstance(sent, RpcError) or declared_as(codec, sent) is not None:
+                # With `dev=False`, the error hides the addresses of other servers, even in development mode.
                 return _Outcome(error=pack_failure(codec, sent, dev=False), public_view=public_view(sent))
         trace = "".join(traceback.format_exception(error))
         return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)

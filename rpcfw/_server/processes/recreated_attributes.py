@@ -64,6 +64,8 @@ class CapturedAttributes(NamedTuple):
         attributes = _pickled_attributes(served)
         outlines = _outlines(served, attributes) if _has_parameters(type(served)) else {}
         digests = digests_of(served)
+        # A missing pickle means that the value is too large or cannot be pickled. `large` only keeps the first kind. A
+        # table can always be pickled, and `table_digest` is the faster test.
         omitted = {name for name, data in attributes.items() if data is None and name not in outlines}
         omitted = {name for name in omitted if digests[name].size > _MAX_REBUILT_BYTES}
         large = frozenset(name for name in omitted if table_digest(values[name]) or can_pickle(values[name]))
@@ -206,6 +208,7 @@ class _DefaultComparison:
     def _ignore_variation_between_processes(self) -> None:
         """Exclude state that depends on the process, such as the hashes of strings."""
         kind: Any = type(self._default)
+        # The attributes that could be copied: those that both instances have pickled, and those too large in both.
         small = {name for name in self._own if self._pickled[name] and name in self._values}
         large = {name for name in self._own if not self._pickled[name] and name in self._served.large}
         unexplained = (small | large) & (
@@ -220,6 +223,8 @@ class _DefaultComparison:
         copied = set(self.configured)
         if _has_parameters(type(self._default)):
             copied |= self._values.keys() - _generators(self._values)
+        # Here, `large` has the configured attributes whose default has no pickle. `_ignore_variation_between_instances`
+        # could not compare those, so a generator in one may be the constructor's own, and still needs the warning.
         large = {name for name in self.configured & self._own.keys() if self._pickled[name] is None}
         copied_silently = copied - large
         modified = self._values.keys() & ((self.differing - self.varying) | (served.loaded - self.same))

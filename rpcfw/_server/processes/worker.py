@@ -133,6 +133,7 @@ class PoolProcess(SpawnProcess):
 
     def start(self) -> None:
         """Start the process, blocking SIGINT and SIGTERM until it has installed its signal handlers."""
+        # This object is pickled for the new process, where `run` applies the server's setting to stdout.
         self._line_buffering = getattr(sys.stdout, "line_buffering", False)
         if sys.platform == "win32":
             super().start()

@@ -54,6 +54,7 @@ logger = get_logger("rpcfw")
 
 _HOOKS_PER_ITERATION: Final = 64
 _ID_BYTES: Final = len(pack_metadata({REFERENCE_KEY: bytes(8)}))
+"""The size of packed metadata that holds only the 64-bit ID of a reference."""
 _FORWARD: Final = "__rpcfw_forward__"
 """The method of a blocking proxy that handles the calls of a third party."""
 
@@ -293,6 +294,7 @@ class ExportedObjects:
                     if inspect.iscoroutine(result):  # a decorator has hidden a coroutine function
                         await result
             except asyncio.CancelledError:
+                # Unless this task was cancelled, the error is the hook's own, and the remaining hooks must still run.
                 if (task := asyncio.current_task()) is None or task.cancelling():
                     raise
                 logger.warning("the cleanup hook %s.%s ended with CancelledError", cls.__qualname__, name)
@@ -379,6 +381,7 @@ class ExportedObjects:
             number = _id_in(call.metadata_bytes)
             if (found := current_exports.get().get(number)) is None:
                 return await handler(call)
+            # Give this call its own table, so that `_call` finds the reference even after the holder has released it.
             current_exports.set({number: found})
             found[0].uses += 1
             try:
@@ -428,6 +431,7 @@ def _hooks_of(cls: type) -> tuple[str, ...]:
         name
         for base in cls.__mro__
         for name, value in vars(base).items()
+        # Compare with True, because a class attribute such as a mock may return a value for any name.
         if getattr(value, RELEASE_HOOK, None) is True
     )
     return tuple(dict.fromkeys(marked))

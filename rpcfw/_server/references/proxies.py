@@ -153,6 +153,7 @@ def forward_loss(path: str, target: object, error: BaseException | None) -> None
     """Raise the error for a third party, if its call has failed because `target` is a proxy that was lost."""
     if isinstance(error, ReferenceLost) and handle_of(target) is not None:
         sent = outward(path, error, error)
+        # `executed=True` describes the forwarding handler. The detail says whether the owner has run the call.
         raise RpcError(sent.code, sent.message, {**sent.details, _LOST: error.executed}, executed=True)
 
 
@@ -247,6 +248,7 @@ class Proxy(Stub):
 def proxy_class(interface: type) -> type[Proxy]:
     """Return the class of the proxies for an interface."""
     bases: Any = (stub_class(interface), Proxy)
+    # The order is reversed so that the first spec wins if several have a method of the same name.
     every = {
         method.attribute: method for spec in reversed(specs_of(interface)) for method in spec.methods.values()
     }

@@ -37,6 +37,7 @@ from rpcfw.errors import Code, ProtocolError, ReferenceLost, RpcError
 _TOKEN: Final = re.compile(r"([0-9a-f]{1,16})(?:\.([0-9]{1,9})\.([0-9]{1,19}))?")
 """Matches ``id.tunnel.key`` for a new reference, or only ``id`` if the sender returns a reference to its owner."""
 _MAX_TUNNELS: Final = 256
+"""How many tunnels this end opens on one connection. The peer chooses their numbers, so they need a limit."""
 _MAX_WAITING_CALLS: Final = 65_536
 """How many calls a tunnel queues at the owner's concurrency limit. It equals a client's default `max_waiting`."""
 _ENDING_POLL_S: Final = 0.02
@@ -151,6 +152,7 @@ class ConnectionReferences:
             if not self.lost:
                 raise self._too_many()
             return "0", 0  # a placeholder, since a closed connection sends nothing
+        # The ID 0 is reserved for "no reference".
         number = self._rng.getrandbits(64) or 1
         self.exports[number] = (exported, kind)
         self._kinds[kind.number] = kind
@@ -217,6 +219,8 @@ class ConnectionReferences:
         # The handle may exist already, because an invalid message is decoded a second time to explain its error.
         handle = None if known is None else known()
         if handle is None:
+            # `_unsettled` is limited too, because it would keep growing if the peer never sent SETTLE. A known ID adds
+            # no entry to `held`.
             if max(len(self.held), len(self._unsettled)) >= self._references.max_references and known is None:
                 raise self._too_many()
             handle = Handle(self, number, int(found[2]), int(found[3]))
@@ -360,6 +364,7 @@ class ConnectionReferences:
                 f"cannot use the connection to {self.peer}: {reason}",
                 executed=False,
             )
+        # The lambda is `on_closed`. It has nothing to do, because `close` removes all tunnels with their connection.
         connection = ClientConnection(
             self.peer, references.resources, self._session.settings, lambda: None, _MAX_WAITING_CALLS
         )
