@@ -252,6 +252,7 @@ class BlockingClient:
     def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
         asyncio.set_event_loop(loop)
         loop.run_forever()
+        # Repeat, because a cancelled task can start another one while it cleans up.
         while left := asyncio.all_tasks(loop):
             for task in left:
                 task.cancel()
@@ -379,6 +380,7 @@ class _BlockingProxy(BlockingStub):
         return hash(self._stub)
 
     def __copy__(self) -> Self:
+        # `with_options` copies the proxy, and the default copy would fail in `__reduce__`.
         return type(self)(self._client, self._stub)
 
     def __deepcopy__(self, memo: Any) -> Self:
@@ -476,6 +478,7 @@ def _misused(message: str) -> RpcError:
 @functools.lru_cache(maxsize=1024)
 def stub_class(interface: type) -> type[BlockingStub]:
     spec = spec_of(interface)
+    # A class can implement several services. The order is reversed so that the first one wins if method names collide.
     every = [method for each in reversed(specs_of(interface)) for method in each.methods.values()]
     methods = {method.attribute: _method(method) for method in every}
     return type(

@@ -153,6 +153,7 @@ class Server:
         self.implementations = implementations
         self.middleware = tuple(middleware)
         check_observers(observers)
+        # A protocol is recognized by its `drain` method. "Http()" is the example for the error message.
         check_objects(protocols, "protocols", "drain", "Http()")
         self._resources = Resources(
             Budget(self.limits.max_memory_bytes), BusyPoller(self.limits.busy_poll_turns)
@@ -167,6 +168,7 @@ class Server:
         served = services_of(implementations)
         self.specs = [spec for _, spec in served]
         check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
+        # `scoped` lists the middleware inside an `only_for` wrapper.
         for one in (one for wrap in middleware for one in getattr(wrap, "scoped", [wrap])):
             # `TrafficRules` needs to know the services. It is in a higher layer, so it cannot be imported here.
             if hasattr(type(one), "_add_services"):
@@ -179,6 +181,7 @@ class Server:
         sources += self._own_lifespans
         if readiness:
             sources.append(functools.partial(polling, tuple(readiness), self.health))
+        # If a lifespan exits early, it calls `_begin_drain` to shut the server down.
         self._lifespan = Lifespan(sources, self._begin_drain) if sources else None
         self.instance = f"{new_rng().getrandbits(64):016x}"
         own = services_of([Reflection(self.specs), self.health])
@@ -314,6 +317,7 @@ class Server:
             self._dispatcher.dev = True
 
     def _add_protocols(self, protocols: Sequence[ServerProtocol]) -> None:
+        # A built-in protocol holds the state of one server, so `for_server` copies it if it may be shared.
         own: list[Any] = [
             each.for_server() if isinstance(each, BuiltinProtocol) else each for each in protocols
         ]
@@ -379,6 +383,8 @@ class Server:
             await self._open()
             return
         if self.has_lifespan:
+            # A snapshot is the state of a service that is sent to the process pool. `_open` takes it, and compares it
+            # with this record to find the lifespan's changes.
             for snapshot in self._executors.snapshots.values():
                 snapshot.before_lifespan()
         await self._lifespan.enter()
@@ -390,6 +396,7 @@ class Server:
             try:
                 await self._lifespan.leave(PATIENCE_S)
             except Exception as problem:
+                # `error` is raised below, so do not also log it if the lifespan fails with the same exception.
                 if problem is not error:
                     logger.error("the lifespan failed during shutdown", exc_info=problem)
             raise
@@ -430,12 +437,14 @@ class Server:
                     transport = self._transports[endpoint.transport.scheme]
                     await self._connections.listen(self._host.with_alpn(endpoint), transport, accept)
                 else:
+                    # `listenable` only accepts a scheme without a transport if it uses datagrams.
                     await self._datagrams.listen(endpoint)
             for protocol in self.protocols:
                 begun.append(protocol)
                 await protocol.start(self._dispatcher)
         except BaseException:
             self._executors.kill_processes()
+            # `forget` clears `endpoints`, so that the server can be reconfigured and started again.
             self._connections.hang_up(forget=True)
             self._connections.close_local()
             self._datagrams.close(forget=True)
@@ -445,6 +454,7 @@ class Server:
             raise
         self._started_at = asyncio.get_running_loop().time()
         self._lag.start()
+        # Start the periodic check for connection timeouts.
         self._connections.sweep()
         if self.limits.block_threshold_s is not None:
             self._watchdog = Watchdog(self.limits.block_threshold_s, self._methods.codes)
@@ -467,10 +477,12 @@ class Server:
         Args:
             grace_s: the grace period in seconds. Defaults to the server's `grace_s`.
         """
+        # Shutdown waits for background tasks. If one of them is the caller, it must not wait for itself.
         self._background.exempt_current_task()
         try:
             await shielded(self._begin_drain(grace_s))  # shutdown continues if this caller is cancelled
         except asyncio.CancelledError:
+            # Setting `cut` ends the grace period immediately.
             self._drain.cut.set()
             raise
 

@@ -117,6 +117,7 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     if streams_out:
         return _stream_handler(call_it)
     if inspect.iscoroutinefunction(function):
+        # `Direct` lets a server without middleware skip the handler and call the method itself.
         return Direct(call_it)
 
     async def handle_inline(call: Call) -> Any:
@@ -132,6 +133,7 @@ def _stream_offload(name: str, function: Callable[..., Any], method: MethodSpec)
     if not is_blocking_generator(written):
         # A function that returns an async iterator can only run in this process.
         is_async_stream = inspect.isasyncgenfunction(inspect.unwrap(written))
+        # Async generators and stream arguments need the event loop, so such methods are not offloaded.
         return "none" if is_async_stream or method.stream_parameter else offload
     if method.stream_parameter:
         raise InterfaceError(

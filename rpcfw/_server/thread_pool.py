@@ -93,6 +93,7 @@ class ThreadPool(ThreadPoolExecutor):
             try:
                 self._add_spares()
             except RuntimeError:
+                # The job is already queued, but must not run after its caller has received this error.
                 job.is_skipped = True
                 raise
 
@@ -121,6 +122,8 @@ class ThreadPool(ThreadPoolExecutor):
             try:
                 super().submit(self._run)
             except BaseException:
+                # If a thread cannot start, the work item stays queued and may never run. Reset the count, so that the
+                # next job tries again. A count that is too low only adds a runner.
                 self._spares.clear()
                 raise
 
@@ -139,6 +142,7 @@ class ThreadPool(ThreadPoolExecutor):
                         self._add_spares()
                 job.run()
                 self._finished.append(job)
+                # Do not keep the job's result or exception alive after the loop has collected it.
                 del job
                 if not self._is_notified:
                     self._notify()

@@ -71,6 +71,7 @@ class Watchdog:
                 seen, stuck = self._turns, 0
                 continue
             stuck += 1
+            # `==` reports each blocked iteration only once.
             if stuck == _CHECKS_PER_THRESHOLD:
                 self._report(sys._current_frames().get(watched))
 

@@ -180,6 +180,7 @@ class BearerToken:
         now = asyncio.get_running_loop().time()
         if self._value == sent and now - self._replaced_at >= _REPLACE_INTERVAL_S:
             self._replaced_at = now
+            # Mark the token as expired for `_ensure_token`.
             self._ends_at = -math.inf
             if self._file is not None:
                 self._file.force_check()

@@ -65,6 +65,7 @@ class FollowedFile(Generic[T]):
         self.path = path
         self._parse = parse
         self._stamp: tuple[int, ...] | None = None
+        # One interval before time 0, so that a check is due even on a clock that starts at 0.
         self._checked_at = -1.0
 
     def read(self) -> T:
@@ -80,6 +81,7 @@ class FollowedFile(Generic[T]):
     def changed(self) -> T | None:
         """Return the parsed contents if the file has changed, or None. An invalid file is logged once and ignored."""
         now = asyncio.get_running_loop().time()
+        # The difference can be negative on another event loop, such as a simulated one. Check the file in that case.
         if 0 <= now - self._checked_at < _CHECK_INTERVAL_S:
             return None
         self._checked_at = now

@@ -25,6 +25,7 @@ _TIMEOUT_S: Final = 5.0
 _MAX_BYTES: Final = 512 * 1024
 _MAX_KEYS: Final = 100
 _MAX_REDIRECTS: Final = 3
+# Compression is neither requested nor decoded, so that a small response cannot expand beyond `_MAX_BYTES`.
 _HEADERS: Final = {"accept": "application/json, application/jwk-set+json", "accept-encoding": "identity"}
 
 
@@ -66,6 +67,8 @@ class KeyDownload:
             async with asyncio.timeout(_TIMEOUT_S):
                 return {"keys": await self._keys()}
         except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
+            # aiohttp's `message` omits the URL, which may hold credentials. TimeoutError is an OSError without any
+            # text.
             cause = str(getattr(error, "message", error)) or f"no complete response within {_TIMEOUT_S:g} s"
             get_logger("rpcfw.auth").warning("cannot get keys from %s: %.500r", _shown(self._url), cause)
             raise RpcError(Code.UNAVAILABLE, "the identity provider is unavailable") from error
@@ -76,6 +79,7 @@ class KeyDownload:
             raise ValueError(f"expected a JSON Web Key Set with at most {_MAX_KEYS} keys")
         # Anyone can sign with a key whose private part, "d", is published.
         public = [key for key in keys if isinstance(key, dict) and "d" not in key]
+        # "key_ops" optionally lists the permitted uses of a key. Without it, the key may be used for verification.
         return [key for key in public if "verify" in str(key.get("key_ops") or "verify")]
 
     async def _discover(self) -> URL:

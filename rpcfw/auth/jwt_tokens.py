@@ -207,6 +207,7 @@ class JwtTokens(TokenVerifier):
         # There are no keys before the first successful fetch, or after downloaded keys have expired or been withdrawn.
         if self._source is not None and not self._keys:
             # After a failed download, calls fail at once until the next attempt is due.
+            # With `age_s=0`, only the time since the last attempt counts.
             if self._keep_s and not self._should_fetch(age_s=0) and self._source.has_failed:
                 raise self._unknown_key(token)
             return self._check_with_new_keys(call, token)
@@ -377,6 +378,8 @@ class JwtTokens(TokenVerifier):
                     issuer=self._issuers,
                     options={
                         "require": ["exp"],
+                        # `_remember` checks "exp" and "nbf" against `wall_clock`. The time of issue ("iat") and the
+                        # token's ID ("jti") do not affect whether a token is accepted.
                         "verify_exp": False,
                         "verify_nbf": False,
                         "verify_iat": False,

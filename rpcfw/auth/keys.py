@@ -81,6 +81,8 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
             found.append(key)
         if problem:
             problems.append(problem if name is None else f"key {name!r}: {problem}")
+    # A problem means that a key is too short. One such key must not disable the others in a set. A single key is
+    # rejected even if it is only too short for some algorithms, such as 32 bytes for HS256 and HS512.
     if problems and (not found or len(entries) == 1):
         raise ValueError(problems[0])
     if not found and any(isinstance(entry, Mapping) for _, entry in entries):
@@ -146,6 +148,7 @@ def _text(given: str | bytes) -> str:
     try:
         return secret_text_of(given)
     except TextError:
+        # Latin-1 accepts any bytes, so callers can also search binary data for PEM or JSON.
         return given.decode("latin-1")
 
 
@@ -204,6 +207,7 @@ def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[
         if too_short := kind.check_key_length(key):
             problem = too_short
             continue
+        # If this is a private key, keep only its public part.
         loaded = key.public_key() if hasattr(key, "public_key") else key
         fitting.append(algorithm)
     usable = VerifyingKey(name, loaded, tuple(fitting)) if fitting else None

@@ -134,6 +134,7 @@ def _safe_detail(error: Exception) -> str:
     """Describe an exception raised by the fetch function. Its message is omitted, as it may contain credentials."""
     if isinstance(error, RpcError):
         return error.code.name
+    # Other subclasses of OSError, such as `ssl.SSLError`, have their own numbers, which `strerror` would misreport.
     if type(error).__module__ == "builtins" and isinstance(error, OSError) and error.errno:
         return os.strerror(error.errno)
     return "its message is logged to 'rpcfw.auth' at DEBUG level"

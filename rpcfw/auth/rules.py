@@ -31,6 +31,7 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
 
     def _wrap(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Add the check for a function that `Login` never sees, such as a provider. `Marker.__call__` calls this."""
+        # `guarded` passes the positional arguments of each call to `_check`, which only needs the first one, `self`.
         return guarded(function, functools.partial(self._check, function))
 
     def _check(self, function: Callable[..., Any], instance: object = None, *_: Any) -> None:

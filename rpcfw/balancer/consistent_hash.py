@@ -61,6 +61,7 @@ class ConsistentHash:
             raise ValueError(f"bound must be at least 1, got {bound!r}")
         self._key = key
         self._bound = bound
+        # Without a bound, no node is ever overloaded. An infinite floor skips the calculation of its share.
         self._floor = floor if bound != math.inf else math.inf
         self._random = (rng or new_rng()).random
         # Keyed by `id(nodes)`. Each table keeps its sequence alive.
@@ -84,6 +85,8 @@ class ConsistentHash:
             return self._less_busy_of_two(table.nodes)
         scores = table.scores(int.from_bytes(blake2b(key, digest_size=8).digest(), "little"))
         node = table.nodes[scores.index(max(scores))]
+        # Below the floor, a node cannot be overloaded, so the others need not be checked. The scores use registered
+        # weights (`endpoint.weight`), so the current weight (`node.weight`) can still be 0.
         if node.in_flight < self._floor and node.weight > 0:
             return node
         return self._best_with_room(table.nodes, scores)
@@ -97,6 +100,7 @@ class ConsistentHash:
         in_flight = [node.in_flight for node in nodes]
         if sum(weights) <= 0:
             weights = [1.0] * len(nodes)
+        # The + 1 counts this call. Each node may have a part of `allowed` in proportion to its weight.
         total, allowed = sum(weights), self._bound * (sum(in_flight) + 1)
         for index in sorted(range(len(nodes)), key=scores.__getitem__, reverse=True):
             weight = weights[index]
@@ -115,11 +119,13 @@ class ConsistentHash:
             return weighted[int(self._random() * len(weighted))] if weighted else one
         if one.weight <= 0:
             return other
+        # Compare `in_flight / weight` without dividing, because `other.weight` may be 0.
         return other if other.in_flight * one.weight < one.in_flight * other.weight else one
 
     def _table(self, nodes: Sequence[Node]) -> _Table:
         if len(self._tables) >= _MAX_TABLES:
             del self._tables[next(iter(self._tables))]
+        # Drop the seeds of removed nodes. The limit only needs to be well above the number of nodes in use.
         if len(self._seeds) > 2 * len(nodes) + _MAX_SEEDS:
             self._seeds.clear()
         table = self._tables[id(nodes)] = _Table(nodes, self._seeds)
@@ -194,10 +200,12 @@ class _Table:
 
     def __init__(self, nodes: Sequence[Node], seeds: dict[Node, bytes]) -> None:
         self.source = nodes  # keep a reference so that its id is not reused
+        # Use registered weights, because `node.weight` changes during warm-up, which would move keys between nodes.
         self.nodes = tuple(node for node in nodes if node.endpoint.weight > 0) or tuple(nodes)
         count = len(self.nodes)
         lanes = b"".join([seeds.get(node) or _seed(node, seeds) for node in self.nodes])
         self._seeds = int.from_bytes(lanes, "little")
+        # `_ones` has a 1 in each lane, so multiplying a number by it copies that number into every lane.
         self._ones = int.from_bytes((1).to_bytes(16, "little") * count, "little")
         self._mask = (2**64 - 1) * self._ones
         self._unpack = struct.Struct("<" + "Q8x" * count).unpack
@@ -221,6 +229,7 @@ class _Table:
         if inverse is None:
             return lanes
         log = math.log
+        # Adding 0.5 avoids log(0). `share` is 1 / weight.
         return [log((lane + 0.5) / 2**64) * share for lane, share in zip(lanes, inverse, strict=True)]
 
 

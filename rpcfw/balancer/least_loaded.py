@@ -50,6 +50,7 @@ class LeastLoaded:
             return nodes[0]
         first = int(self._random() * count)
         second = int(self._random() * (count - 1))
+        # Skip the first index, so that the two nodes differ.
         if second >= first:
             second += 1
         one, other = nodes[first], nodes[second]

@@ -96,6 +96,7 @@ class PowerOfTwo:
         caching.
         """
         self._misses += 1
+        # Only cache a sequence that misses twice in a row, because a router may create a new one for each call.
         if nodes is not self._other:
             self._other = nodes
         elif self._misses >= _MISSES_BEFORE_REBUILD:
@@ -115,6 +116,7 @@ class PowerOfTwo:
         """
         now = self._clock()
         load, other = load_of(better, now, UNKNOWN_S), load_of(worse, now, UNKNOWN_S)
+        # The nodes arrive in random order. The names `better` and `worse` only apply after this swap.
         if other < load:
             better, worse, load, other = worse, better, other, load
         one, two = better.statistics, worse.statistics

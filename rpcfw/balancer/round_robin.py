@@ -120,6 +120,7 @@ class _Rotation:
     def _settle(self) -> None:
         """Update the number of times each node has been picked, and clear the cached order of the nodes."""
         if self.order:
+            # Level the counts, because the cached order does not make up for turns that were missed before it.
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):
                 # The nodes before the current position have had one more turn, in the unfinished round.

@@ -88,6 +88,8 @@ class _Credits:
 
     def _load_credits(self, nodes: Sequence[Node]) -> None:
         recent, older = self._recent, self._older
+        # Start a new generation when it is due, or earlier if many absent nodes have accumulated. This drops the
+        # credits that are only in `older`, whose nodes have not appeared for a whole generation.
         if self._left <= 0 or len(recent) > 2 * len(nodes) + GENERATION:
             self._left = GENERATION
             self._older = older = recent

@@ -114,6 +114,7 @@ class Statistics(NodeLoad):
         self.consecutive_failures = 0
         self.peak_s, self.seen_at = 0.0, -math.inf
         self._buckets.clear()
+        # This bucket has already ended, so the next call starts the one for its own time.
         self._begin(0, -math.inf)
 
     def _present(self) -> tuple[int, int, int, float]:

@@ -78,6 +78,7 @@ class AdaptiveThrottle:
 
     def refused_share(self, now: float) -> float:
         """Return the current probability that a call is rejected, which is always less than 1."""
+        # `refused` includes both failed and locally rejected calls, so `requests - refused` is the formula's `accepts`.
         requests, refused = self._window.count(now)
         surplus = requests - self._k * (requests - refused)
         if surplus <= 0 or requests < self._min_requests:

@@ -53,6 +53,7 @@ def failure_codes(*codes: Code) -> FailureClassifier:
             return None  # the call was never sent
         if error.code in failing:
             return True
+        # Any other error reply, such as NOT_FOUND, shows that the node works, unless its code is in `neither`.
         return False if error.origin is Origin.REMOTE and error.code not in neither else None
 
     return classify

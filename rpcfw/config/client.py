@@ -61,6 +61,7 @@ async def connect(
         "wait_for_ready": table.wait_for_ready,
         "options": table.options.build(),
     }
+    # Do not pass the defaults, because any `cluster` argument creates a cluster even for a single server.
     if "cluster" in table.model_fields_set:
         configured["cluster"] = table.cluster.build()
     if table.balancer is not None:

@@ -108,6 +108,7 @@ class Config(Generic[T]):
         if pinned is None:
             if len(self._pinned) > self._prune_at:
                 self._prune()
+            # `setdefault` keeps the first version if two threads of the call get here at once.
             pinned = self._pinned.setdefault(id(context), (context, self.latest))
         return pinned[1]
 
@@ -203,6 +204,7 @@ class Config(Generic[T]):
         for index, copy in self._copies.items():
             # Restore even a copy that is not returned, so that the source can detect that it has lost its data.
             document = copy.restore(self._sources[index])
+            # Any process may use a store's `cache`. The copies that workers share are only for recovery from a crash.
             if document is not None and (copy.is_cache or _replaces_crashed_worker()):
                 copies[index] = document
         return copies
@@ -266,6 +268,8 @@ class Config(Generic[T]):
 
     def _apply(self, documents: _Documents, *, is_change: bool = False) -> ConfigSnapshot[T]:
         """Validate the documents, put them into effect, save their local copies and notify the subscribers."""
+        # A damaged `env_file` or `secrets_dir` must not block the update of a followed source (`is_change`) or the
+        # replacement of a crashed worker. It does fail a normal start and `reload`.
         is_replacement = self._snapshot is None and _replaces_crashed_worker()
         new = self._validated(documents, may_keep_files=is_change or is_replacement)
         if new.own_files:
@@ -289,6 +293,7 @@ class Config(Generic[T]):
                 if inspect.iscoroutinefunction(callback):
                     self._start(_run_subscriber(functools.partial(callback, value), lock))
                 elif inspect.isawaitable(result := callback(value)):
+                    # A callback such as a lambda has returned an awaitable. `_run_subscriber` requires a function.
                     self._start(_run_subscriber(functools.partial(asyncio.ensure_future, result), lock))
             except Exception:
                 _log.exception("a configuration subscriber failed")
@@ -357,6 +362,7 @@ class Config(Generic[T]):
 
     def _prune(self) -> None:
         """Forget the pinned versions of calls that have ended."""
+        # Other threads can add or remove entries during this loop.
         for key, (context, _) in self._pinned.copy().items():
             if context.ended:
                 self._pinned.pop(key, None)

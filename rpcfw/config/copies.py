@@ -66,6 +66,7 @@ class Copy:
         self.is_cache = bool(cache)
         # A custom source has no `_resume`, so it gets no copy. The supervisor of `rpcfw run` sets the variable.
         folder = hasattr(source, "_resume") and (cache or os.environ.get("RPCFW_WORKER_COPIES"))
+        # `ascii` escapes the surrogates of an undecodable file name, which `encode` would reject.
         digest = hashlib.sha256(ascii((source.name, reader)).encode()).hexdigest()[:24]
         self._path = Path(folder, f"{digest}.json") if folder else None
         self._written = b""
@@ -75,6 +76,7 @@ class Copy:
         if self._path is None:
             return None
         try:
+            # Only trust root and this user. In a shared folder, someone else could otherwise supply the configuration.
             if sys.platform != "win32" and self._path.stat().st_uid not in (0, os.geteuid()):
                 raise PermissionError("it belongs to another user")
             saved = msgspec.json.decode(self._path.read_bytes(), type=_Saved)

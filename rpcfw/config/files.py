@@ -58,6 +58,7 @@ class DiskSource:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.name = os.fspath(path)
+        # `update` copies the owner and mode from `_permissions_of`, which is another file only for a `sibling`.
         self._path = self._permissions_of = Path(path).expanduser().absolute()
         # The version of each file that the last successful read used, by file name.
         self._accepted: dict[str, _Content] = {}
@@ -343,6 +344,7 @@ def _read(path: Path) -> _Content:
     if status.st_size > MAX_DOCUMENT_BYTES:
         raise OSError(f"{path.name} is larger than the limit of {MAX_DOCUMENT_BYTES} bytes")
     with path.open("rb") as file:
+        # The file may have grown since `stat`. The extra byte lets `parse_document` detect that it is too large.
         return _Content(file.read(MAX_DOCUMENT_BYTES + 1), os.fstat(file.fileno()))
 
 

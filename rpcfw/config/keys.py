@@ -62,6 +62,7 @@ def names_of(name: str, field: FieldInfo) -> list[str]:
     alias = field.validation_alias or field.alias or name
     choices = alias.choices if isinstance(alias, AliasChoices) else [alias]
     plain = [choice for choice in choices if isinstance(choice, str)]
+    # A field that only has `AliasPath` aliases has no key of its own.
     return [*plain, name] if plain else []
 
 
@@ -86,10 +87,13 @@ def select(
             raise ConfigError(source, part, "expected exactly one table with this name")
         others = [] if found else [folded(key).partition(".")[0] for key in document]
         is_own = section[0] == "rpcfw"
+        # A match is fatal for rpcfw's own tables, so it must be closer. "rpcwf" scores 0.8 for "rpcfw", and "shpo"
+        # scores 0.75 for "shop".
         for near in difflib.get_close_matches(folded(part), others, n=1, cutoff=0.8 if is_own else 0.75):
             error = ConfigError(source, near, f"unknown key; did you mean {part}?")
             if is_own:
                 raise error
+            # `isalpha` excludes names such as "shard12" and "shard21", which can both be intended.
             if typos is not None and near.isalpha() and sorted(near) == sorted(folded(part)):
                 typos.append(error)
             warn_once(source, near, f"ignored; did you mean {part}?")  # it may belong to another program
@@ -108,6 +112,7 @@ def _nested(table: dict[str, Any], names: Collection[str], source: str, key: Key
         head, _, rest = str(written).partition(".")
         if not rest or folded(head) not in names or folded(written) in names:
             continue
+        # The empty part adds a final dot, so that the key "rpcfw.rules" itself matches too.
         if folded(dotted((*key, written, ""))).startswith("rpcfw.rules."):  # service names contain dots
             raise ConfigError(source, dotted((*key, written)), "write traffic rules as nested tables")
         head = spellings.setdefault(folded(head), head)
@@ -210,6 +215,7 @@ class KeyMatcher:
         `hidden` means that the value is a secret, or is part of one.
         """
         value = None if isinstance(value, CommentedOut) else value
+        # This matches `dict[K, V]`. For a bare `dict` or an optional table, None is passed on unchanged.
         is_typed_table = hint is not dict and class_of(hint) is dict
         if value is None and (is_typed_table or hasattr(hint, "__pydantic_fields__")):
             value = {}  # a YAML table whose entries are all commented out
@@ -233,9 +239,12 @@ class KeyMatcher:
         matcher = dataclasses.replace(self, is_strict=self.is_strict and not fields)
         # These fields do not appear in their exact spelling, so another spelling may set them.
         unset = {folded(name): name for name in fields if name not in table}
+        # A `FlatKey` is the rest of a dotted key, such as "pool.size" from "engine.pool.size". Its head is "pool". With
+        # the type `Any`, it could mean either {"pool.size": 5} or {"pool": {"size": 5}}.
         heads = {folded(name).partition(".")[0] for name in table if isinstance(name, FlatKey)}
         if any(Any in self.types_at((*key, head)) for head in heads):
             raise ConfigError(self.source, dotted(key), "a dotted key is ambiguous; use nested tables")
+        # Split dotted keys at any head if the mapping's values are tables, and otherwise only at a declared field.
         subtables = heads if _is_table(value_type) else {*map(folded, fields)}
         result: dict[str, Any] = {}
         for written, value in _nested(table, subtables, self.source, key).items():
@@ -256,9 +265,11 @@ class KeyMatcher:
             )
             value = exact if Decimal in kinds and not takes_float else float(value)
         if isinstance(value, BinaryValue):
+            # A hint of None means that the type is unknown or a union, so pydantic decides.
             if hint not in (bytes, SecretBytes, None):
                 raise ConfigError(self.source, dotted(key), "not text; save it as UTF-8, or declare bytes")
             value, hidden = bytes.fromhex(value), True
+        # A file that holds one value may be a mounted secret, whatever its name.
         if hidden or isinstance(value, FileValue):
             self.secrets.add(str(value))
         return str(value) if type(value) is FileValue else value
@@ -290,6 +301,7 @@ class KeyMatcher:
         if keys.extra == "ignore":
             if is_reserved:
                 return False
+            # This model permits other keys, so the cutoff is high enough to warn only about nearly identical names.
             if self.is_strict and (meant := keys.closest(written, cutoff=0.85)):
                 warn_once(self.source, shown, f"ignored; did you mean {meant}?")
         elif keys.extra == "forbid" or is_reserved:
@@ -340,6 +352,7 @@ def _keeps_default(field: FieldInfo, empty: object) -> bool:
     `empty` is the value as written: None, `CommentedOut` or `{}`. An explicit `{}` is not ignored if it clears a dict,
     or if it enables a table whose default is None.
     """
+    # Commenting out the entries of an optional table keeps its default. Only an explicit `null` removes the table.
     if isinstance(empty, CommentedOut) and type(None) in arguments_of(field.annotation):
         return _is_table(field.annotation) and not field.is_required()
     is_unwritten = empty is None or isinstance(empty, CommentedOut)
@@ -352,6 +365,7 @@ def _field_types(hint: Any) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for member in _members(hint):
         own: dict[str, Any] = {}
+        # If one member may accept arbitrary keys, the union has no fixed set of keys.
         if class_of(member) in (dict, Mapping) or getattr(member, "__pydantic_root_model__", False):
             return {}
         if fields := getattr(member, "__pydantic_fields__", None):

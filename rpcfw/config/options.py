@@ -81,6 +81,7 @@ def _endpoint(url: str) -> str:
     return url
 
 
+# `NoDecode` stops pydantic-settings from parsing a variable as JSON, so that `_list` can also split it at spaces.
 _Words = Annotated[list[str], NoDecode, BeforeValidator(_list)]
 _Endpoints = Annotated[list[Annotated[str, AfterValidator(_endpoint)]], NoDecode, BeforeValidator(_list)]
 _Timeout = Annotated[Annotated[Number, Field(gt=0, le=MAX_TIMEOUT_S)] | None, BeforeValidator(_none)]

@@ -27,6 +27,7 @@ def last_good(models: Iterable[Any], earlier: Contents) -> Contents:
         for path in [*env_files, *_secrets(model)]:
             new, old = _read(path), earlier.get(str(path))
             if new is not None and old and old.strip():
+                # An env file is truncated if it is a prefix of its old contents and has lost its final line break.
                 is_cut = (
                     path in env_files
                     and old.endswith("\n")
@@ -47,6 +48,7 @@ def last_good(models: Iterable[Any], earlier: Contents) -> Contents:
 def substitutes(model: Any, contents: Contents) -> Iterator[dict[str, list[Path]]]:
     """Yield the `env_file` and `secrets_dir` with which a class reads `contents`, or nothing if its files match."""
     env_files, secrets = _paths(model, "env_file"), _secrets(model)
+    # Find the files that differ on disk from `contents`. A file without an entry there counts as unchanged.
     changed = [path for path in [*env_files, *secrets] if contents.get(str(path), _read(path)) != _read(path)]
     if not changed:
         yield {}

@@ -101,6 +101,7 @@ def _implementation(
     function.__doc__ = written.__doc__
     function.__annotations__ = _request_annotation(type(servicer), spec)
     attach(function, options)
+    # Apply the markers from the bottom up, as Python applies stacked decorators.
     for marker in reversed(markers_of(spec.name, type(servicer))):
         function = marker(function)
     return function
@@ -108,9 +109,11 @@ def _implementation(
 
 def _request_annotation(cls: type, spec: MethodSpec) -> dict[str, Any]:
     """Return the `__annotations__` for a method's wrapper, so that validators on the servicer's request still run."""
+    # A servicer has no rpcfw interface, so `object` takes its place.
     for each in definitions_of(spec.name, cls, object):
         if own := each.parameters(spec).get(spec.parameters[0].name):
             hint = each.hint(own.name, cls, object)
+            # `__metadata__` identifies `Annotated[...]`, which holds the validators.
             if any(hasattr(part, "__metadata__") for part in (hint, *parts_of(hint))):
                 return {"request": hint}
     return {}

@@ -123,6 +123,7 @@ class ServicerMethod:
             return True
         # In a sync method, `context.abort()` raises a bare `Exception`, as it does in grpcio.
         is_blocking_abort = type(failure) is Exception and not failure.args
+        # A generated servicer raises NotImplementedError from each method that has not been overridden.
         return is_blocking_abort or isinstance(failure, self._grpc.aio.BaseError | NotImplementedError)
 
     async def _handle(self, context: ServicerContext) -> Any:
@@ -185,6 +186,8 @@ class ServicerMethod:
             proceed = functools.partial(each.intercept_service, proceed)
         start = functools.partial(proceed, CallDetails(self._path, context.invocation_metadata()))
         if is_blocking:
+            # `intercept_service` runs in the server's general pool, which open servicer streams cannot fill. Only the
+            # handler that it returns runs in `servicer_threads`.
             return await _in_thread(_guard_thread(context) or context._dispatcher.executors.threads(), start)
         return await start()
 
@@ -193,6 +196,7 @@ def _sends_by_callback(handler: Any) -> bool:
     """Return whether a sync method can stream without holding a thread, as `HealthServicer.Watch` does."""
     return (
         bool(handler.response_streaming)
+        # `is True` excludes objects such as mocks, which have a truthy value for every attribute.
         and getattr(_function_of(handler), "experimental_non_blocking", False) is True
     )
 
@@ -301,6 +305,7 @@ def _copies(responses: Any) -> Any:
             if hasattr(responses, "close"):
                 responses.close()
 
+    # A sync wrapper can return the stream of an async method. `send` in `ServicerMethod.stream` copies those responses.
     return responses if isinstance(responses, AsyncIterable) else generate()
 
 

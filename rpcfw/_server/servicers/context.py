@@ -73,6 +73,7 @@ class AsyncRequests:
         return request
 
     async def aclose(self) -> None:
+        # Leaving the block closes the stream.
         async with aclosing(self._context._requests):
             pass
 
@@ -102,6 +103,7 @@ def _certificate_properties(certificate: Mapping[str, Any]) -> dict[str, list[st
     """Return the names in a certificate from `ssl.SSLSocket.getpeercert`, under grpcio's keys."""
     subject = [pair for part in certificate.get("subject", ()) for pair in part]
     names = [
+        # `ssl` writes IPv6 addresses in full. Shorten them, such as 0:0:0:0:0:0:0:1 to ::1.
         (kind, str(ipaddress.ip_address(name.strip())) if kind == "IP Address" else name)
         for kind, name in certificate.get("subjectAltName", ())
         if kind in _NAME_KINDS
@@ -155,6 +157,7 @@ class ServicerContext:
         sent = grouped((key.decode(errors="replace"), value.decode(errors="replace")) for key, value in raw)
         found: list[Metadatum] = []
         for key, value in self._call.metadata.items():
+            # Omit `host`, which is a pseudo-header in gRPC, and the reserved keys (":...") that have no header name.
             if key not in _HEADERS and (key == "host" or key[0] == ":"):
                 continue
             # grpcio lists a repeated header once per value, whereas rpcfw joins the values. Use the original ones,
@@ -162,11 +165,13 @@ class ServicerContext:
             is_unchanged = key in sent and ", ".join(sent[key]) == value
             parts = sent[key] if is_unchanged else parts_of(value)
             for part in parts:
+                # An idempotency key can be bytes, but grpcio only has bytes in headers that end in "-bin".
                 shown = part.hex() if key in _HEADERS and isinstance(part, bytes) else part
                 found.append(Metadatum(_HEADERS.get(key, key), shown))
         return tuple(found)
 
     def peer(self) -> str:
+        # The address may be followed by a space and the subject of the client's certificate.
         host, _, port = self._call.peer.partition(" ")[0].rpartition(":")
         if not port.isdigit():
             return "unix:"
@@ -238,11 +243,13 @@ class ServicerContext:
             self._variables.run(self._add_metadata, "headers", _normalized(initial_metadata))
 
         if threading.get_ident() == self._thread:
+            # An async method awaits the result. A sync method is in another thread, and blocks below.
             return send()
         self._wait(send())
         return None
 
     def _add_metadata(self, part: Part, pairs: list[Any]) -> None:
+        # `context_of` removes a middleware's wrapper. If it finds no `ServerContext`, use the call's context as it is.
         record_change(context_of(self._call) or self._call.server_context, (part, pairs))
 
     def set_trailing_metadata(self, trailing_metadata: Any) -> None:
@@ -285,6 +292,7 @@ class ServicerContext:
     def _is_in_handler(self) -> bool:
         if threading.get_ident() == self._thread:
             return asyncio.current_task() is self._task
+        # The handler's thread has a current call, unlike a thread that the servicer has started itself.
         return serving() is not None
 
     def abort_with_status(self, status: Any) -> NoReturn:
@@ -298,6 +306,7 @@ class ServicerContext:
             call.use_gzip = bool(compression) and "gzip" in accepted
 
     def disable_next_message_compression(self) -> None:
+        # Unlike in grpcio, compression also stays off for the later messages of the call.
         self.set_compression(None)
 
     # The end of the call

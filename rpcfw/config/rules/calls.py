@@ -146,6 +146,7 @@ class Subscription:
 
     def report(self) -> None:
         """Log the rules that match nothing. The next call schedules the next check."""
+        # The client also calls this when it closes. Without a timer, no call has used the rules since the last check.
         if self._timer is None:
             return
         self._timer.cancel()
@@ -153,6 +154,7 @@ class Subscription:
         if self.view and self._version:
             services = {path.rpartition("/")[0] for path in self._targets}
             instances, methods = self.view.survey(services)
+            # A client only knows the services that it has called, so a rule for another service may still be valid.
             found = unmatched(self._version, instances, methods, is_complete=False)
             # The text after the semicolon lists the current alternatives. A change there is not a new problem.
             log_unmatched(

@@ -75,6 +75,7 @@ def stored_rules(document: dict[str, Any], source: Source, target: str = "") -> 
         try:
             found |= normalized(rule, value, source)
         except ConfigError:
+            # Convert values such as TOML dates to JSON types, like those of valid rules.
             found[rule] = msgspec.json.decode(msgspec.json.encode(value, enc_hook=str))
     return found
 

@@ -100,6 +100,7 @@ async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
             raise StaleRule(
                 source.name, "", f"{later.author} has changed this rule since, in change {later.id}"
             )
+    # An amendment is only valid together with another source, so it cannot be checked here.
     if change.previous is not None and not _is_amendment(change.kind, change.previous):
         normalized(change.rule, change.previous, source)  # raises if the rule is invalid
     rule = Rule(*change.rule, change.previous)
@@ -171,6 +172,7 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
         if value is None and (
             not existed or (key is None and kind in KEYED and isinstance(table[names[0]], dict))
         ):
+            # Report a misspelled kind or a missing key. An earlier check would prevent the removal of invalid rules.
             _check_kind(kind, key, source)
             return document, stored
         _replace(table, names, rule)
