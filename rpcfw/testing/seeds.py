@@ -74,6 +74,7 @@ class Sweep:
     ) -> None:
         if jobs < 1:
             raise ValueError(f"jobs must be at least 1, got {jobs}")
+        # `not limit_s > 0` also rejects NaN.
         if limit_s is not None and not limit_s > 0:
             raise ValueError(f"limit_s must be a positive number or None, got {limit_s!r}")
         self.target = target
@@ -154,10 +155,12 @@ def _play_twice(
 ) -> tuple[dict[int, SeedOutcome], dict[int, SeedOutcome]]:
     """Run the scenario with each seed in two separate processes, and return both sets of outcomes."""
     with contextlib.ExitStack() as ends:
+        # `traces` is a path prefix. Each worker writes to a file named after its hash seed, which `_difference` reads.
         workers = [_Worker(target, hash_seed, traces and traces + hash_seed) for hash_seed in _HASH_SEEDS]
         for worker in workers:
             ends.callback(worker.end)
         outcomes: tuple[dict[int, SeedOutcome], dict[int, SeedOutcome]] = ({}, {})
+        # In reverse order, each seed follows different runs, which exposes state that leaks from one run to the next.
         for pair in zip(seeds, reversed(seeds), strict=True):
             for worker, seed in zip(workers, pair, strict=True):
                 worker.begin(seed)
@@ -206,6 +209,7 @@ class _Worker:
         self._ready = False
         self._played = 0
         self._began_s = 0.0
+        # A placeholder until `begin` is called.
         self.seed = -1
 
     @property
@@ -308,6 +312,7 @@ def _serve(connection: Connection, target: str, trace: str | None) -> None:
             if trace is not None:
                 Path(trace).write_text("\n".join(played.simulation.trace.lines), encoding="utf-8")
             outcome = played.outcome()
+            # Free this simulation now, so that its finalizers do not run during the next one.
             del played
             gc.collect()
             connection.send_bytes(json.dumps(dataclasses.asdict(outcome)).encode())

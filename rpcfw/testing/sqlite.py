@@ -71,6 +71,7 @@ class Connection:
         """Commit any open transaction, then execute several statements."""
         self.commit()
         cursor = self.execute(sql)
+        # apsw pauses at a statement that returns rows, and only runs the remaining ones once those rows are read.
         cursor.fetchall()
         return cursor
 

@@ -75,6 +75,7 @@ def arrows_of(events: Sequence[Event]) -> list[Arrow]:
             sent[message] = row
         else:
             ended.add(message)
+            # An arrival is recorded for the receiver, but a loss for the sender.
             source, target = (peer, event.host) if event.kind == RECEIVE else (event.host, peer)
             fate: Fate = "lost" if event.kind == LOST else "ok"
             arrows.append(Arrow(sent.get(message, -1), row, source, target, fate))
@@ -143,6 +144,7 @@ def as_html(trace: Trace, *, title: str = "Timeline") -> str:
         about = f"the last {len(events):,} of {about}"
     rows: list[list[Any]] = []
     for event in events:
+        # The lane -1 marks an event without a host, such as a partition.
         row = [event.time_s, event.kind, _class(event), lanes.get(event.host, -1), event.text]
         rows.append([*row, dict(event.details)] if event.details else row)
     ways = [
@@ -207,6 +209,7 @@ def _lanes(event: Event, lanes: dict[str, int], columns: int, down: set[str]) ->
     elif event.host in lanes:
         drawn[lanes[event.host]] = {"fault": "◆", "cure": "▲", "note": "■"}[_class(event)]
     else:
+        # An event without a host, such as a partition, is a line across all lanes.
         drawn = ["┿" if cell != " " else "━" for cell in drawn]
     return "".join(drawn)
 
@@ -226,6 +229,7 @@ def _draw_arrow(drawn: list[str], source: int, target: int, kind: str) -> None:
     else:
         middle = (source + target) // 2
         drawn[middle] = "✗"
+        # A lost message ends at the cross, so erase the rest of its arrow.
         for at in range(middle + step, target, step):
             drawn[at] = "│" if drawn[at] == "┼" else " "
 

@@ -91,6 +91,7 @@ class Transactions:
         role: str = "transactions",
     ) -> None:
         check_name(name, "name")
+        # A `Store` is recognized by one of its methods. The last argument is the example for the error message.
         check_object(store, "store", "is_transient", 'SqlAlchemyStore("sqlite:///app.db")')
         for option, value in {"retry_s": retry_s, "keep_s": keep_s, "lease_s": lease_s}.items():
             check_number(value, option)
@@ -151,6 +152,7 @@ class Transactions:
             InterfaceError: A step lacks a follow-up, or does not use the session.
         """
         # Configured rate limits must reject a step before its database transaction starts.
+        # `Limits()` is a placeholder, because only the middleware is needed here.
         _, with_configuration = configured(Limits(), [*options.pop("middleware", ())])
         middleware = [*with_configuration]
         lifespans = sources_of(options.pop("lifespan", None))
@@ -177,15 +179,21 @@ class Transactions:
             self._served = {spec.name for spec in server.specs}
             async with contextlib.AsyncExitStack() as stack:
                 for lifespan in lifespans:
+                    # The second argument is the time that a lifespan has to exit. Even with `grace_s=0`, it needs some
+                    # time for its cleanup.
                     await stack.enter_async_context(entered(lifespan, lambda: server.grace_s or 1.0))
                 await stack.enter_async_context(self)
                 yield
 
+        # Without other middleware, there is nothing for `_DatabaseName` to bypass.
         if middleware and branches:
             middleware.insert(0, _DatabaseName(self._participant, branches.values()))
         middleware.append(_Steps(self.name, self._participant, self._instance))
         server = serve(*services, *branches.values(), middleware=middleware, lifespan=running, **options)
+        # `running` must not count as the user's own lifespan, which `_cli/serve/app_loader.py` checks for.
         server._has_user_lifespan = bool(lifespans)
+        # Stubs without a URL reach this server through `_local`. A graceful shutdown calls `on_idle` once only such
+        # calls remain, and `pause` then stops the background work from starting more.
         server._local_transport, server._drain.on_idle = self._local, self._instance.pause
         for each in implemented:
             guard_implementation(*each)
@@ -359,6 +367,7 @@ class Transactions:
                 await link.open(is_local=self._is_in_memory or not link.servers)
             async with time_limit():
                 await self._store.open()
+            # If this object is started during a call, its background tasks must not inherit that call or its caller.
             with outside_call():
                 await stack.enter_async_context(self._instance.running())
             await self._participant.open(self._instance.pools.other, getattr(self._store, "_location", ""))

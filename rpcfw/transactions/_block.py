@@ -182,6 +182,7 @@ async def run_block(
     state = SagaState(id or new_id(), timeout_s, owner=new_id())
     if id is not None:
         state = await _claim(active, log, state, retry_aborted=retry_aborted)
+    # Skip the coordinator's read of this ID. It would find nothing, or only the row that `_claim` just wrote.
     log.new.add(state.gid)
     active.post(state.gid, state)  # it is written together with the first step
     block = Block(owner, active, state)
@@ -254,6 +255,8 @@ async def _claim(
         if now() >= deadline:
             raise Aborted(state.gid, f"its previous attempt is still being undone{OUTAGE}")
         await asyncio.sleep(backoff.next_s())
+    # The ID was in use, but `read` found no state: another block of this process is just starting it (see
+    # `SqlLog.new`), or the row has just been pruned.
     raise AlreadyStarted(state.gid, "open")
 
 

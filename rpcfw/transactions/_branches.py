@@ -65,6 +65,8 @@ class Branches:
             # A coordinator of release 0.3.0 sends no database ID, and treats any reply but "" as a failure.
             return "" if database is None and reply in (FOUND, ABSENT) else reply
         except Exception as error:
+            # A timeout needs no traceback. `Participant.act` routinely raises one while an external step may still be
+            # running.
             counting_repeats(_logger, (action, step), error).warning(
                 "%r: %s of %r failed", id, action, step, exc_info=not isinstance(error, TimeoutError)
             )
@@ -88,6 +90,7 @@ def extend_logins(
     is the default for the follow-ups of the others.
     """
     acts = {cls: spec_of(cls).methods["act"] for cls in classes}
+    # `covered` has the classes whose `act` already has a `Login`, and `protected` the paths of the steps with one.
     covered = {cls for cls, act in acts.items() if [*login.logins_of(middleware, act)]}
     protected = {path for path, step in steps.items() if [*login.logins_of(middleware, step)]}
     needs_default = True
@@ -95,8 +98,10 @@ def extend_logins(
     for index, wrap in reversed([*enumerate(middleware)]):
         logins = {path: found for path, step in steps.items() if (found := [*login.logins_of([wrap], step)])}
         for cls, act in acts.items():
+            # This middleware authenticates some steps but not `act`, so insert the same logins for `act` after it.
             if logins and not [*login.logins_of([wrap], act)]:
                 default = next(iter(logins.values())) if needs_default and cls not in covered else []
+                # A step whose `Login` is in another middleware gets an empty list, so that `default` does not apply.
                 by_step = {path: logins.get(path, []) for path in protected}
                 middleware.insert(index + 1, only_for(cls, _by_step(by_step, default), methods=["act"]))
         if logins:

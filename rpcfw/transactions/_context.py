@@ -118,6 +118,7 @@ def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
 
 def current_trace() -> str:
     """Return the W3C `traceparent` and `tracestate` of the current OpenTelemetry span, or ""."""
+    # OpenTelemetry is optional. If nothing has imported it, there can be no span.
     trace = sys.modules.get("opentelemetry.trace")
     if trace is None or not (span := trace.get_current_span().get_span_context()).is_valid:
         return ""
@@ -133,6 +134,7 @@ def in_trace(stored: str) -> contextlib.AbstractContextManager[Any]:
         return contextlib.nullcontext()
     parent, _, state = stored.partition(" ")
     _, trace_id, span_id, flags = (int(part, 16) for part in parent.split("-"))
+    # The third argument is `is_remote`.
     span = trace.SpanContext(
         trace_id, span_id, True, trace.TraceFlags(flags), trace.TraceState.from_header([state])
     )
@@ -145,4 +147,5 @@ def callers_transaction() -> str | bytes | None:
         call = current_call()
     except LookupError:
         return None
+    # A background task inherits the call that started it, but leaves the transaction once that call has ended.
     return None if call.is_over else call.metadata.get(TRANSACTION_KEY)

@@ -60,6 +60,7 @@ _LOST = RpcError, TimeoutError
 """The errors after which a request may have left this process."""
 _RECHECK_S = 5
 """How long to remember that a server is too old to report the ID of its database."""
+# The size at which the cache of database IDs is cleared, so that the addresses of replaced servers do not accumulate.
 _MAX_SERVERS = 4096
 # While `reply_of` runs, this collects the reply or error of each attempt.
 _outcomes: ContextVar[list[Any] | None] = ContextVar("rpcfw_follow_up_outcomes", default=None)
@@ -117,6 +118,7 @@ class _StepCall:
                 place = Destination(database, server, place.trace)
                 self.send = send
             elif not place.database:
+                # Without the first server's database ID, there is no way to tell whether this server shares it.
                 place = place if server == place.server else place._replace(server=SEVERAL)
             elif database != place.database:
                 database, send = place.database, self.send
@@ -124,6 +126,8 @@ class _StepCall:
                 self.place = place
                 self.is_logged = False
                 id = self.block.id
+                # `Enlist` adds the step unless it is already logged, and `Lock` stores its destination (see
+                # `Scheme.step`). Both are posted before waiting, so that they share one write.
                 enlisted = self.block.post(self.event)
                 state = await self.block.post(Lock(self.event.branch, tuple(place)))
                 await enlisted
@@ -140,10 +144,16 @@ class _StepCall:
         self.block.before_abort.append(Lock(self.event.branch, tuple(self.place._replace(has_run=has_run))))
 
     def fail(self, error: BaseException, *, may_be_diverted: bool) -> None:
-        """Prevent further attempts. If none is known to have reached a server, record that for the undo."""
+        """Prevent further attempts. If none is known to have reached a server, record that for the undo.
+
+        `may_be_diverted` means that a custom middleware may have sent the step through another client.
+        """
         self.is_over = True
+        # A redirect does not count in `attempts`, but the step may have run at its target.
         if self.attempts or self.is_redirected:
             return
+        # A failed probe, or an error such as a middleware's ValueError, suggests that the step never left this process.
+        # A cancellation, which is not an `Exception`, may have interrupted a request.
         is_local = error is self.probe_error or (
             isinstance(error, Exception) and not isinstance(error, _LOST)
         )
@@ -247,6 +257,8 @@ class Enlisting:
             step = call.method.marker(Step)
             path = call.method.path
             if step is None or step.kind == "inbox":
+                # This call is not logged. The ID lets its server reject work that an abort would not undo, such as a
+                # nested saga (see `callers_transaction`).
                 id = block.id if block is not None and not block.is_closed else callers_transaction()
                 call = call if id is None else call.with_metadata({TRANSACTION_KEY: id})
                 called = delivery_calls.get()
@@ -289,8 +301,10 @@ class Enlisting:
 
     async def _send_step(self, send: Handler, address: str, call: Call, *, may_repeat: bool = True) -> Any:
         metadata = call.metadata
+        # The step's call has already ended. A late attempt, such as one from `Failback`, must not be sent.
         if (own := self._calls.get(metadata.get(STEP_KEY))) is None:
             raise _aborted(metadata.get(TRANSACTION_KEY))
+        # The keys that rpcfw generates are bytes, so a string is a key that the application has chosen.
         own.has_chosen_key = isinstance(metadata.get(KEY), str)  # a middleware may have added it
         database, _ = self._databases.get(address, ("", 0))
         if not database:
@@ -317,6 +331,8 @@ class Enlisting:
         except RpcError as error:
             # The server reports that it no longer has the database that was cached for its address.
             has_moved = error.details.get(DATABASE_KEY) == database
+            # A server's rejection counts too if it is UNAUTHENTICATED, because `Login` runs before the step. The probe
+            # may have been rejected as well, so a retry with a new token must be free to log the database.
             is_unsent = error.executed is False and (
                 error.origin is not Origin.REMOTE or error.code is Code.UNAUTHENTICATED
             )
@@ -331,6 +347,7 @@ class Enlisting:
             return await self._send_step(send, address, call, may_repeat=False)
         own.record(RETURNED)
         own.has_returned = True
+        # `_database_at` caches "" for an old server, but caches nothing if the request was rejected.
         if not database and address not in self._databases:
             warn_once(
                 f"{call.method.service}.Transactions/database was rejected; allow it, or retries may cross shards"
@@ -353,15 +370,19 @@ class Enlisting:
     async def _database_at(self, send: Handler, address: str, call: Call) -> str:
         """Return the ID of a server's database, or "" if the server does not report one."""
         database, until = self._databases.get(address, ("", 0))
+        # An ID never expires, but an old server's "" does. An unknown address counts as expired.
         if until != math.inf and until <= now_ms():
             method = spec_of(branches_of(call.method.service)).methods["database"]
             try:
+                # Reuse the step's deadline and credentials, but not its reply metadata or traffic counters.
                 database = await send(
                     replace(call, method=method, arguments=(), reply_metadata=None, traffic=None)
                 )
             except RpcError as error:
                 if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED):
                     raise
+                # UNIMPLEMENTED means an old server, which is cached below. A rejection, such as for an expired token,
+                # may only apply to this call, so it is not cached.
                 if error.code is not Code.UNIMPLEMENTED:
                     return ""
             if len(self._databases) >= _MAX_SERVERS:
@@ -374,9 +395,12 @@ async def reply_of(act: Callable[..., Any], *arguments: Any) -> str:
     """Call `Branches.act`, and return the server's own reply, even if a middleware such as `Failsafe` hides it."""
     outcomes: list[Any] = []
     with setting(_outcomes, outcomes):
+        # A middleware may have used another client, which records nothing. These two replies are still trusted, unlike
+        # a fallback value such as "".
         if (returned := await act(*arguments)) in (FOUND, ABSENT):
             outcomes.append(returned)
     if replies := [each for each in outcomes if isinstance(each, str)]:
+        # A middleware may have made several attempts. One that has found the record is enough.
         return FOUND if FOUND in replies else replies[-1]
     raise (
         outcomes.pop() if outcomes else RpcError(Code.UNAVAILABLE, "a middleware did not send the follow-up")
@@ -402,8 +426,10 @@ async def _deliver(call: Call, handler: Handler, acknowledged: set[str]) -> Any:
     path = call.method.path
     if call.method.oneway:
         raise TypeError(f"{path} is one-way, so it cannot acknowledge a message")
+    # Other kinds of step never reach this function, so the marker means `@inbox`.
     if is_inbox := call.method.marker(Step) is not None:
         call = call.with_metadata({RELAY_KEY: "1"})
+    # The sink has chosen its own message ID.
     if MESSAGE_KEY in call.metadata:
         return await handler(call)
     if path in acknowledged and is_inbox:

@@ -64,6 +64,7 @@ class Instance:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the background work until the block ends."""
+        # The argument of `reserve` is the number of transactions that the pool runs at a time.
         reserve = functools.partial(Reserved, self._store, self._lease_s)
         self.pools = Pools(lease=reserve(1), log=reserve(1), other=reserve(3), status=reserve(3))
         self._relay = Relay(self.outbox, self.pools.other)
@@ -105,6 +106,7 @@ class Instance:
     async def _stop(self) -> None:
         await self.active.__aexit__(None, None, None)
         with contextlib.suppress(Exception):  # the lease will expire
+            # This cleanup is optional, so an unresponsive database may only delay the shutdown briefly.
             async with asyncio.timeout(2.0):
                 await self._relay.record()
                 await self.log.release()
@@ -128,6 +130,7 @@ class Instance:
             await asyncio.Future()
         steps = active.states[message.gid].branches if message.gid in active.states else ()
         rows = next((step.rows for step in steps if step.name == message.branch), ())
+        # `rows` holds the fields of `Destination`. The slice ignores any that a later release has added.
         send = functools.partial(self._send, message, Destination(*rows[: len(Destination._fields)]))
         await deliver(message, active, send, timeout_s=_FIRST_TIMEOUT_S, retry_s=self._retry_s, report=report)
 
@@ -159,6 +162,7 @@ class Instance:
         wait_s = _TERM_S * 2 ** min(self._handovers, 4)
         if term and term.has_unreadable and self.log.has_peers and term.since < now_ms(-wait_s):
             self._handovers += 1
+            # The lease is only renewed afterwards, so this wait must be much shorter than the lease.
             hands_over = await relay.end_term(self._lease_s / 5)
         try:
             if await self.log.renew(hands_over=hands_over):
@@ -177,6 +181,7 @@ class Instance:
             try:
                 adopted = await log.adopt(orphan)
             finally:
+                # Reload after an error too, because the adoption may have committed without a reply.
                 active.reload()
             for id in adopted:  # the block of an open transaction can no longer commit it
                 active.post(id, Decide(False))

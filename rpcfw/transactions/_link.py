@@ -71,7 +71,9 @@ class Link:
         middleware = options["middleware"]
         options["middleware"] = [Enlisting(self._owner, middleware), *middleware]
         if is_local:
+            # `Transactions` starts in the server's lifespan, before the server listens, so early calls must wait.
             options.update(transports={"mem": self._local}, cluster=None, wait_for_ready=True)
+            # A stub with servers is only local in an in-memory test. Its rules are meant for those servers.
             options["rules"] = None if self.servers else options.get("rules")
         servers = [LOCAL_URL] if is_local else self.servers
         self.client = connect(*servers, **options)
@@ -103,6 +105,7 @@ class Link:
         """Return a stub whose default timeout is long enough for each step."""
         stub = self.client.stub(interface)
         self.name = spec_of(interface).name
+        # Keep the client's own stub, whose `ReplicatedCaller` adds the idempotency keys that such a service needs.
         if is_replicated_service(spec_of(interface)):
             return stub
         base = stub_class(interface)
@@ -121,6 +124,7 @@ class Link:
         """Run a follow-up. Return "" on success, or the reason why it cannot succeed. Raises RpcError."""
         if place.has_run == NEVER:
             return ""
+        # Each method and database has its own limit, so that a slow one does not delay the others.
         async with self._limits.setdefault(
             message.method + place.database, asyncio.Semaphore(_MAX_CONCURRENT_ACTIONS)
         ):
@@ -136,6 +140,7 @@ class Link:
             self.client.stub(branches), timeout_s=timeout_s, metadata={DATABASE_KEY: place.database}
         )
         arguments = message.gid, message.branch, message.method, message.action
+        # This `Call` is never sent. It only lets the client's routers select servers.
         may_be_up, preferred = await self.client._servers(Call(spec_of(branches).methods["act"], arguments))
         preferred.add(place.server)
         excluded = await self.client._excluded(message.method.partition("/")[0])
@@ -215,6 +220,7 @@ class _Evidence:
     def add_reply(self, address: str, reply: str, *, is_only_server: bool) -> bool:
         """Record a server's reply. Return whether the follow-up is done, so that no other server needs to be asked."""
         place = self._place
+        # A replayed step did not run, so its record is expected to be missing.
         if place.has_run == REPLAYED and reply in (NO_RECORD, ABSENT):
             return True
         if reply == ABSENT_IN_COPY and (address == place.server or is_only_server):
@@ -225,6 +231,7 @@ class _Evidence:
             return place.server not in ("", SEVERAL)
         never_ran = reply == ABSENT and bool(place.database) and not place.has_run
         # An old server accepts any undo with "", so that only counts if it comes from the step's own server.
+        # COMPLETE only succeeds if the record exists, so its "" counts from any server.
         return (reply == "" or never_ran) and (address == place.server or self._action == COMPLETE)
 
     def is_confirmed(self) -> bool:
@@ -232,6 +239,7 @@ class _Evidence:
         may_have_missed_a_shard = self.errors and self._place.server == SEVERAL
         if FOUND in self._replies and not may_have_missed_a_shard:
             return True
+        # The step probably never left this process, so one accepted undo is enough, even if other servers are down.
         return self._place.server == UNSENT and ("" in self._replies or ABSENT in self._replies)
 
     def unconfirmed_outcome(self) -> str:
@@ -244,6 +252,7 @@ class _Evidence:
         if self.errors:
             # Prefer a timeout, because it gives the next attempt more time.
             raise max(self.errors, key=lambda error: error.code is Code.DEADLINE_EXCEEDED)
+        # Any other reply is the text of a permanent failure. `min` makes the choice among several deterministic.
         if reasons := replies - {"", ABSENT, ABSENT_IN_COPY, ELSEWHERE}:
             return min(reasons)
         if not place.database:

@@ -214,12 +214,15 @@ class SqlLog:
             if (holder := rows.pop(self._relay, None)) is None:
                 await connection.execute(insert(self._store, "rpcfw_instances", row), row)
             # The candidates are the instances with routes, or all if none has any, except those of release 0.3.0.
+            # `min(rows)[0]` is "0" if any instance has routes, and otherwise "1" (see `__init__`).
             candidates = sorted(id for id in rows if id.startswith(f"{min(rows)[0]}-00"))
             self.has_peers = len(candidates) > 1
             if own not in candidates:
                 return False
             if holder in candidates and not (hands_over and holder == own):
                 return holder == own
+            # IDs sort by start time. A relay hands over if it cannot read a message, and the newest instance is the
+            # most likely to have the right code. If that one fails too, a random choice gives the others a turn.
             newest = candidates[-1]
             if holder != own:  # the role is vacant
                 heir = own
@@ -251,6 +254,7 @@ class SqlLog:
             "FROM rpcfw_instances WHERE application = :application AND expires_at < :now AND id <> :instance"
         )
         for (id,) in await fetch(self._store, f"SELECT id {expired}", now=now_ms(), **self._own):
+            # Repeat the condition, because the lease may have been renewed since the query.
             await execute(self._store, f"DELETE {expired} AND id = :id", id=id, now=now_ms(), **self._own)
         query = """SELECT DISTINCT instance FROM rpcfw_transactions WHERE delete_at IS NULL
             AND application = :application AND instance NOT IN (SELECT id FROM rpcfw_instances)"""

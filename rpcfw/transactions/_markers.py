@@ -170,6 +170,7 @@ def _guarded(function: Callable[..., Any], step: Step) -> Callable[..., Any]:
 def guard_implementation(cls: type, attribute: str, step: Step) -> None:
     """Make the undecorated implementation of a step reject direct calls in a saga."""
     function = inspect.getattr_static(cls, attribute, None)
+    # An inbox method has no undo that a direct call could bypass.
     if step.kind == "inbox":
         return
     if (

@@ -59,12 +59,14 @@ def follow_ups_of(
         declared = getattr(service.__class__, attribute) if hasattr(follow_up, "mock_calls") else follow_up
         names = received_by(declared, [each.name for each in method.parameters])
         parameters = tuple(Parameter(each, Any, REQUIRED, keyword_only=True) for each in names)
+        # An empty `Inherited` keeps the dependencies of the step's interface from applying to the follow-up.
         spec = dataclasses.replace(method, attribute=attribute, parameters=parameters, inherited=Inherited())
         specs[COMPLETE if name == "confirm" else UNDO] = spec
     follow_ups = {}
     for action, spec in specs.items():
         function = getattr(service, spec.attribute)
         dependencies = dependencies_of(function, [each.name for each in spec.parameters])
+        # Follow-ups are async, so they need no thread. `replies=False` skips the guards and the result's encoding.
         handler = dependency_handler(service, spec, dependencies, executors, in_thread=False, replies=False)
         follow_ups[action] = FollowUp(spec, handler, _uses_session(function, spec))
     return follow_ups

@@ -139,9 +139,11 @@ class Outbox:
 
     def _statements(self, id: str, topic: Topic[T], message: T, key: str | None) -> list[_Statement]:
         """Validate a message, and return the statements that store it."""
+        # Store secrets unmasked, skip serializers, and keep unions readable for release 0.4.0. See `plan_of`.
         plan = plan_of(topic.type, reveal=True, stored=True, names_members=False)
         try:
             body = joined(plan.encode(message))
+            # Only decoding validates the message fully. If the relay could not decode it, it would block its key.
             plan.decode(body)
         except Exception as error:
             raise ValueError(f"the message does not match the topic {topic.name!r}: {error}") from None
@@ -154,6 +156,7 @@ class Outbox:
         # so the messages with one key are numbered in the order of their commits.
         if key is not None:
             check_name(key, "key")
+            # The row is only needed until the commit. The hour is a margin before it is pruned.
             lock = {"id": key, "delete_at": now_ms(3600)}
             statements.append((insert(self._store, "rpcfw_outbox_keys", lock, update=["delete_at"]), lock))
         row = {
@@ -161,6 +164,7 @@ class Outbox:
             "application": self.application,
             "format": FORMAT,
             "topic": topic.name,
+            # Without a key, the unique ID takes its place, so that the message waits for no other.
             "key": key or id,
             "body": body,
             "now": now_ms(),

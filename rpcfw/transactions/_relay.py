@@ -94,6 +94,7 @@ class Relay:
         self.is_paused = False
         self._outbox = outbox
         self._store = store
+        # Part of the names of sinks that only this relay can identify. See `_calls_for`.
         self._id = new_id()
         self._wake = outbox.has_sent = asyncio.Event()
         outbox.relay_loop = asyncio.get_running_loop()
@@ -195,6 +196,8 @@ class Relay:
     async def record(self) -> None:
         """Store the results so far, and hide the keys with slow sinks from the next queries."""
         async with self._recording:
+            # During its term, this relay keeps extending a short period. Afterwards, it may not write again, so it
+            # hides the keys for as long as a sink can run.
             await self._record(_TURN_S if self.term else _TIMEOUT_S)
 
     async def _record(self, hidden_s: float) -> None:
@@ -223,6 +226,8 @@ class Relay:
                 if rows:
                     await connection.execute(statement, [*rows])
             for row, notes, error in results:
+                # Store which sinks have succeeded, so that the retry skips them. These notes must not be pruned before
+                # the message is delivered.
                 if error and notes.delivered and (data := msgpack.encode(notes)) != row.notes:
                     await save_notes(self._store, connection, row.id, metadata=data, delete_at=None)
 
@@ -232,6 +237,8 @@ class Relay:
 
     async def _next_batch(self, skipped: Collection[_Lane]) -> tuple[dict[str, list[_Row]], Counter[_Lane]]:
         """Return the oldest due messages by key, and their number in each lane."""
+        # Copy the keys before `record`. A delivery that finishes later still has its row when the query runs, and would
+        # otherwise start again.
         busy = {*self._sending}
         await self.record()
         groups = dict[str, list[_Row]]()
@@ -245,6 +252,8 @@ class Relay:
         for row in map(_Row._make, await fetch(self._store, query, now=now_ms(), **values)):
             group = groups.setdefault(row.key, [])
             group.append(row)
+            # A message counts for the lane of its key's first message. Postponed messages have their own lane, so that
+            # retries do not use up the turn of the topic's new messages.
             lanes[_Lane(group[0].topic, min(group[0].due_at, 1))] += 1
         if skipped and groups:  # a skipped message also delays the rest of its key
             names, keys = listed(groups)
@@ -281,10 +290,14 @@ class Relay:
                                 before = {*called}
                                 await _finish(sink(message))
                                 notes.delivered[name] = sorted(called - before)
+                            # Include the calls of a skipped sink, so that `_enlisting._deliver` still detects two sinks
+                            # that call the same inbox method.
                             called.update(notes.delivered[name])
                 crash_point("message is delivered")
                 self._results.append((row, notes, ""))
         except (Exception, asyncio.CancelledError) as error:  # a sink may await a task that was cancelled
+            # A shutdown ends the term before it cancels this task. During the term, the cancellation must come from the
+            # sink, and is an ordinary failure.
             if term is not self.term and isinstance(error, asyncio.CancelledError):
                 raise
             counting_repeats(_logger, row.topic, error).warning(
@@ -298,6 +311,7 @@ class Relay:
         """Return the name, function and argument of each sink. Raises an error if this instance cannot read a row."""
         if (body := row.body) is None:
             query = "SELECT body FROM rpcfw_outbox WHERE number = :number AND id = :id"
+            # Read one large body at a time, so that these reads do not occupy all reserved connections.
             async with self._reading:
                 rows = await fetch(self._store, query, number=row.number, id=row.id)
             if not rows:  # it has been discarded
@@ -309,6 +323,7 @@ class Relay:
                 raise LookupError(f"the topic {row.topic!r} has no route; call transactions.route(...)")
             messages = [plan_of(route.topic.type).decode_stored(body) for route in routes]
             versions = [await self._version_of(route) for route in routes]
+            # A field is only lost if none of the routes' types has it.
             unknown = set.intersection(*[await each.unknown_fields(body, row.sent_at) for each in versions])
             if unknown and row.state != MAY_DROP:
                 raise ValueError(
@@ -329,6 +344,7 @@ class Relay:
 
 async def _finish(result: Any) -> None:
     """Run the coroutine or stream that a sink has returned."""
+    # A `ReplyStream` is iterated below. It is not awaitable, so the second condition has no effect.
     if inspect.isawaitable(result) and not isinstance(result, ReplyStream):
         result = await result
     while inspect.iscoroutine(result):

@@ -20,6 +20,7 @@ def sender_of(call: Call, id: str, keep_s: float) -> dict[str, str]:
     if not call.principal.name or RELAY_KEY in call.metadata:
         return {}
     # A relay of rpcfw 0.3.0 is only recognizable by its IDs, which start with the time.
+    # An ID counts as such if that time is plausible: at most `keep_s` ago, or up to an hour ahead for clock skew.
     if any(now_ms(-keep_s) < int(time, 16) < now_ms(3600) for time in _GENERATED_ID.findall(id)):
         return {}
     return {"sender": call.principal.name, "issuer": str(call.principal.claims.get("iss", ""))}

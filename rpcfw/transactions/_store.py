@@ -95,6 +95,7 @@ class Reserved:
         self.dialect = store.dialect
         self._shared = store
         # Only `SqlAlchemyStore` can create a separate pool. With a custom store, the connections are shared after all.
+        # The argument is the idle timeout, which frees the locks of a silent connection before the lease expires.
         self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
         self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
         # Recent slow commits extend the timeout.
@@ -111,6 +112,7 @@ class Reserved:
         now = asyncio.get_running_loop().time
 
         async def attempt() -> T:
+            # Only a retry has a longer timeout. The abandoned attempt may still hold locks, which `end_stalled` frees.
             if timeout_s > first_s:
                 if self._store is not self._shared:  # the other open connections may be silent too
                     await self._store._close_idle()  # type: ignore[attr-defined]
@@ -267,6 +269,7 @@ def created_at_ms(id: str) -> int:
 
 def check_name(value: object, what: str) -> None:
     """Raise ValueError unless every database stores a value unchanged in a key column."""
+    # MariaDB ignores trailing spaces in comparisons, so "a" and "a " would be the same key.
     if not (
         isinstance(value, str) and 0 < len(value) <= MAX_NAME_CHARS and value.isprintable()
     ) or value.endswith(" "):

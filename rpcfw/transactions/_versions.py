@@ -87,6 +87,8 @@ class TypeVersion:
         later: set[frozenset[str]] = set()
         for fields, other in starts.items():
             # If an earlier type has started again after this one, the application was rolled back to it.
+            # That only counts while an instance from that start or later has a lease, so that a brief restart of an old
+            # instance has no lasting effect. An instance records its types just before it creates its ID.
             is_rollback = own.latest <= other.latest <= newest_instance_at
             group = earlier if other.first < own.first and not is_rollback else later
             group.update(Counter(map(frozenset, msgpack.decode(fields))) - self._classes)
@@ -160,10 +162,12 @@ class TypeVersion:
         A set changes the order of its items, so items at the same position may have different classes. If the map may
         stand for a set, `samples` has the position in `kept` of one item of each class, to compare with instead.
         """
+        # A key is not lost if this type's serializers recreate it with the same value, as for a computed field.
         dropped = {key for key in sent.keys() - kept.keys() if (key, sent[key]) not in shown.items()}
         # It is only a loss if the map could be one of this type's classes, and that class lacks a dropped key.
         if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
             yield _Loss(frozenset(sent), {*map(str, dropped)}, is_added=dropped <= shown.keys())
+        # With one sample, the order does not matter. More samples than classes suggest plain dicts.
         mixes_classes = 1 < len(samples) <= len(self._classes)
         for key in sent.keys() & kept.keys():
             at = key

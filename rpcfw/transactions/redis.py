@@ -19,6 +19,7 @@ from rpcfw.transactions._outbox import Topic
 __all__ = ["redis_stream"]
 
 T = TypeVar("T")
+# The text that pydantic writes in place of a secret.
 _MASK = "**********"
 
 
@@ -58,9 +59,13 @@ def _with_secrets(body: bytes, topic: Topic[T], message: T) -> bytes:
 
 
 def _unmasked(data: Any, value: Any, bytes_mode: Any) -> Any:
-    """Return the parsed JSON of a value, with each secret in place of its mask."""
+    """Return the parsed JSON of a value, with each secret in place of its mask.
+
+    `data` is the masked JSON of `value`. `bytes_mode` is the `ser_json_bytes` of the enclosing pydantic model.
+    """
     cls = type(value)
     if is_secret_class(cls):
+        # A serializer has written something other than the mask, so keep its output.
         if data != mask_of(value):
             return data
         inner = value.get_secret_value()
@@ -87,6 +92,7 @@ def _model_fields(model: Any, keys: Collection[str]) -> dict[str, Any]:
 
 def _unmasked_items(data: Any, value: Any, bytes_mode: Any) -> Any:
     """Unmask the items of a collection. Raises ValueError if a mask cannot be matched with its secret."""
+    # A masked key cannot be matched with its secret, so such a dict is rejected below.
     if isinstance(data, dict) and isinstance(value, Mapping) and _MASK not in data:
         # Convert the keys to the strings that they become in JSON.
         keys = to_jsonable_python(dict.fromkeys(value))
@@ -94,6 +100,7 @@ def _unmasked_items(data: Any, value: Any, bytes_mode: Any) -> Any:
         return {key: _unmasked(item, parts.get(key), bytes_mode) for key, item in data.items()}
     if isinstance(data, list) and isinstance(value, Collection) and len(data) == len(value):
         return [_unmasked(*pair, bytes_mode) for pair in zip(data, value, strict=True)]
+    # An ordinary string may happen to equal the mask.
     if not isinstance(value, str) and f'"{_MASK}"' in json.dumps(data):
         raise ValueError(
             "a secret in the message cannot be written as JSON; reveal it with a field serializer"

@@ -50,6 +50,7 @@ from rpcfw.transactions._store import MAX_NAME_CHARS, TIMEOUT_S, Connection, Val
 
 __all__ = ["SqlAlchemyStore", "metadata"]
 
+# MariaDB's default collation ignores case, so "a" and "A" would be the same ID.
 _NAME = String(MAX_NAME_CHARS).with_variant(
     String(MAX_NAME_CHARS, collation="utf8mb4_bin"), "mysql", "mariadb"
 )
@@ -205,6 +206,7 @@ class SqlAlchemyStore:
         # The schema to which the engine maps tables that name none.
         self._mapped = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
         # The schema that each consumer of `is_new` first used, to warn if several tenants share one consumer name.
+        # The default consumer, "", starts with the engine's schema, so any other schema causes the warning.
         self._schemas_of_consumers = {"": self._mapped}
         # The text before the names of the library's tables, such as "public.", or None until they have been found.
         self._prefix = "" if self.dialect == "sqlite" and not self._mapped else None
@@ -269,6 +271,7 @@ class SqlAlchemyStore:
         """
         pool = self.engine.pool
         is_busy = isinstance(pool, sqlalchemy.QueuePool) and pool.checkedout() >= pool.size()
+        # On SQLite, another pool would not help, because `_take_turn` allows only one transaction at a time.
         return self._with_own_pool() if is_busy and self.dialect != "sqlite" else self
 
     def _reserve(self, idle_s: float) -> SqlAlchemyStore:
@@ -278,8 +281,11 @@ class SqlAlchemyStore:
         """
         own = self._with_own_pool()
         own._is_reserved = True
+        # While `_find_tables` runs, there is no prefix yet, and the default search path must stay. In both branches,
+        # the cap of an hour keeps the timeout within the range that the database accepts.
         if self.dialect == "postgresql" and self._prefix:
             schema = self._prefix.removesuffix(".").replace("'", "''")
+            # The first statement sets the search path to this schema, so table names need no prefix.
             own._prefix = ""
             own._first_statement = (
                 f"SELECT set_config('search_path', '{schema}', true), {stall_limit(min(idle_s, 3600))}, "
@@ -352,6 +358,7 @@ class SqlAlchemyStore:
         return SyncConnection(sync, self._prefix or self._sync_prefix, _statement)
 
     def _check_database(self, url: sqlalchemy.URL) -> None:
+        # In MariaDB, `_prefix` names the database, so a session on another one still reaches the store's tables.
         if self.dialect != "mysql" and (name := url.database) != self.engine.url.database:
             warn_once(
                 f"a session uses the database {name!r}, but this application only relays the messages in "
@@ -427,6 +434,7 @@ class SqlAlchemyStore:
             yield
             return
         if (loop := asyncio.get_running_loop()) not in self._turns:
+            # A lock only works on one loop, so drop the previous loop's. Copies of this store share the dict.
             self._turns.clear()
         turn = self._turns.setdefault(loop, asyncio.Lock())
         try:
@@ -537,6 +545,7 @@ class _Connection:
             )
             return None
         session = self._open_session("control_fully")
+        # The session may now commit and begin again, so `_is_active` must not check the first transaction.
         self.transaction = None
         sync = session.sync_session
         # Closing the session would roll back the transaction, which the `begin()` block has yet to commit. Until
@@ -623,6 +632,8 @@ def _create_engine(url: str) -> AsyncEngine:
     parsed = parsed.set(drivername=_DRIVERS.get(parsed.drivername, parsed.drivername))
     # SQLAlchemy's default also allows 15 connections, but keeps closing and reopening ten of them under load.
     pool = {} if parsed.get_backend_name() == "sqlite" else {"pool_size": 15, "max_overflow": 0}
+    # `hide_parameters` keeps stored arguments, which may be secret, out of error messages. `pool_recycle` replaces
+    # connections before the server closes them as idle, which MariaDB does after eight hours.
     engine = create_async_engine(parsed, hide_parameters=True, pool_recycle=3600, **pool)
     if engine.dialect.name == "sqlite":
 

@@ -62,4 +62,5 @@ def default_transports() -> dict[str, Transport]:
     return {"tcp": TcpTransport(), "tls": TlsTransport(), "unix": UnixTransport(), "mem": MemoryTransport()}
 
 
+# Keep these modules loaded even if a test restores an earlier `sys.modules`.
 _keeper.keep(__name__)

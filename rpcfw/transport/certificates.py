@@ -171,6 +171,7 @@ class AlertingHandshake(TlsObject):
         try:
             super().do_handshake()
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ssl.SSLSyscallError):
+            # These subclasses of SSLError are not failures: asyncio continues the handshake when more data arrives.
             raise
         except ssl.SSLError as error:
             self._failure = error

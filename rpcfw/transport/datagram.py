@@ -65,6 +65,7 @@ class DatagramTransport:
         """
         loop = asyncio.get_running_loop()
         try:
+            # None is the default of `reuse_port`, and has the same effect as False.
             transport, _ = await loop.create_datagram_endpoint(
                 receiver, local_addr=(endpoint.host, endpoint.port), reuse_port=self._reuse_port or None
             )

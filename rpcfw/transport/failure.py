@@ -101,6 +101,7 @@ def unlistenable(endpoint: Endpoint, error: OSError | UnicodeError, check: str |
         error: The original exception. Chain it with ``raise ... from error``.
         check: A suggested fix for the message. By default, one is chosen based on `error`.
     """
+    # The number of a `gaierror` is a resolver code, not an errno. An invalid host name raises UnicodeError.
     number = None if isinstance(error, (socket.gaierror, UnicodeError)) else error.errno
     if check is None:
         check = _NAME_CHECK if number is None else _LISTEN_CHECKS.get(number, "check the address")
@@ -116,6 +117,7 @@ async def connecting(endpoint: Endpoint, timeout_s: float) -> AsyncIterator[None
         async with limit:
             yield
     except TimeoutError as error:
+        # The operating system's ETIMEDOUT is a TimeoutError too, and keeps its own message.
         if not limit.expired():
             raise unreachable(endpoint, error) from error
         late = TimeoutError(f"timed out after {timeout_s:g} s")

@@ -43,6 +43,7 @@ def _identity(descriptor: int) -> tuple[int, int] | None:
         status = os.fstat(descriptor)
     except OSError:
         return None
+    # An inode number of 0 cannot distinguish this socket from a later one with the same descriptor.
     return (status.st_dev, status.st_ino) if status.st_ino else None
 
 

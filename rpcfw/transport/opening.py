@@ -22,6 +22,7 @@ async def open_link(endpoint: Endpoint, timeout_s: float, receiver: ReceiverFact
         async with connecting(endpoint, timeout_s):
             await dial(lambda: first)
         assert first.link is not None
+        # The link may have been closed in the meantime, and its socket may then be gone.
         if not first.link.is_closing():
             close_on_fork(first.link.get_extra_info("socket"), asyncio.get_running_loop())
         return first.link

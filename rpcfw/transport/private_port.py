@@ -65,6 +65,7 @@ class PrivatePort:
 
 def connect_to_parent(address: str) -> socket.socket:
     """Return a blocking connection to a `PrivatePort`."""
+    # `timeout=None` overrides any timeout that the application has set with `socket.setdefaulttimeout`.
     connection = socket.create_connection(("127.0.0.1", int(address.partition("/")[0])), timeout=None)
     connection.sendall(address.encode())
     return connection

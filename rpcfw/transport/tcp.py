@@ -129,6 +129,7 @@ class ServerSockets:
             return server, server.sockets[0].getsockname()[1]
         listening = tcp_socket(family, reuse_port=self.reuse_port)
         try:
+            # An IPv6 address has two more items: the flow info and the scope ID.
             listening.bind((address[0], port, *address[2:]))
             listening.listen(self.backlog)
             acceptor = Acceptor(listening, receiver, self.tls, self.handshake_timeout_s)
@@ -175,6 +176,7 @@ def without_overlap(endpoints: Sequence[Endpoint]) -> list[Endpoint]:
     ipv4 = {(endpoint.scheme, endpoint.port) for endpoint in endpoints if _is_ipv4(endpoint.host)}
     return [
         dataclasses.replace(endpoint, labels=MappingProxyType({**endpoint.labels, IPV6_ONLY: "1"}))
+        # Port 0 cannot conflict, because each endpoint gets its own free port.
         if endpoint.host == "::" and endpoint.port and (endpoint.scheme, endpoint.port) in ipv4
         else endpoint
         for endpoint in endpoints

@@ -164,6 +164,7 @@ class ActiveTransactions:
         """Start a new epoch and reload the log, which may be ahead of memory after a failed write."""
         self._is_unsure = False
         self.epoch, unfinished = await self._log.start()
+        # These transactions are unfinished in memory but not in the log, so read their final states.
         stale = self.states.keys() - {state.gid for state in unfinished}
         read = [seen_by(self.states[gid].owner, await self._log.read(gid)) for gid in stale]
         for number, state in enumerate([*unfinished, *filter(None, read)]):
@@ -172,6 +173,8 @@ class ActiveTransactions:
             before = self.states.get(state.gid)
             self._enter(state)
             scheme = self._scheme(state.gid)
+            # An action without an outcome is a vote, such as "prepare" in two-phase commit. The last condition exempts
+            # a phase in which the scheme no longer allows a timeout.
             is_voting = state.action and state.outcome == "open" and scheme.step(state, Expire()) != state
             # The previous coordinator stopped while it collected votes. Without a logged decision, the transaction
             # aborts ("presumed abort").
@@ -220,6 +223,7 @@ class ActiveTransactions:
             latest = states.get(gid) or self.states.get(gid) or await self._log.read(gid)
             before = seen_by(owner, latest)
             if isinstance(event, State):
+                # Starting a transaction that already exists changes nothing.
                 after = before or event
             elif before is None:
                 _fail(written, unknown(gid))

@@ -53,6 +53,7 @@ async def deliver(
         try:
             error = reason = await send(timeout_s)
         except (Exception, asyncio.CancelledError) as failure:
+            # Only stop if this task itself is being cancelled. If `send` awaited something that was cancelled, retry.
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise

@@ -174,6 +174,7 @@ def follow(state: State, event: Event) -> State:
                 for branch in state.branches
             ]
             return replace(state, branches=tuple(branches))
+        # The pattern compares with `state.action`, so a late answer to an earlier action is ignored.
         case Answer(branch=name, action=state.action, refusal=refusal):
             return _changed(state, name, is_pending=bool(refusal), trouble=refusal)
         case Resume():
