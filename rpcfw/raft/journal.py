@@ -104,6 +104,7 @@ class Journal:
         self._segment_bytes = segment_bytes
         self._segments = segments
         """The last log index at the start of each segment, by segment number."""
+        # The first write after opening always starts a new segment.
         self._size = segment_bytes  # size of the last segment; existing segments count as full
         self._hard_state, self._snapshot = stored.hard_state, stored.snapshot
         self._last_index = stored.entries[-1].index if stored.entries else stored.snapshot.index
@@ -140,6 +141,7 @@ class Journal:
         stored = log.stored()
         kept = content[:end] if end > len(HEADER) else b""
         # A crash cannot explain the last write, or the journal ends before an entry that it is known to have held.
+        # `name` is empty if there is no journal file at all.
         if not is_torn(content, end) or (name and max(log.last_index, log.snapshot.index) < acknowledged):
             damage = (
                 f"journal file {name} is damaged at byte {end}, in a write that may have been acknowledged"
@@ -151,8 +153,10 @@ class Journal:
                 )
             logger.error("%s; this member does not count towards a majority until it has caught up", damage)
             # One atomic replacement removes the damage and records the recovery.
+            # The random number identifies this recovery (see `core.recovery`). 0 would mean "not recovering".
             hard_state = replace(stored.hard_state, recovery=new_rng().getrandbits(62) + 1)
             stored = replace(stored, hard_state=hard_state)
+            # The damaged write may have started the segment, so repeat both records that a segment starts with.
             kept = (kept or HEADER) + encode(hard_state, end) + encode(stored.snapshot, end)
         elif dropped := len(content) - len(kept):
             logger.warning(
@@ -286,6 +290,7 @@ class Journal:
         first = min(first, snapshot.index + 1)
         while len(self._segments) > 1:
             oldest, next_one = sorted(self._segments)[:2]
+            # This is the index at which the oldest segment ends.
             if self._segments[next_one] >= first:
                 break
             await self._storage.remove(_name(oldest))

@@ -248,6 +248,8 @@ class Member:
                 self._storage, self._address, self._voters, self._acknowledged
             )
             stack.push_async_callback(journal.close)
+            # After a restore, the proposed cluster ID names the backup, so that members which were restored from
+            # different backups reject each other.
             backup_digest = "" if stored_identity.cluster else await load_backup_digest(self._storage)
             state = await journal.load_state(stored.snapshot)
             if state is not None:
@@ -289,6 +291,7 @@ class Member:
         try:
             await self._stack.__aexit__(kind, error, trace)
         except BaseExceptionGroup as group:
+            # Unwrap the task group's error, so that callers can catch `Diverged`, for example. Keep its own cause.
             reason = group.exceptions[0]
             raise reason from reason.__cause__
 
@@ -330,6 +333,7 @@ class PeerService(Peer):
     async def request_vote(self, message: RequestVote) -> PeerReply:
         driver = self._member._driver
         answer = await self._answer(message)
+        # A member that has missed its own removal starts elections. It learns of the removal from this reply.
         return replace(answer, removed_at=driver.removed_at(message.sender))
 
     async def append_entries(self, message: AppendEntries) -> PeerReply:
@@ -360,6 +364,8 @@ class PeerService(Peer):
         await admission.check_request(message)
         if isinstance(message, AppendEntries | Heartbeat):
             member._stale_reads.on_message(message)
+        # The token acknowledges the cluster ID that `check_request` has just saved. Another leader may replace that ID
+        # while this call waits for the answer.
         token = admission.reply_token(message.sender)
         answer = await driver.answer(message)
         member._stale_reads.update()

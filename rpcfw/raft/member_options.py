@@ -47,6 +47,7 @@ class MemberOptions:
             raise ValueError(f"keep_bytes must be at least 0, got {self.keep_bytes}")
         if self.compare_state_s is not None and not self.compare_state_s > 0:
             raise ValueError(f"compare_state_s must be positive or None, got {self.compare_state_s}")
+        # A command must fit in one message between members, and `max_message_bytes` is 16 MiB by default.
         if self.max_command_bytes > 8 * 1024 * 1024:
             raise ValueError(
                 f"max_command_bytes must be at most 8 MiB, got {self.max_command_bytes}; "

@@ -18,6 +18,7 @@ _SILENT_S = 8.0
 
 This is shorter than the default client timeout of 10 seconds, so that the client receives the error.
 """
+# The minimum time to retry the final change, even if catching up has used all of `_SILENT_S`.
 _CHANGE_S = 1.0
 _TRANSFER_S = 1.0
 _HAND_OVER_TICKS = 20
@@ -36,6 +37,7 @@ async def change_members(driver: Driver, voters: Iterable[str], learners: Iterab
     current = driver.node.log.configuration
     new = [address for address in wanted if address not in current.voters]
     if new:
+        # The learners of the intermediate step. A voter that is being demoted keeps its vote until the final step.
         known = tuple(sorted({*current.learners, *others, *new} - {*current.voters}))
         await _change(driver, current.voters, known, end)
         await _catch_up(driver, new, end)
@@ -45,6 +47,7 @@ async def change_members(driver: Driver, voters: Iterable[str], learners: Iterab
 async def check_new(driver: Driver, peers: Peers, members: Iterable[str]) -> None:
     """Raise `RpcError` if a new member's storage contains data from a different Raft cluster."""
     known = driver.node.log.configuration.members
+    # A follower skips the check, because `change_members` redirects its caller anyway.
     new = sorted({*members} - known) if driver.node.role is Role.LEADER else []
     found = await asyncio.gather(*(_members_known_to(address, peers) for address in new))
     for address, others in zip(new, found, strict=True):
@@ -107,6 +110,7 @@ async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
 
     def lacks(address: str) -> bool:
         match = node.matches.get(address, 0)
+        # With a short log, even a member that has never answered (0) would be within the allowed lag.
         return not match or match < node.log.last_index - _MAX_LAG_ENTRIES
 
     before = matches()

@@ -69,6 +69,7 @@ class Monitor:
     @property
     def _live_leader(self) -> str | None:
         node = self._node  # a learner remembers its leader after losing contact
+        # Twice `election_ticks` is the longest election timeout.
         return node.leader if node.role is Role.LEADER or node.silence <= 2 * self._election_ticks else None
 
     def look(self) -> None:

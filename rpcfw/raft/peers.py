@@ -90,6 +90,7 @@ class Peers:
         async with self.open(to) as client:
             peer = rpcfw.with_options(client.stub(Peer), metadata={METADATA_KEY: self._token(to)})
             answer = await peer.install_snapshot(message, state)
+        # An empty reply has no message for the node, as if the reply had been lost.
         return answer if self._accepts(to, answer) else PeerReply()
 
     def _token(self, to: str) -> str:

@@ -55,6 +55,7 @@ class Proposals:
     def add(self, entry: Entry, size: int) -> asyncio.Future[Any]:
         """Return a future for the result of applying an entry."""
         if entry.index in self.waiting:  # proposed in an earlier term and truncated since
+            # Only fail commands of earlier terms. Those of the current term are still in the log.
             self.give_up("the log entry was replaced", entry.index, entry.term - 1)
         waiter: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         size += _ENTRY_BYTES

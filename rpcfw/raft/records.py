@@ -53,6 +53,7 @@ Record: TypeAlias = HardState | Entry | Snapshot | Restored
 
 def encode(record: Record, synced: int) -> bytes:
     """Encode a record. `synced` is the number of bytes of its segment that are known to be on disk."""
+    # Commands are the most frequent records, so pack their headers in one step. `_encode` does not handle them.
     if type(record) is Entry and (data := record.data) is not None and record.configuration is None:
         head = _COMMAND.pack(_BEFORE_DATA + len(data), synced, _ENTRY, record.index, record.term, _DATA)
     else:
@@ -118,6 +119,7 @@ def is_torn(segment: bytes, at: int) -> bool:
     sectors = range(first_sector, min(len(rest), _HEAD.size + length), _SECTOR_BYTES)
     has_hole = any(not any(rest[start : start + _SECTOR_BYTES]) for start in sectors)
     if length > len(payload):
+        # The file ends inside the record. A crash explains that, unless these bytes are not a record at all.
         return has_hole or marker == _MARKER
     # A sector of zeros may also be real data. If one flipped bit explains the checksum, the record is corrupt.
     return has_hole and not _is_one_bit(mismatch(length), _HEAD.size + length)

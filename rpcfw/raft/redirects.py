@@ -25,6 +25,8 @@ class Redirects:
     ) -> None:
         self._is_removed = is_removed
         self._node = node
+        # Stop redirecting to a leader as soon as its heartbeat is overdue, because it may have crashed. The limit must
+        # exceed the heartbeat interval; the two ticks are only a margin for delays.
         self._silence_ticks = heartbeat_ticks + 2
         self._held: set[asyncio.Future[None]] = set()
 

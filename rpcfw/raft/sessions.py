@@ -20,6 +20,7 @@ from rpcfw.raft.machine import StateMachine, UnknownCommand
 _FORMAT = 1
 _PLAIN, _OPEN, _ONCE = b"\0", b"\1", b"\2"
 _CLIENT_AND_NUMBER = struct.Struct(">QQ")
+# The approximate memory overhead of a session and of an outcome, which counts towards `max_bytes`.
 _SESSION_BYTES = 300
 _OUTCOME_BYTES = 150
 
@@ -126,6 +127,7 @@ class Sessions:
         result, failure = None, None
         try:
             result = self._machine.apply(command)
+        # These depend on the member and not on the command, so they must not be stored as its outcome.
         except (MemoryError, UnknownCommand):
             raise
         except self._outcomes as error:
@@ -149,6 +151,7 @@ class Sessions:
         return result
 
     def _forget(self) -> None:
+        # Never evict the last session, which is the one that has just been used.
         while self._bytes > self._max_bytes and len(self._clients) > 1:
             least_recent = self._clients.pop(next(iter(self._clients)))
             self._bytes -= least_recent.size

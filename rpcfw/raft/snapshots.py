@@ -82,6 +82,7 @@ class Snapshots:
     async def compact(self) -> None:
         """Take a snapshot, and discard the entries that it replaces."""
         driver = self._driver
+        # Estimate the state's size as its last known size plus the commands that were applied since.
         growth = driver.application.applied_bytes - self._compacted_bytes
         async with self._saving, self.pause(driver.application.state_bytes + growth):
             self._compacted_bytes = driver.application.applied_bytes
@@ -139,6 +140,7 @@ class Snapshots:
     async def _send(self, to: str, message: InstallSnapshot) -> None:
         try:
             snapshot, state = await self.latest()
+            # A newer snapshot may have replaced the one that the node asked for.
             message = InstallSnapshot(message.term, message.sender, snapshot)
             try:
                 async with asyncio.timeout(_TRANSFER_S):

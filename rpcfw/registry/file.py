@@ -115,6 +115,7 @@ class FileRegistry:
             RpcError: `UNAVAILABLE` if the file cannot be loaded, or `UNIMPLEMENTED` if it has a `"*"` entry.
         """
         if self._task is None or self._listing is None:
+            # Load the file now, even if it was edited in place, which otherwise takes two checks.
             self._parsed = None
             await self._read_file()
         if self._listing is None:
@@ -201,6 +202,7 @@ def _check_file(
 
     `parsed` is the version that was parsed last, and `seen` is the version at the previous check.
     """
+    # Check before opening, because opening a named pipe would block the thread.
     if not stat.S_ISREG(os.stat(path).st_mode):
         raise OSError(errno.EINVAL, "not a regular file")
     with open(path, "rb") as file:

@@ -44,6 +44,7 @@ class Admin:
         except ValueError as error:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
         async with self._changing:
+            # `read` redirects the caller unless this member is the leader, so the membership below is current.
             await self._member.read()
             if self._replica is not None:
                 await self._replica._roster.check_new(address)

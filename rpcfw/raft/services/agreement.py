@@ -54,6 +54,7 @@ class OutcomeAgreement:
         self._last_error = "they are behind"
         self.awaited_pass = 0  # the number of a pass over the state that the leader should not delay
         self._generation = 0  # `give_up` increments it, which invalidates the comparisons in progress
+        # The last entry for which a voter reported another checksum, or 0.
         self._contradicted_at = 0
         # The partner is a voter that forms a majority with this member, so it is asked first and alone.
         self._partner, self._partner_s = "", 0.0
@@ -112,6 +113,7 @@ class OutcomeAgreement:
                 raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "its state could not be compared")
             await asyncio.sleep(TICK_S)
         # The follower has already checked the earlier checksums against those in the log.
+        # Ask about at least one entry, because an empty range would match even if the follower did not answer.
         start = min(self._ledger.unrecorded, machine.applied - 1)
         ours = self._ledger.between(start, machine.applied)
         theirs = await self._ask(address, start, ours, _PASS_S)
@@ -184,6 +186,7 @@ class OutcomeAgreement:
         ours = self._votes.between(start, end)
         if agreed := matching(ours, theirs):
             await self._keep(start + agreed)
+        # The two members differ, so ask the voters whether it is this member that has diverged.
         if start + agreed < end:
             self.request()
         return ours
@@ -245,6 +248,7 @@ class OutcomeAgreement:
 
     def _keep(self, end: int) -> Awaitable[None]:
         """Store this member's votes up to entry `end`, so that it repeats them after a crash."""
+        # The index must be both committed and on disk, because the next start requires it to be in the journal.
         return self._votes.keep(end, min(self._driver.application.applied, self._driver.node.log.synced))
 
     def _agreed(self, ours: bytes, answers: dict[str, bytes]) -> int:
@@ -269,6 +273,7 @@ class OutcomeAgreement:
                     if theirs and not matching(ours, theirs):
                         self._contradicted_at = start + 1
                     if agreed := self._agreed(ours, answers):
+                        # Check whether these two members alone are a majority, as in a cluster of three.
                         if self._agreed(ours, {node.id: ours, address: ours}):
                             self._partner = address
                             # Round the timeout, because `Roster.urgent` caches one stub for each value.
@@ -320,6 +325,7 @@ class OutcomeAgreement:
                     raise
             # A member on rpcfw 0.3 has no checksums, and only counts the commands that raised undeclared exceptions.
             # Treat an equal count as agreement, and otherwise make up checksums that differ from ours.
+            # It returns None until it has applied these entries, so poll for about a second.
             for _ in range(100):
                 if (count := await peer.failures_until(applied)) is not None:
                     return ours if count == failures else bytes(byte ^ 1 for byte in ours)

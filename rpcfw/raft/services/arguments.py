@@ -107,6 +107,7 @@ class _Merger:
             if name in given:
                 given_key, given_value = given[name]
                 given[name] = given_key, self.merge(given_value, value)
+            # Only add fields. Any other key belongs to a dict, in which a validator may have renamed it.
             elif name in self._names:
                 given[name] = key, value
         # 0xDF starts a msgpack map with a 32-bit length.
@@ -114,6 +115,7 @@ class _Merger:
 
     def _merge_arrays(self, given: list[msgspec.Raw], own: list[msgspec.Raw]) -> msgspec.Raw:
         items = [*map(self.merge, given, own), *given[len(own) :]]
+        # A class that is encoded as an array has its new fields at the end.
         if self._has_positional_fields:
             items += own[len(given) :]
         return msgspec.Raw(msgspec.msgpack.encode(items))

@@ -213,9 +213,11 @@ class Attributes:
         self._warn_about_removed_fields(notes.origins)
         for name, encoded in unknown.items():
             number, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))
+            # This member may already keep a more recent value than the one in the snapshot.
             if name not in self.kept or number >= self.kept[name].last_entry:
                 self.kept[name] = RemovedAttribute(number, expires_at, encoded)
             if name not in notes.kept:
+                # The snapshot's version still had this attribute, so another member may have a more recent value.
                 self.stale[name] = number
         self.is_outdated = self.origins != notes.origins
 

@@ -63,7 +63,9 @@ class Checkpoints:
         # The time at which the last part was logged, and `machine.comparing_s` at that time.
         self._stepped_at = -math.inf
         self._spent_s = 0.0
+        # `machine.commands_run` at the previous call of `_lead`, which shows whether the service is idle.
         self._commands = 0
+        # Whether `run` should stop asking for the first snapshot. `_save` resets this if a retry may succeed.
         self._has_tried = False
 
     async def run(self) -> None:
@@ -81,11 +83,14 @@ class Checkpoints:
             if not driver.application.is_current or driver.failed.done() or driver.monitor.problem:
                 continue
             node, applied = driver.node, driver.application.applied
+            # Once a leader has applied an entry of its own term, it has applied those of all earlier leaders.
             is_leading = node.takes_commands and node.log.term_at(applied) == node.term
             # A control entry borrows the name of a command, so the service must have one. The last condition waits
             # until this leader's previous control entry has been applied.
             if (
                 is_leading
+                # A control entry ends `Log.is_new`, which lets voters with empty disks elect a leader. A new cluster
+                # must therefore not log one before all members have caught up.
                 and (machine.applied or self._is_founded)
                 and machine.commands
                 and (node.term, applied) >= self._posted
@@ -143,6 +148,7 @@ class Checkpoints:
             self._covered = events
             self._part = 0
             self._parts = min(int(parts) + 1, _MAX_PARTS)
+        # A single part covers the whole state, including the recently changed items.
         keys = machine.recent_keys() if self._parts > 1 else []
         for at, name in enumerate(machine.attributes.types):
             columns = [*machine.attributes.columns(name)]

@@ -97,6 +97,7 @@ def _using(overrides: _Overrides) -> Iterator[None]:
 
 def _overrides_for(function: str) -> _Overrides:
     overrides = _overrides.get()
+    # During a call, such as a read, the caller is a server and not a unit test, so do not fall back to local values.
     if serving() is not None or not overrides.is_available:
         raise LookupError(f"rpcfw.raft.{function}() can only be called in a command of a replicated service")
     return overrides

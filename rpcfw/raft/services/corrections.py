@@ -133,6 +133,7 @@ class _Column:
         for cls in filter(dataclasses.is_dataclass, self.classes):  # `__post_init__` can add other attributes
             held = compress(self.live, map(operator.is_, map(type, self.live), repeat(cls)))
             names = {*chain.from_iterable(map(getattr, held, repeat("__dict__"), repeat(())))}
+            # Skip Python's own attributes, such as `__orig_class__`, and cached properties, which are recomputed.
             steps[cls] |= {
                 name
                 for name in names
@@ -204,6 +205,7 @@ class _Column:
             else []
         )
         ours, theirs = ([*chain.from_iterable(compress(side, dicts))] for side in (self.live, self.restored))
+        # Equal keys can still need a correction, as 1 and 1.0 do.
         if ours == theirs and not (ours and any(corrections_for({"keys": ours}, {"keys": theirs}))):
             return
         for at in compress(range(len(dicts)), dicts):
@@ -212,6 +214,7 @@ class _Column:
             if len(live) != len(restored):
                 raise ValueError(f"{self.path} would have other keys")
             held = {key: key for key in restored}
+            # Pair each live key with a restored one: by equality if possible, and otherwise by position.
             order = [held[key] for key in live] if live.keys() == held.keys() else [*held]
             changes, losses = corrections_for({"keys": [*live]}, {"keys": order})
             if changes or order != [*held]:
@@ -229,9 +232,11 @@ class _Column:
             if self.classes <= _PLAIN and self.live == self.restored:
                 return
             if self.classes == {datetime.datetime} and self.live == self.restored:
+                # The instants are equal, so only compare the details that `==` ignores.
                 measures = {datetime.datetime: operator.attrgetter("tzinfo", "fold")}
             if len(used := {*measures.values()}) == 1:
                 measure = used.pop()
+                # The types have already been compared above.
                 if measure is type or [*map(measure, self.live)] == [*map(measure, self.restored)]:
                     return
         for at, (live, restored) in enumerate(zip(self.live, self.restored, strict=True)):
@@ -252,6 +257,7 @@ class _Column:
             return cls.__name__, _moment(live)
         if cls in SCALAR_KINDS:
             return cls.__name__, msgspec.msgpack.encode(live)
+        # If decoding loses the enum class, `_enum_member` finds it by name, which is impossible for a local class.
         if issubclass(cls, enum.Enum) and (cls is other or "<locals>" not in cls.__qualname__):
             class_path = () if cls is other else (cls.__module__, cls.__qualname__)
             return "enum", (live.value, *class_path)
@@ -259,6 +265,7 @@ class _Column:
             return "secret", live.get_secret_value()
         if cls in _CONTAINERS and (found := _container_correction(live, restored)):
             return found
+        # Tolerate a value that is restored as an equal one of another class, such as a named tuple as a tuple.
         if (
             isinstance(live, str | int | float | tuple) or class_kind_of(cls) == "model"
         ) and live == restored:
@@ -272,8 +279,10 @@ def _container_correction(live: Any, restored: Any) -> tuple[str, Any] | None:
     cls, other = live.__class__, restored.__class__
     factory = getattr(live, "default_factory", None) if cls is collections.defaultdict else None
     has_same_shape = _steps(cls) == _steps(other) and len(live) == len(restored)
+    # A factory is stored by name, so `defaultdict(list)` can be restored, but one with a lambda cannot.
     if has_same_shape and factory in (None, *_TYPES.values()):
         return cls.__name__, factory.__name__ if factory else getattr(live, "maxlen", None)
+    # A dict that is decoded as a dataclass or model, for example, is not replaced. It is reported as a loss.
     if cls in (list, tuple, dict) and not field_names(other):
         with contextlib.suppress(TypeError, OverflowError):
             return "data", (msgspec.msgpack.encode(live), cls.__name__)
@@ -290,6 +299,7 @@ def _measure(cls: Any) -> Callable[[Any], Any]:
         (cls is collections.deque, lambda value: (len(value), value.maxlen)),
         (issubclass(cls, (dict, *_SEQUENCES)), len),
         (issubclass(cls, enum.Enum), id),
+        # Only compare the class. Fields have their own columns, and `==` on arrays does not return a bool.
         (class_kind_of(cls) or field_names(cls) or hasattr(cls, "__array__"), type),
         (cls.__eq__ is object.__eq__, type if custom_of(cls) else _state),
     ]
@@ -299,6 +309,7 @@ def _measure(cls: Any) -> Callable[[Any], Any]:
 def _state(value: Any) -> Any:
     """Return what `copy.copy` would copy of an object that has no `__eq__`, such as a random number generator."""
     try:
+        # These two items are the constructor's arguments and the object's state.
         return value.__reduce_ex__(2)[1:3]
     except Exception:  # a function or a lock
         return None
@@ -402,6 +413,7 @@ class Corrector:
     def apply(self, kind: str, data: Any, places: list[Place]) -> None:
         """Apply one correction."""
         found = []
+        # All places of a shared object receive the value at the first one, so put outdated attributes last.
         for place in sorted(places, key=lambda place: place[0] in self._outdated):
             with contextlib.suppress(LookupError, AttributeError, TypeError):
                 found.append((place, self._get(place)))

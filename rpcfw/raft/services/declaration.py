@@ -131,8 +131,10 @@ def _check_state(name: str, declared: Any) -> None:
         for part in node.walk():
             if isinstance(part, Unsupported) and part.problem:
                 raise TypeError(part.problem)
+            # A registered type, or a class with its own pydantic schema, defines how it is serialized.
             if isinstance(part, Custom) or is_described(part):
                 continue
+            # pydantic handles the types inside a model. `_check_arbitrary_types` checks those through its schema.
             if part in outside_models:
                 _check_stored(part)
             for risk in _risks(part.cls):
@@ -162,6 +164,8 @@ def _check_stored(node: Node) -> None:
 def _check_arbitrary_types(cls: Any) -> None:
     """Raise an error if a pydantic class only checks the class of a field, and that class cannot be sent."""
     schemas = [*nested_schemas(cls.__pydantic_core_schema__)]
+    # pydantic stores a serializer, such as `PlainSerializer(str)`, under this key. It may make an arbitrary class
+    # storable, and may be on any enclosing schema, so one serializer exempts the whole class from this check.
     if any("serialization" in schema for schema in schemas):
         return
     for schema in schemas:
@@ -170,6 +174,7 @@ def _check_arbitrary_types(cls: Any) -> None:
 
 
 def _check_init_variables(cls: type) -> None:
+    # A snapshot does not store an `InitVar`, so it cannot pass one without a default to `__post_init__`.
     if not hasattr(cls, "__post_init__"):
         return
     for name, hint in class_hints(cls).items():
@@ -235,6 +240,7 @@ def _marked(cls: type, method: MethodSpec) -> MethodSpec:
             raise InterfaceError(
                 f"{name} is a replicated command, so it cannot use dependencies or references"
             )
+    # An inherited method may already have the marker.
     markers = (*(marker for marker in method.markers if not isinstance(marker, Replicated)), Replicated())
     return dataclasses.replace(
         method, markers=markers, schema={**method.schema, **schema_of_markers(markers)}

@@ -115,6 +115,7 @@ class _Members:
             given = call.metadata.get(KEY)
             key = repr((given, name, caller)).encode() if isinstance(given, str) else b""
             command = name, codec.encode_arguments(values), key, 0.0, [caller]
+            # The command's number serves as its random seed.
             entry = HEADER.pack(FORMAT, time.time(), number) + msgspec.msgpack.encode(command)
             label = f"command {number}, {name}({', '.join(map(reprlib.repr, values))})"
             return result_of(codec, self._checked(lambda: self._apply(label, entry)))
@@ -170,6 +171,7 @@ class _Members:
                 if found := file.read_bytes():
                     number, message = msgspec.msgpack.decode(found)
                     self.error = Diverged(message)
+                    # The remaining seeds only search for an earlier difference.
                     del self._history[number:]
 
 

@@ -84,6 +84,7 @@ def _compare(value: Any, restored: Any, seen: dict[int, Any], root: tuple[str, A
     elif restored is _MISSING:
         raise _Difference("is missing after a snapshot; correct its annotation")
     # An int is valid for `float`, and a tuple for `Sequence`.
+    # Any other class may only change if it is hashable and the values are equal, as with a subclass of `str`.
     elif kind not in (int, tuple) and (kind.__hash__ is None or (value == restored) is not True):
         raise _Difference(
             f"is a {kind.__name__}, but a snapshot restores it as a {other.__name__}; "
@@ -129,6 +130,7 @@ def _parts(value: Any) -> Iterable[tuple[Any, Any]] | None:
     if names := field_names(value.__class__):
         return [(name, getattr(value, name, None)) for name in names]
     if isinstance(value, deque):
+        # Treat the limit as a field, because `==` ignores it.
         return [("maxlen", value.maxlen or 0), *enumerate(value)]
     return value.items() if isinstance(value, (dict, Mapping)) else None
 
@@ -136,6 +138,7 @@ def _parts(value: Any) -> Iterable[tuple[Any, Any]] | None:
 @functools.lru_cache(maxsize=1024)
 def is_mutable(cls: Any) -> bool:
     """Return whether the instances of a class are unhashable because they can change."""
+    # A mutable msgspec Struct inherits a `__hash__` that raises an error, so check its options instead.
     config = getattr(cls, "__struct_config__", None)
     return cls.__hash__ is None or bool(
         config and config.eq and not config.frozen and "__hash__" not in vars(cls)

@@ -139,6 +139,7 @@ class Column:
             case Union(arguments=[_, _]) if type(None) in types:
                 member = types[1] if types[0] is type(None) else types[0]
                 return "optional", [Column(f"{self.path}?", member, seen)]
+            # A model that allows extra fields is not split, because no column would cover those fields.
             case Record(class_kind="dataclass" | "struct" | "model") if not node.shape.allows_extra:
                 fields = sorted(stored_fields(node), key=operator.attrgetter("name"))
                 return "record", [
@@ -196,6 +197,7 @@ class Column:
         with contextlib.suppress(Exception):  # the value is empty, or does not match its annotation
             if self.kind in ("dict", "list"):
                 last = [*islice(reversed(value.values() if self.kind == "dict" else value), samples)]
+                # The sampled items share the number of samples, so that nesting does not multiply the work.
                 sizes = [1 + self._children[-1].size(each, samples // len(last)) for each in last]
                 return len(value) * sum(sizes) / len(last)
             if self._children:
@@ -307,6 +309,7 @@ class Column:
                 yield from each._part(each._within(value), part, parts)
         elif inside := self._inside(value):
             yield from inside._part(value, part, parts)
+        # A value that cannot be divided belongs to the first part.
         elif not part:
             yield self, value
 

@@ -94,6 +94,7 @@ class Ledger:
     def confirm(self, end: int) -> None:
         """Note that a majority agrees with this member up to an entry."""
         self.confirmed = max(self.confirmed, end)
+        # Keep `MAX_RANGE` confirmed checksums, because other members may still ask about them.
         if (surplus := end - MAX_RANGE - self.start) > 0:
             del self.checksums[: surplus * SIZE]
             self.start += surplus
@@ -147,6 +148,7 @@ class Votes:
         with contextlib.suppress(FileNotFoundError, struct.error):
             content = await self._storage.read(_FILE)
             version, index, start, size, crc = _FILE_HEADER.unpack_from(content)
+            # `keep` overwrites the file without truncating it, so the end of a longer write may follow.
             checksums = content[_FILE_HEADER.size :][:size]
             if version == 1 and zlib.crc32(checksums, zlib.crc32(b"%d %d" % (index, start))) == crc:
                 self.index = index

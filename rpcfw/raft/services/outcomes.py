@@ -59,6 +59,7 @@ class StoredOutcomes:
             if self.digests.pop(key, ""):
                 at = at + _BUCKETS
                 limit = _CHOSEN_BYTES
+            # `get` avoids creating a bytearray for each eviction.
             bucket = self.evicted.get(at) or self.evicted.setdefault(at, bytearray())
             bucket += key[:_KEY_BYTES]
             if len(bucket) > limit:

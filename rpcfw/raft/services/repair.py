@@ -32,6 +32,7 @@ _REFRESH_S = 1.0
 _RETRY_S = 0.1
 _CATCH_UP_S = 60.0
 _GIVE_UP_S = 5.0
+# How often one process may replace a diverged state. The next divergence stops the member.
 _MAX_REPAIRS = 2
 _UNUSABLE_S = 30.0
 
@@ -123,6 +124,7 @@ class Repair:
 
         rank = functools.partial(_rank, alike=alike)
 
+        # Among equals, ask the leader last, because a member applies no commands while it saves its state.
         ranked = sorted(peers, key=lambda at: (rank(peers[at]), at == self._driver.node.leader))
         if self._application.obstacle:
             return ranked
@@ -151,6 +153,7 @@ class Repair:
         """Replace the state with another member's, and return whether that succeeded."""
         application, roster = self._application, self._roster
         application.pause()
+        # The copy must include the entry that failed here, and must not be older than the current state.
         index = max(application.failed_at, application.applied, application.skips_until)
         own = roster.own
         theirs = roster.profiles.get(address, own)
@@ -173,6 +176,7 @@ class Repair:
                     logger.warning(
                         "copying the state from %s, because %s",
                         address,
+                        # Omit the advice for operators that follows the first sentence.
                         str(application.obstacle).split(". ")[0],
                     )
                 if isinstance(application.obstacle, Diverged):
@@ -187,11 +191,13 @@ class Repair:
                 logger.warning("failed to copy the state from %s: %s", address, error)
             return False
         logger.info("copied a state of %d bytes from %s", len(state), address)
+        # The copy is only in memory. This makes `Checkpoints` take a snapshot of it.
         self._machine.attributes.is_outdated = True
         return True
 
     async def send(self, index: int, stored: bool) -> AsyncIterator[bytes]:
         """Yield a log index of at least `index`, and then the pieces of the state after that entry."""
+        # A stored snapshot is sent without the verification in `_current_state`, so wait for the replay instead.
         await self._check_replay(_REFRESH_S if stored else 0)
         if stored and self._driver.node.log.snapshot.index >= index:
             snapshot, state = await self._snapshots.latest()
@@ -244,6 +250,7 @@ def _rank(profile: Profile, alike: list[Profile]) -> tuple[object, ...]:
     """
     holders = [each for each in alike if each.origins == profile.origins and each.has_snapshot]
     settled = sum(each.is_settled for each in holders)
+    # If no member serves this state yet, prefer the one that reflects the most entries.
     progress = 0 if settled else max((sum(each.reflects.values()) for each in holders), default=0)
     return -settled, -len(holders), -progress, sorted(profile.origins.items())
 

@@ -192,6 +192,7 @@ class Replica:
             try:
                 result = await function(*args, **kwargs)
             except Exception as error:
+                # An error can reveal unconfirmed state too, so it is copied and held like a result.
                 detach_error(error)
                 await self.confirmed()
                 raise
@@ -278,6 +279,7 @@ class Replica:
         except Exception:  # the full check explains the error
             self._machine.check(_encode((codec.spec.name, arguments, b"", 0.0, [])))
             raise
+        # rpcfw 0.3 would ignore the corrections, and run the command with other arguments than this member.
         if not self._roster.legacy:
             defaulted += argument_corrections(codec.arguments.names, values, decoded)
         return arguments
@@ -290,6 +292,7 @@ class Replica:
         if not self._roster.is_uniform(driver.node.log.configuration):
             command = completed(machine.commands[command[0]], command)
             self._roster.check(command)
+            # A follower must redirect before `submit`, which may call `propose` on the other members in turn.
             await driver.lead()
             command = await self._roster.submit(command)
         while True:

@@ -146,6 +146,7 @@ class Roster:
     def others(self) -> list[str]:
         """The addresses of the other voters and learners."""
         node = self._member._driver.node
+        # Include the leader, because a member that is joining may not have received the membership yet.
         return sorted({*node.log.configuration.members, node.leader or node.id} - {node.id})
 
     @property
@@ -185,6 +186,7 @@ class Roster:
         self.unreachable.discard(address)
         self.legacy.discard(address)
         self._note_releases()
+        # The member is starting or replacing its state. It may be counted repeatedly; only changes of `starts` matter.
         if not profile.is_settled:
             self.starts += 1
         if not self._has_warned and profile.string_hash != self.own.string_hash:
@@ -275,6 +277,7 @@ class Roster:
             try:
                 if profile and self._can_complete(profile, name):
                     completed = await peer.complete(probe, adds_parameters=True)
+                    # Keep the previous arguments if this version cannot decode the completed ones.
                     with contextlib.suppress(rpcfw.RpcError):
                         _, arguments, _, _, defaulted = self._machine.check(completed)
                 else:
@@ -292,6 +295,7 @@ class Roster:
 
     def _can_complete(self, profile: Profile, name: str) -> bool:
         """Return whether a member keeps all arguments of a command. rpcfw 0.4 drops the fields that it lacks."""
+        # A member on 0.4 is only asked if it has all of this member's fields, and further ones to add.
         return profile.revision > 0 or {*profile.fields.get(name, ())} > {*self._fields[name]}
 
 

@@ -25,6 +25,7 @@ logger = get_logger("rpcfw_raft")
 
 BUSY_SHARE, IDLE_SHARE = 0.01, 0.1
 """The fraction of the time that a pass over the state may take, with and without new commands."""
+# The number of scalars (see `Attributes.size`) above which members take turns to save.
 _LARGE_VALUES = 100_000
 _BACKOFF_S, _TURN_S = 0.5, 60.0
 _CHECK_S, _RETRY_S = 2.0, 300.0
@@ -118,6 +119,7 @@ class Saver:
     @property
     def _shares_work(self) -> bool:
         """Whether saving takes long, and the other voters can answer calls meanwhile."""
+        # With fewer than three voters, every majority includes the member that is saving.
         if self.is_stopping or len(self._driver.node.log.configuration.voters) < 3:
             return False
         return self._machine.attributes.size() > _LARGE_VALUES
@@ -142,6 +144,7 @@ class Saver:
             async with contextlib.aclosing(copy) as pieces:
                 index = int(await anext(pieces))
                 state = await self._snapshots.read_state(pieces)
+        # This member can only take a snapshot at an entry that it has applied.
         if index > application.applied:
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "it is ahead of this member")
         # A diverged follower and a leader with its snapshot could outvote a correct member.

@@ -65,6 +65,7 @@ _CONTROL = b"\xc1"
 """The first byte of a control entry's request, in place of the arguments. Valid msgpack never starts with it."""
 EXACT = (None, type(None), bool, int, str, bytes)
 """The types whose values are not changed by encoding and decoding them."""
+# Limits for `recent_keys`: the number of keys, the length of each, and the size of the arguments that it searches.
 _MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
 _CONTROL_HEADER = HEADER.pack(FORMAT, 0, 0)
 _AFTER_HEADER = slice(HEADER.size, None)
@@ -244,6 +245,7 @@ class ServiceMachine:
         elif key:
             # No applied entry has this key, but one in flight might. Date the first attempt just after the last
             # applied entry, so that the command is only skipped if a later outcome is evicted before it runs.
+            # `apply` subtracts `_CLOCK_SKEW_S` too, which cancels out and leaves `self.time + STEP_S / 2`.
             age_s = time - self.time - _CLOCK_SKEW_S - STEP_S / 2
         return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
 
@@ -268,6 +270,8 @@ class ServiceMachine:
 
     def entry_for(self, request: RecordChecksums | CompareState) -> bytes:
         """Return the log entry for a request. To rpcfw 0.3, it is a retry that is too late to run."""
+        # rpcfw 0.3 stops at an unknown command name before it checks the age. The last command that ran is the safest
+        # name to borrow, because all members must run it anyway, whereas another may be new in this version.
         name = self._last_command if self._last_command in self.commands else next(iter(self.commands))
         return _CONTROL_HEADER + _encode((name, _CONTROL + _encode(request), b"", math.inf, []))
 
@@ -335,7 +339,9 @@ class ServiceMachine:
         kind, value = outcome
         if kind == RPC_ERROR:
             code = value[1]  # the first item of the msgpack array from `_rpc_error`
+            # The modulo keeps the kind of outcome between that of a result (0) and `DECLARED`.
             return pack(self._tags[name] | (1 + code % (DECLARED - 1)), 0)
+        # The error's class is only compared between versions that declare the same errors.
         tag = self.ledger.tag(f"the outcome of {codec.path}", sorted(codec.errors))
         return pack(tag | DECLARED, crc32(kind.encode()))
 
@@ -381,6 +387,7 @@ class ServiceMachine:
         began = self.timer()
         self.commands_compared = self.commands_run
         columns = self.attributes.columns(name)
+        # The leader's version has this attribute, but commands have run here without it. See `Checkpoints._keeps_log`.
         if name in self.attributes.kept and self.commands_run:
             self.unmaintained_at = self.time
         if request.is_first:
@@ -389,9 +396,11 @@ class ServiceMachine:
             later = islice(filter(_begins_pass, self.upcoming), 1, None)
             self.pass_s = 0.0
             self._skips_pass = self.comparing_s > _REPLAY_S and any(later)
+        # The slice also works for a version that has no attributes.
         is_last_attribute = [name] == list(self._state)[-1:]
         if is_last_attribute and request.part == request.parts - 1:
             self.last_complete_pass = self.passes_begun
+        # Also abstain if the leader has a column that this member lacks, or has with another `Origin`.
         if self._skips_pass or not {*request.columns} <= columns.keys():
             return UNKNOWN
         paths = {columns[each] for each in request.columns}

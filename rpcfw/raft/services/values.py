@@ -124,6 +124,7 @@ def decode_in_parts(name: str, declared: Any, encoded: Any) -> Any:
             count //= 2
             continue
         if size > _PART_BYTES:
+            # A single item is too large, so split the item itself.
             item = decode_in_parts(name, types[-1], part[-1])
             decoded = {decode(name, types[0], part[0]): item} if is_map else [item]
         else:

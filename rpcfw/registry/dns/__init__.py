@@ -205,6 +205,7 @@ class DnsRegistry:
                     followed, str(error), "; using the previous result" if followed.endpoints else ""
                 )
                 pause_s = Backoff(first_delay_s, _MAX_RETRY_S).delay_s(failures)
+                # The delay doubles at most ten times. With the default options, it reaches `_MAX_RETRY_S` after five.
                 failures = min(failures + 1, 10)
             else:
                 failures = 0
@@ -229,6 +230,7 @@ class DnsRegistry:
         self._hub.publish(
             service,
             (
+                # DNS has no versions. An empty one means "unknown", whereas the default would claim version 1.0.
                 Registration(service, endpoint, version="", priority=priority)
                 for endpoint, priority in endpoints
             ),

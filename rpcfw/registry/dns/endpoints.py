@@ -136,6 +136,7 @@ class Finder:
         failures = await self._update_hosts(sorted({target.host for target in targets}))
         endpoints = self._weighted(targets)
         if failures:
+            # A TTL of 0 retries the failed lookups after `min_ttl_s`.
             return Found(endpoints, 0.0, str(failures[0]))
         ttl_s = min([answer.ttl_s or 0.0, *(host.ttl_s for host in self._hosts.values())])
         missing = [name for name, host in self._hosts.items() if not host.exists]
@@ -157,6 +158,7 @@ class Finder:
     def _needs_lookup(self, host: str) -> bool:
         """Return whether the latest SRV response lacks addresses that are needed for a host."""
         family = self._options.family
+        # `auto` prefers IPv4, so an IPv6 address alone does not save the lookup.
         kinds = ("A",) if family == "auto" else _FAMILIES[family]
         return any((host, kind) not in self._additional for kind in kinds)
 
@@ -169,6 +171,7 @@ class Finder:
             for target, share in zip(alike, _shares([target.weight for target in alike]), strict=True):
                 for address in self._hosts[target.host].addresses:
                     endpoint = self._endpoint(domain, address, target.port, share)
+                    # The targets are sorted, so an address that appears twice keeps its lowest priority number.
                     endpoints.setdefault(endpoint.address, (endpoint, priority))
         return tuple(endpoints.values())
 

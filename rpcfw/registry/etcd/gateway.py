@@ -227,6 +227,7 @@ class EtcdGateway:
         async with (
             translated(url),
             asyncio.timeout(self._timeout_s),
+            # `ssl=True` is aiohttp's default verification. It does not enable TLS for an `http` URL.
             self._opened().post(
                 f"{url}/v3/{path}", json=body, ssl=self._tls or True, headers=_headers(token)
             ) as response,

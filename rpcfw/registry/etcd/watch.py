@@ -191,6 +191,7 @@ class EtcdFollower:
         # whereas any other cancellation is an error.
         if message.canceled and not message.compact_revision:
             reason = message.cancel_reason or "no reason given"
+            # A cancellation has no gRPC status code, so pass 0.
             raise EtcdRefusal(f"etcd cancelled the watch of {self._service}: {reason}{fix(reason)}", 0)
         if message.canceled or (message.created and self._is_other_history(message.header)):
             self._to_read = True
@@ -219,6 +220,7 @@ class EtcdFollower:
 
     def _put(self, entry: KeyValue) -> None:
         address = self._remove(entry)
+        # Keep one more than the limit, as in `_range`.
         if len(self._known.by_address) <= MAX_REGISTRATIONS:
             self._known.put(
                 address, self._entries.read(self._service, f"{self._service}/{address}", entry.value)
