@@ -202,7 +202,7 @@ class _HedgedCall(Race):
         if error.code is Code.RESOURCE_EXHAUSTED or "retry_after_s" in error.details:
             self._hedge._timer.discard(self)
         # Only the failure of an additional attempt starts the next one early, and only if one is still scheduled. The
-        # first attempt's failure is only reported while another attempt is already running.
+        # first attempt's failure is only reported if another attempt is running or has raised a declared error.
         elif not is_first and self._hedge._timer.discard(self):
             self.start_next(asyncio.get_running_loop().time())
 

@@ -132,7 +132,7 @@ class Race:
         if self.running:
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
-        # All attempts have failed. Prefer an error that the method declares to the first attempt's `RpcError`.
+        # If no attempt has won, prefer an error that the method declares to the first attempt's `RpcError`.
         if self.won is None and isinstance(error, RpcError):
             self.won = self._answer
         return self.won is not None

@@ -104,8 +104,8 @@ class Journal:
         self._segment_bytes = segment_bytes
         self._segments = segments
         """The last log index at the start of each segment, by segment number."""
-        # The first write after opening always starts a new segment.
-        self._size = segment_bytes  # size of the last segment; existing segments count as full
+        # The size of the last segment. An existing one counts as full, so the first write starts a new segment.
+        self._size = segment_bytes
         self._hard_state, self._snapshot = stored.hard_state, stored.snapshot
         self._last_index = stored.entries[-1].index if stored.entries else stored.snapshot.index
         self._queue: list[Record] = []

@@ -253,7 +253,7 @@ class StatisticsService:
 async def shared_with_workers(server: Server, folder: str) -> AsyncIterator[None]:
     """Exchange reports with the other workers of a server, through Unix sockets in a private folder.
 
-    `rpcfw serve` uses this because a request from the console reaches only one worker, which must report for all.
+    `rpcfw run` uses this because a request from the console reaches only one worker, which must report for all.
     """
     reporter = next((each.reporter for each in server._observers if isinstance(each, _Incoming)), None)
     if reporter is None or not folder:

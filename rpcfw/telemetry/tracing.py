@@ -121,7 +121,7 @@ class Tracing(Observer):
             if seen.number:
                 path, attributes["rpcfw.attempt"] = f"{path} attempt", seen.number
             span = self._start(seen, path, get_current(), SpanKind.CLIENT, attributes)
-        # Each attempt sends its own span as the parent. If attempts are not observed, the call sends its span instead.
+        # Each attempt sends the current span as the parent. If attempts are not observed, the call does so instead.
         if seen.side is Side.ATTEMPT or Side.ATTEMPT not in self.sides:
             self._inject(seen)
         return span

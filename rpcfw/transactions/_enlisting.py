@@ -304,7 +304,7 @@ class Enlisting:
         # The step's call has already ended. A late attempt, such as one from `Failback`, must not be sent.
         if (own := self._calls.get(metadata.get(STEP_KEY))) is None:
             raise _aborted(metadata.get(TRANSACTION_KEY))
-        # The keys that rpcfw generates are bytes, so a string is a key that the application has chosen.
+        # Random keys are bytes. A string is the application's own key, or its replacement after an aborted step.
         own.has_chosen_key = isinstance(metadata.get(KEY), str)  # a middleware may have added it
         database, _ = self._databases.get(address, ("", 0))
         if not database:

@@ -40,7 +40,7 @@ def invalid_now(certificate: Path) -> str | None:
 def is_own_root(certificate: Path) -> bool:
     """Return whether the first certificate in a PEM file is self-signed.
 
-    `rpcfw serve` then suggests the certificate as the client's CA. Only the names are compared, not the signature.
+    `rpcfw run` then suggests the certificate as the client's CA. Only the names are compared, not the signature.
     """
     try:
         issuer, _, subject = _names_and_validity(certificate)

@@ -423,7 +423,7 @@ class StreamedCall:
         now, statistics = node.now(), node.statistics
         statistics.in_flight -= 1
         if failed:
-            # A stream's duration is not a latency. Passing 0 leaves the node's latency estimate unchanged.
+            # A stream's duration is not a latency. Passing 0 leaves the node's `peak_s` unchanged.
             node._count_failure(now, 0.0)
         elif self._latency_s >= 0:
             statistics.succeeded(now, self._latency_s)

@@ -248,7 +248,6 @@ def _check_repeated(
 
 @per_node
 def _json_decoder(node: Node) -> Callable[[bytes], Any]:
-    # `reveal` only affects the plan's encoder, so it has no effect here.
     return plan_of(node.declared, reveal=True).json_decoder()
 
 

@@ -77,12 +77,12 @@ class _DigestPickler(pickle.Pickler):
         if value is str:
             return NotImplemented
         if isinstance(value, type):
-            # A class is identified by its name alone. The outline of a function adds its line and its closure, since
-            # all lambdas of a scope have the same name.
+            # A class is identified by its name alone.
             return str, (full_name(value) + outline_of(value, depth=0),), None
         if isinstance(value, types.FunctionType):
             is_local = "<locals>" in value.__qualname__
             captured = (value.__closure__, value.__defaults__, value.__kwdefaults__) if is_local else None
+            # The outline adds the line and the closure, since all lambdas of a scope have the same name.
             return str, (full_name(value) + outline_of(value, depth=1),), captured
         if type(value).__name__ == "ndarray":
             self.is_mapped |= _is_mapped(value)

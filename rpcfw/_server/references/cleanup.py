@@ -52,8 +52,7 @@ class Cleanup:
         A server does not wait for clients, because the hooks may end the subscriptions that hold the object.
         """
         with _lock:
-            # The stored flag is `is_client`. A client waits for all other exports, and a server only for those of
-            # servers.
+            # The stored flag is `is_client`. A client waits for all other exports.
             _, waits_for_clients = self._exports[export]
             for other, (loop, is_client) in self._exports.items():
                 runs = getattr(loop, "runs", None)  # simulated loops know which hosts have crashed

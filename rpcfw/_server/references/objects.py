@@ -431,7 +431,7 @@ def _hooks_of(cls: type) -> tuple[str, ...]:
         name
         for base in cls.__mro__
         for name, value in vars(base).items()
-        # Compare with True, because a class attribute such as a mock may return a value for any name.
+        # Compare with True, because the `__getattr__` of a class attribute may return a value for any name.
         if getattr(value, RELEASE_HOOK, None) is True
     )
     return tuple(dict.fromkeys(marked))

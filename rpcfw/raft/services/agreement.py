@@ -29,7 +29,7 @@ logger = get_logger("rpcfw_raft")
 _PARTNER_S = 0.1
 """The minimum time to wait for the voter that is asked first (`_partner`), before asking all voters."""
 _DISPUTE_S = 0.2
-"""The interval between comparisons once they have made no progress for `_LEADERLESS_S`."""
+"""The interval between comparisons while the monitor reports a problem, or after `_LEADERLESS_S` without progress."""
 _PASS_S = 120.0
 _STALLED_S, _LEADERLESS_S = 5.0, 1.0
 """How long replies are held without progress, with and without a leader."""

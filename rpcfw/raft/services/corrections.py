@@ -232,7 +232,7 @@ class _Column:
             if self.classes <= _PLAIN and self.live == self.restored:
                 return
             if self.classes == {datetime.datetime} and self.live == self.restored:
-                # The instants are equal, so only compare the details that `==` ignores.
+                # The values are equal, so only compare the details that `==` ignores.
                 measures = {datetime.datetime: operator.attrgetter("tzinfo", "fold")}
             if len(used := {*measures.values()}) == 1:
                 measure = used.pop()

@@ -216,8 +216,8 @@ class _Database(_File, apsw.VFSFile):
         sharing.files.add(self)
         self._sharing = sharing
         apsw.VFSFile.__init__(self, _LOCKS_OF, sharing.path, [flags, 0])
-        # "unix-excl" keeps its process-wide lock after `xUnlock`, and tracks all further locks in memory.
-        apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)  # "unix-excl" now takes its process-wide lock
+        # "unix-excl" takes its process-wide lock here, keeps it after `xUnlock`, and tracks further locks in memory.
+        apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)
         apsw.VFSFile.xUnlock(self, apsw.SQLITE_LOCK_NONE)
 
     def xClose(self) -> None:

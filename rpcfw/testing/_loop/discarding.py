@@ -1,8 +1,8 @@
 """Simulates a power loss by destroying objects without running their cleanup code."""
 
 # Cleanup code includes `finally` blocks, and `__exit__` and `__del__` methods.
-# This simulates a power loss. Python has no API for skipping cleanup code, but it cannot enter a function or resume a
-# coroutine at the recursion limit. The objects are therefore released at that stack depth.
+# Python has no API for skipping it, but cannot enter a function or resume a coroutine at the recursion limit. The
+# objects are therefore released at that stack depth.
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
     profile = sys.getprofile()
     hook = sys.unraisablehook
     sys.settrace(None)  # a debugger's trace functions could not run either, and Python would remove them
-    # Only remove a profile function that can be passed to `sys.setprofile` again afterwards.
     if callable(profile):  # cProfile's profiler is written in C and could not be restored
         sys.setprofile(None)
     sys.unraisablehook = id  # a C function that silently swallows each RecursionError

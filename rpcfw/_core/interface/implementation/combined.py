@@ -231,7 +231,7 @@ def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
     values: dict[str, Any] = {"timeout_s": method.timeout_s, "raises": method.raises}
     is_base = False  # whether the loop has passed the interface and reached its base classes
     for each in found:
-        # A mock has every attribute, so compare with True.
+        # Compare with True, because an object's `__getattr__` may return a value for any name.
         if getattr(each.layers[0], BATCHED, False) is True:
             raise InterfaceError(
                 f"{each.where} is a remote method, so it cannot be @rpcfw.batched; rename it to "
