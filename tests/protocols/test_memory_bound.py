@@ -20,6 +20,11 @@ from tests.protocols.amplifiers import (
 pytestmark = pytest.mark.slow
 
 
+def explanation(protocol, native):
+    """Return the text that a rejection must contain. Only native callers get details about the server."""
+    return native if protocol == "native" else "would use too much memory; send less data at a time"
+
+
 @pytest.mark.long_cases
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_an_amplifying_request_is_rejected_and_the_server_survives(protocol):
@@ -32,9 +37,7 @@ async def test_an_amplifying_request_is_rejected_and_the_server_survives(protoco
     ):  # they share their decoders with JSON and the native protocol
         names = ["wide_model", "wide_struct", "enum"]
     expected = "RESOURCE_EXHAUSTED" if protocol in ("grpc", "connect") else "INVALID_ARGUMENT"
-    advice = "would use too much memory; send less data at a time"
-    if protocol == "native":  # other callers get public messages, without advice about options
-        advice = "rpcfw.set_message_limits(max_decoded_bytes=...)"
+    advice = explanation(protocol, "rpcfw.set_message_limits(max_decoded_bytes=...)")
     async with capped_server(*names) as server:
         for name in names:
             code, message = await server.send(protocol, name)
@@ -66,7 +69,7 @@ async def test_an_ordinary_large_request_succeeds(protocol):
 async def test_integers_of_one_byte_are_rejected_before_they_exhaust_the_memory(protocol):
     async with capped_server("most_ints") as server:
         _, message = await server.send(protocol, "most_ints")
-        assert "more than the free memory" in message
+        assert explanation(protocol, "more than the free memory") in message
 
 
 @pytest.mark.parametrize("protocol", ["native", "json", "grpc"])
@@ -75,7 +78,7 @@ async def test_requests_within_the_limit_are_rejected_before_they_together_exhau
     async with capped_server("held") as server:
         replies = [await server.send(protocol, "held") for _ in range(5)]
         assert replies[:2] == [("OK", "")] * 2
-        assert "more than the free memory" in replies[-1][1]
+        assert explanation(protocol, "more than the free memory") in replies[-1][1]
 
 
 @pytest.mark.long
@@ -99,7 +102,7 @@ async def test_an_amplifier_is_rejected_inside_a_union_a_pydantic_dataclass_or_a
             assert code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"), (name, message[:200])
             is_ignored = (place, protocol) == ("named_member", "json")  # `$value` is an unknown field there
             if name.removesuffix(f"_in_{place}") in AMPLIFYING and not is_ignored:
-                assert "rpcfw.set_message_limits(" in message, (name, message[:200])
+                assert explanation(protocol, "rpcfw.set_message_limits(") in message, (name, message[:200])
 
 
 @pytest.mark.long
