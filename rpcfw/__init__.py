@@ -210,8 +210,9 @@ _SOURCES = {
 _keeper = _imports._keeper
 
 _aliases.install()
-# These three modules cannot wait for their first use. Importing one raises RuntimeError for a deadlock if another
-# thread is already loading it and waits for this module. That thread then completes the import.
+# These three modules cannot wait for their first use. Another thread may already be importing one of them, and be
+# waiting for `rpcfw` to finish loading. Python reports that deadlock here as a RuntimeError. The error is safe to
+# ignore, because the other thread finishes its import once `rpcfw` has loaded.
 with _suppress(RuntimeError):
     _imports.import_module("rpcfw._core.speedups")  # reports an invalid RPCFW_CORE at once
 with _suppress(RuntimeError):

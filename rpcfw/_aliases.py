@@ -149,8 +149,9 @@ class _AliasImporter:
         return ModuleSpec(name, loader) if _current_path(name) else None
 
     def exec_module(self, module: ModuleType) -> None:
-        # Use the same object if possible, so that `mock.patch` works through either path.
-        # A package needs a separate module object, because the import system sets its submodules as attributes.
+        # `module` is the forwarding module that `create_module` has returned. Replace it with the real module, so that
+        # `mock.patch` works through either path. The forwarding module stays if some names have moved, or for a
+        # package, because the import system sets submodules as attributes of their package.
         if module.__name__ not in NAMES and not hasattr(module, "__path__"):
             sys.modules[module.__name__] = import_module(str(_current_path(module.__name__)))
 
@@ -168,7 +169,8 @@ class _AliasImporter:
             if name in moved:
                 path, _, attribute = moved[name].partition(":")
                 return getattr(import_module(path), attribute)
-            # A missing name may be a submodule that is not imported yet, so it is treated like a submodule.
+            # A missing name may be a submodule that is not imported yet. The default, `current`, is a module, so a
+            # missing name passes this test just like an imported submodule.
             if is_package and isinstance(getattr(current, name, current), ModuleType):
                 return submodule(name)
             return getattr(current, name)

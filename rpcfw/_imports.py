@@ -78,7 +78,9 @@ class ModuleKeeper:
         # `_paths` has the names passed to `keep`. If all of them are still imported, there is nothing to restore.
         if self._paths <= sys.modules.keys() or sys.modules.get("rpcfw") is not self._modules.get("rpcfw"):
             return None
-        for other in self._modules.keys() - {name}:  # Python would run `name` again if it appeared now
+        # Leave `name` itself to `exec_module`. If a module appears in `sys.modules` during `find_spec`, Python uses
+        # that module's original spec instead of the one returned here, and runs the module's code again.
+        for other in self._modules.keys() - {name}:
             sys.modules.setdefault(other, self._modules[other])
         loader: Any = self
         # `target` is only set by `importlib.reload`, which must really run the module.

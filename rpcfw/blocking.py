@@ -347,7 +347,9 @@ class BlockingStub:
         try:
             yield from pipe.drain()
             self._client.result(filling)
-        except GeneratorExit:  # the request has been sent, and the garbage collector must not wait
+        except GeneratorExit:
+            # The garbage collector may be closing this generator, and must not block. `_cancel` would wait until the
+            # loop stops reading the arguments, which is unnecessary because the request has already been sent.
             filling.cancel()
             raise
         except BaseException:

@@ -280,7 +280,8 @@ class _Replicated(Marker, schema_name=REPLICATED):
     `is_replicated_method` looks for this marker, so a generic stub's calls are treated like those of a typed stub.
     """
 
-    _is_enforced = True  # this marker changes how a method is served, instead of only holding data
+    # `_is_enforced` distinguishes markers that rpcfw acts on from those that only hold data for the user's tools.
+    _is_enforced = True
 
 
 def _method(
@@ -290,12 +291,13 @@ def _method(
     fingerprint: Fingerprint,
     markers: tuple[Marker, ...],
 ) -> MethodSpec:
-    # UNSET arguments are not sent. Python requires parameters with defaults to come last. Reordering them is safe
-    # because arguments are sent by name.
-    # A protobuf codec, which is passed in `markers`, requires the order of the schema.
+    # Put required parameters first, which lets the codec create its Struct of arguments by position. Reordering is safe
+    # because arguments are sent by name. A protobuf codec, which is passed in `markers`, requires the order of the
+    # schema, so all sort keys are then equal.
     in_order = sorted(schema["parameters"], key=lambda parameter: not (parameter["required"] or markers))
     parameters = []
     for parameter in in_order:
+        # UNSET arguments are not sent.
         default = REQUIRED if parameter["required"] else msgspec.UNSET
         streams = bool(parameter.get("stream"))
         parameters.append(Parameter(parameter["name"], Any, default, streams, keyword_only=True))

@@ -30,7 +30,7 @@ _MAX_NAME = 1024
 _RAFT_PEER = "raft.Peer"
 """The service through which Raft members reach each other. It keeps serving while the server is not ready."""
 MAX_WATCHES = 1000
-"""The lowest limit on open `Health.watch` streams. A server allows two for each connection that it can accept."""
+"""A server allows this many open `Health.watch` streams, or twice its `max_connections` if that is more."""
 
 
 class Status(enum.StrEnum):
@@ -92,7 +92,7 @@ class Health:
                 executed=False,
             )
         self._watches += 1
-        counts = None
+        counts = None  # the dispatcher, if this watch was subtracted from its running calls
         with contextlib.suppress(LookupError):
             # A remote watch has its own limit and adds no load, so it does not count as one of the server's running
             # calls. If the program calls this method directly, there is no such call to subtract.

@@ -74,6 +74,7 @@ class ServerOptions:
             CommandError: If two servers were specified, or the metadata or token cannot be read.
         """
         # A bare host:port means tcp://, except after --registry, where it means the built-in registry (rpcfw://).
+        # `as_url` returns a full URL or an empty string unchanged, so the outer call keeps the registry's scheme.
         named = [as_url(url) for url in (place, self.endpoint, as_url(self.registry or "", "rpcfw")) if url]
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)

@@ -73,7 +73,8 @@ async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterato
                 changed.append("log.format")
             if changed:
                 log.warning("restart `rpcfw run` to apply the change of %s", ", ".join(changed))
-            # If the server has no `TrafficRules`, check whether the rules include a rate limit, which it would ignore.
+            # A server without `TrafficRules` ignores rate limit rules, so warn if there are any. A server with that
+            # middleware needs no warning, so its list of layers to search is empty.
             layers = [] if has_rules else [("", {"rpcfw": {"rules": new.rules}})]
             if any(kind == "rate_limit" for _, kind, _ in combine(layers).origins):
                 log.warning("rate limit rules require rpcfw.config.TrafficRules() in the server's middleware")

@@ -71,7 +71,8 @@ def _typed_fields(value: object, cls: Schema) -> list[tuple[object, Schema]] | N
         value = dict(zip(types, value, strict=False))
     if not isinstance(value, dict) or not required_fields(cls) <= value.keys() <= types.keys():
         return None
-    # None can be the default of a type that does not include it, as for the primary key of a table.
+    # `unset` has the fields whose default is None. Their type may exclude None, as for the primary key of a table, so a
+    # None value in one of these fields is not rated.
     unset = {field["name"] for field in cls["fields"] if field.get("default", ...) is None}
     return [(part, types[name]) for name, part in value.items() if part is not None or name not in unset]
 

@@ -152,8 +152,8 @@ def to_json(value: Any, *, indent: Literal[2] | None = None) -> str:
     with contextlib.suppress(orjson.JSONEncodeError):
         text = orjson.dumps(value, option=orjson.OPT_INDENT_2).decode()
         if text.isascii() or not in_ascii:
-            # orjson's compact form has no spaces after commas and colons, but scripts may match them. A single line is
-            # therefore made by joining the indented form.
+            # Scripts may search the output for text such as `"a": 1, "b": 2`. orjson's compact form omits the spaces,
+            # so build a single line by joining the lines of the indented form.
             return as_json(text if indent else _INDENTATION.sub("", text.replace(",\n", ", \n")))
     return as_json(json.dumps(value, ensure_ascii=in_ascii, indent=indent))
 

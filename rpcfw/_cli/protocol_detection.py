@@ -20,7 +20,7 @@ _HTTP = b"GET / HTTP/1.0\r\n\r\n"  # no Host header, which Redis treats as an at
 _POSTGRES = b"\x00\x00\x00\x08\x04\xd2\x16\x2f"
 """The PostgreSQL SSLRequest message, to which a PostgreSQL server replies with ``S`` or ``N``."""
 _RPCFW = b"does not speak rpcfw"
-"""The text that identifies an rpcfw server in its response to `_INVALID_HANDSHAKE`."""
+"""Part of the error with which an rpcfw server rejects `_INVALID_HANDSHAKE`. It identifies the server as rpcfw."""
 _RPCFW_HTTP = re.compile(rb"rpcfw|--http|POST /Service/method|--allowed-host")
 """Matches the response of an rpcfw server to `_HTTP`, whether or not HTTP is enabled."""
 _INVALID_HANDSHAKE = bytes(32)
@@ -78,6 +78,7 @@ async def detect_protocol(endpoint: Endpoint) -> str:
     try:
         plain_reply = await probes[0]
         has_tls = endpoint.scheme == "tls"
+        # If the HTTP reply looks like rpcfw's, `_probe_http` returns the reply to an invalid handshake instead.
         if plain_reply is not None and _RPCFW in plain_reply:
             return f"the server does not use TLS; use {_with_scheme('tcp', endpoint)}" if has_tls else ""
         if plain_reply and not plain_reply.startswith(b"HTTP/") and _protocol(plain_reply) in _KNOWN:
@@ -204,8 +205,9 @@ async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> by
                 # A clean TLS shutdown may read an alert, which OpenSSL would then report on an unrelated connection.
                 writer.transport.abort()
     except ssl.SSLError as error:
-        # An alert also indicates TLS: the server requires a certificate or another TLS version. WRONG_VERSION_NUMBER
-        # means that the reply was not TLS. That name does not contain "ALERT", so the second test is redundant.
+        # An alert proves that the server uses TLS, although it may require a certificate or another TLS version. Return
+        # b"" for an alert, as for a server that connects but stays silent. Any other error counts as a failure to
+        # connect. For example, WRONG_VERSION_NUMBER means that the reply was not TLS.
         return (
             b"" if "ALERT" in (error.reason or "") and "WRONG_VERSION" not in (error.reason or "") else None
         )

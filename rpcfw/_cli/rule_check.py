@@ -56,7 +56,9 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
                 TargetServers(Access(url), _REQUEST_TIMEOUT_S, show_notices=False) as servers,
             ):
                 if (registry := servers.registry) is not None:
-                    # Reduce targets such as /shop.Orders/place and shop.Orders.place to their service.
+                    # If the registry cannot list its services, fall back to the services that the rules name. The
+                    # pattern reduces /shop.Orders/place and shop.Orders.place to shop.Orders. It removes a leading "/",
+                    # a "/method", or a ".method" after a class name, which the group keeps.
                     names = frozenset(
                         re.sub(r"^/|/.*|([A-Z]\w*)\.[a-z]\w*$", r"\1", target) for target in rules.services
                     )
@@ -96,6 +98,7 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
         for each in (table.canary, *table.route.values())
         if each and each.version
     ]
+    # `rule` is a tuple of a rule's target, kind and optional key, which together name the rule.
     return unchecked + [
         f"{' '.join(filter(None, rule))} matches nothing: {reason}"
         for rule, reason in unmatched(rules, instances, methods).items()

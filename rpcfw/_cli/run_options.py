@@ -36,6 +36,8 @@ def resolve(base: RunOptions, sources: Sequence[str], flags: dict[str, dict[str,
         flags["log"][key] = value.lower()
     if flags["log"].get("format") == "json":
         use_json_messages()  # an invalid configuration is also reported as JSON
+    # `given` holds the effective settings: the flags, merged with the configuration if there is any. `configuration`
+    # only holds the server's limits, and the flags, which are needed again when the configuration changes.
     given, configuration = flags, None
     if sources or any(value and _VARIABLES.match(name) for name, value in os.environ.items()):
         from rpcfw._cli.configured import load

@@ -81,6 +81,7 @@ class TargetServers:
         self._transports = transports = transports_of(*access.tls, url)
         self._metadata = access.metadata
         self._show_notices = show_notices
+        # False if the user gave no URL, so that the default server is used.
         self._is_named = access.is_named
         self.registry = opened(url) if is_registry_url(url) else None
         self.where = shown(url)
@@ -319,6 +320,7 @@ def transports_of(
     except OSError as error:
         raise CommandError(error.strerror or str(error), Exit.USAGE) from None
     except ValueError as error:
+        # A key without a certificate gets a message that names the flags. All other errors keep their text.
         if key is None or cert is not None:
             raise CommandError(str(error), Exit.USAGE) from error
         raise CommandError("--key requires --cert", Exit.USAGE) from error

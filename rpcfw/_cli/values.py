@@ -221,10 +221,12 @@ class ValueReader:
         if member is None:
             return _untyped(value, path)
         names = names_in([union], self._definitions)
-        # The server only reads the names inside a member if that member has a name too.
+        # The user may have named the member of a nested union. The server only reads a nested member's name if the
+        # outer member is named too.
         has_inner_names = without_names(value, names) != value
         if self._candidates(value, union) == [member] or has_inner_names:
             return self._named(union["names"][union["members"].index(member)], value, union, path)
+        # The server selects the outer member, so remove the member names that `from_json` adds to nested unions.
         return without_names(self.from_json(value, member, path), names)
 
     def _candidates(self, value: object, union: Schema) -> list[Schema]:
@@ -232,7 +234,9 @@ class ValueReader:
         matching = [member for member in union["members"] if fit_of(value, member, self._definitions)]
         if matching or not isinstance(value, dict):
             return matching
-        # Without a name, pydantic could avoid an invalid field by selecting a class that ignores it.
+        # No member fits, for example because a field is invalid. pydantic could hide the error by selecting a class
+        # that ignores the field. Return the classes that have all the given fields: if there is only one, `_untagged`
+        # sends its name, and the server validates the value as that class.
         return [member for member in union["members"] if value.keys() <= self._field_names(member)]
 
     def _field_names(self, schema: Schema) -> set[str]:
@@ -292,7 +296,8 @@ class ValueReader:
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
         """Return whether a value's tag matches a member of a tagged union. A member without a tag matches any value."""
-        # Without a tag field, the required fields identify the member. A member that has none only matches {}.
+        # An empty `discriminator` means that the classes have no tag, and are recognized by their required fields. A
+        # class without required fields would match every object, so the second test limits that class to {}.
         if not discriminator and member["kind"] == "ref" and isinstance(value, dict):
             required = required_fields(self._definitions[member["name"]])
             return required <= value.keys() and bool(required) == bool(value)

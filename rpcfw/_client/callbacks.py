@@ -25,7 +25,10 @@ _CLEANUP_TIMEOUT_S = 10.0
 
 
 class Callbacks:
-    """Runs the calls on the objects that a client has passed by reference, and wraps its calls on references.
+    """Handles both directions of a client's calls on remote references.
+
+    It runs the calls that servers make on the client's objects. It also adds middleware to the calls that the client
+    makes on a server's objects.
 
     Args:
         timeout_s: The default timeout for unary calls on references.

@@ -173,7 +173,9 @@ class Client:
             peer = self._sole.endpoint.address if self._sole else ""
             bottom = client_observers.around_attempts(bottom, peer)
 
-        # Middleware that sends calls later, such as `Failback`, reads `attach_rules` while the stack is built.
+        # `without_timeouts` wraps a handler so that each call gets the current traffic rules but keeps its deadline.
+        # Middleware that sends calls later, such as `Failback`, bypasses the outermost handler. That middleware
+        # therefore reads the wrapper from `attach_rules` while the stack is built.
         context = contextvars.copy_context()
         context.run(attach_rules.set, None if self.rules is None else self.rules.without_timeouts)
         handler = context.run(_stack, middleware or (), retry, bottom, rng)
@@ -181,8 +183,8 @@ class Client:
             handler = client_observers.around_calls(handler)
         if self.rules is not None:
             self.rules.view = ClientView(self._cluster, self._sole)
-            # A call that reaches this handler keeps its deadline. Stubs apply the timeouts of the rules themselves,
-            # through `with_timeouts` (`calls/stub.py`).
+            # Attach the rules to calls that have none yet, without changing their deadlines. Stubs apply the timeouts
+            # of the rules earlier, through `with_timeouts` (`calls/stub.py`).
             handler = self.rules.without_timeouts(handler)
         return handler, observers
 
@@ -401,8 +403,8 @@ def _stack(
     middleware: Sequence[Middleware], retry: Retry | UnsetType | None, bottom: Handler, rng: random.Random
 ) -> Handler:
     """Build the client's middleware stack, with `Retry` as the innermost middleware."""
-    # Other middleware therefore sees each call once.
-    # If `retry` is unset, a `Retry` in `middleware` replaces the default, and an empty list disables retries.
+    # Both `retry=None` and `middleware=[]` without `retry` mean that no `Retry` is added. If the user omitted both
+    # arguments, `_build_handler` has already set `retry` to the default.
     if retry is None or (retry is UNSET and not middleware):
         return chain(middleware, bottom)
     if any(isinstance(inner, Retry) for wrap in middleware for inner in getattr(wrap, "scoped", ())):
@@ -416,6 +418,7 @@ def _stack(
         handler = chain([*middleware, Retry(rng=rng) if retry is UNSET else retry], bottom)
     if len(found) == 1:  # only the `Retry` that was appended above
         return handler
+    # `middleware` has its own `Retry`, which replaces the default. Build the stack again without the default.
     if retry is UNSET:
         return chain(middleware, bottom)
     raise ValueError(

@@ -51,7 +51,8 @@ class ReplicatedCaller:
         had_metadata = call.metadata_bytes
         if not call.method.idempotent:
             given, call = call, self._keys.with_key(call)
-            # An unchanged call already had a key. Mark a binary one, which the server would take for a generated key.
+            # `with_key` returns the same object if the caller has supplied a key. Generated keys are bytes, so the
+            # server would mistake a caller's `bytes` key for a generated one. `CHOSEN` marks the key as the caller's.
             if call is given and isinstance(call.metadata[KEY], bytes):
                 call = call.with_metadata({CHOSEN: "1"})
         if self._follows_leader:

@@ -38,7 +38,8 @@ class ClientView(NamedTuple):
                 instances[name] = [self.sole_registration(name)]
             elif pool := self.cluster._pools.get(name):
                 offers = [node.peer.offered.get(name, ("", {})) for node in pool.nodes.values()]
-                # Use the node at each address, or the registration if there is no node, as outside the subset.
+                # A listed server may have no node, for example because it is outside the client's subset. Use the
+                # registration for that server, and the node for every other server.
                 instances[name] = [*(pool.listed | pool.nodes).values()]
             else:
                 continue

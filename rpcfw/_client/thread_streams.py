@@ -86,7 +86,7 @@ class Feed:
         in_thread: always read the iterable in a separate thread.
 
     Attributes:
-        is_callers: whether the calling thread must run `serve`.
+        is_callers: whether the caller's thread reads the iterable. If so, that thread must run `serve`.
     """
 
     # Generators, database cursors and similar iterables are read in the calling thread, because they may not work in
@@ -100,6 +100,7 @@ class Feed:
         self._wanted: queue.SimpleQueue[tuple[asyncio.AbstractEventLoop, asyncio.Future[Any]] | None] = (
             queue.SimpleQueue()
         )
+        # True if `__next__` is written in Python, and false for generators and for iterators written in C.
         is_class = inspect.isfunction(getattr(type(self._items), "__next__", None))
         self.is_callers = not (in_thread or is_class or hasattr(items, "fileno"))
 

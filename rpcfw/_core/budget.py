@@ -13,7 +13,9 @@ LARGE_BYTES = 64 * 1024
 
 _PREALLOCATION_FACTOR = 8
 _MAX_PREALLOCATED_BYTES = 2 * 1024 * 1024
+"""The size of the largest body that can be preallocated."""
 _MAX_ALLOWANCE_BYTES = 4 * 1024 * 1024
+"""The largest total allowance that a connection can earn with its earlier messages."""
 _PREALLOCATION_DIVISOR = 4
 """At most a quarter of the budget can be preallocated, so that stalled peers cannot exhaust it."""
 _MMAP_THRESHOLD_BYTES = 8 * 1024 * 1024
@@ -105,9 +107,11 @@ class EarlyMemory:
     def earn(self, size: int) -> bool:
         """Record a received message of `size` bytes, which allows the connection to preallocate more memory.
 
-        Return True if the message was large and the connection may now preallocate the maximum amount.
+        Return True if the message was large and the allowance now covers a body of `_MAX_PREALLOCATED_BYTES`.
 
-        The native `FrameReader` then expects another large message, and keeps its next read short.
+        The native `FrameReader` then expects another large message. A full read would put much of that body in the
+        shared read buffer, from which it must be copied. The reader therefore makes a short read to get the header,
+        and reads the rest directly into the preallocated buffer.
         """
         self._earned += size
         return size >= LARGE_BYTES and self._earned >= _MAX_PREALLOCATED_BYTES

@@ -239,7 +239,8 @@ class CallRouting(Protocol):
     def excludes(self, node: Any, *, always: bool = False) -> bool:
         """Return whether a node is disabled, has weight 0, or is part of a canary at 0%.
 
-        If `always` is true, a canary at 0% does not count if a route or a tag may still send calls to it.
+        Pass `always=True` to ask whether the node is excluded for every call. A canary at 0% then only counts if the
+        rules have no routes or tags, which could still send calls to the canary.
         """
         ...
 
@@ -490,7 +491,9 @@ def call_without_current(function: Callable[[], T]) -> T:
 
 
 def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | bytes]:
-    """Return each value of a metadata key, in order. Indexing returns the joined text, or the last binary value.
+    """Return each value of a metadata key, in order.
+
+    In contrast, `metadata[name]` joins repeated text values, and returns only the last binary value.
 
     Args:
         name: The key.
@@ -503,12 +506,13 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
         call = current_call()
         context: Any = call.server_context
         metadata = call.metadata
-        # Over HTTP and gRPC, repeated text values are only separate in the headers of the request, the `exchange`.
+        # Over HTTP and gRPC, the metadata joins repeated text headers, so read the separate values from the request.
+        # Here, `exchange` is that HTTP request, not `Call.exchange`.
         exchange = getattr(context, "exchange", None)
         is_header = exchange is not None and name in exchange.headers and not name.endswith("-bin")
-        # Only use the header if no middleware has replaced or removed its entry in the metadata.
-        # `context.metadata` is the metadata as it arrived. The entry must also be this header's text, or be absent, as
-        # for content-type and other headers that are not copied to the metadata.
+        # The header is outdated if middleware has changed the entry, so compare the entry with `context.metadata`, the
+        # metadata as it arrived. The last condition checks that the entry has the header's text. A missing entry is
+        # fine too, because headers such as content-type are not copied to the metadata.
         if (
             exchange
             and is_header

@@ -28,7 +28,7 @@ call_thread: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_call_thread", de
 `_server/servicers/calls.py` reads this to run a servicer's sync method in the same thread as its sync guards.
 """
 _manager_of: Final = contextlib.asynccontextmanager(lambda generator: generator)
-"""Returns an async generator as a context manager."""
+"""Wraps a generator that has already started, so that `_unwind` can throw an error into it with `__aexit__`."""
 
 
 class CallScope:
@@ -90,7 +90,8 @@ class CallScope:
         can_shield = hasattr(context, "shielded")  # a middleware may have replaced the `ServerContext`
         if can_shield:
             # While `shielded` is positive, only a forced cancellation, as at the end of the grace period, interrupts
-            # the call. It is a count, because several scopes can exit at once if the handler outlives its call.
+            # the call. It is a count, because two scopes can exit at once. For example, `IdempotencyCache` runs the
+            # handler in its own task, whose dependencies may commit while an outer `around` handles a cancellation.
             context.shielded += 1
         try:
             while exits:

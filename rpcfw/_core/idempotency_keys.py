@@ -19,7 +19,7 @@ PACKED_KEY: Final = KEY.encode()
 MEMORY: Final = ":memory"
 """The ID of the idempotency store that received the first attempt. Servers with another store must not run the call."""
 SPAN: Final = ":span"
-"""The time in seconds from the first attempt that may have been executed until the call's deadline."""
+"""The seconds between the first possibly executed attempt and the call's deadline."""
 AGE: Final = ":age"
 """For replicated services: the seconds since the first attempt, if an earlier attempt may have been executed."""
 CHOSEN: Final = ":chosen"

@@ -67,8 +67,10 @@ class StreamStart:
     def withdraw(self) -> bool:
         """Reset the start before a stream is retried, and return whether the retry is allowed.
 
-        A retry is not allowed once `wait_started` has reported the start, because the caller could then miss items.
+        After `rpcfw.wait_started` returns, the caller expects to receive every later event. A retry would miss the
+        events between the two attempts, so it is no longer allowed.
         """
+        # `waiter` exists only if the caller has used `wait_started`.
         if self.is_set and self.waiter is not None:
             return False
         self.is_set = False

@@ -153,7 +153,8 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
     if type(data) is bytes and _BIN8 not in data:
         try:
             text: dict[str, Any] = _decode_text(data)
-            # No key is repeated if the size in the fixmap's first byte equals that of the dict.
+            # A map with fewer than 16 entries has its size in the first byte. If the dict has the same size, no key is
+            # repeated. Larger maps have another header, and are left to the code below.
             if data[0] == _FIXMAP + len(text) < _FIXMAP + 16:
                 return text
         except (msgspec.DecodeError, ValueError):

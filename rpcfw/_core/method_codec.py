@@ -66,8 +66,8 @@ class MethodCodec:
         _check_references(spec)
         self.is_unary = spec.kind is CallKind.UNARY
         self.is_plain = self.is_unary and not spec.oneway
-        # A stored copy uses the interface's parameters if the implementation declares others, so that the
-        # implementation's validators only run once.
+        # An implementation can add validators to its parameters, and decoding a stored copy would run them a second
+        # time. A stored copy therefore uses the interface's parameters, which are in `inherited` if the two differ.
         parameters = (stored and spec.inherited.parameters) or spec.parameters
         fields = [(p.name, p.type, p.default) for p in parameters if not p.is_stream]
         self.arguments: ArgumentsPlan = plan_of_arguments(

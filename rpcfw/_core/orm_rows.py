@@ -23,7 +23,10 @@ class SavedRows(NamedTuple):
 
 
 def may_keep_rows(node: Node) -> bool:
-    """Return whether a value of exactly some type can still contain rows, as a SQLModel table or `Any` can."""
+    """Return whether a value can contain rows even if all its objects have exactly their declared classes.
+
+    This is the case if the type contains `Any` or a mapped class, such as a SQLModel table.
+    """
     return node.holds(_is_row_or_any)
 
 

@@ -24,7 +24,11 @@ from rpcfw.errors import Code, RpcError
 
 Part = Literal["headers", "trailers"]
 ResponseChange = tuple[int | Part | None, Sequence[tuple[str, Any]]]
-"""A status or None with the headers from `rpcfw.http.set_response`, or a `Part` with a grpcio servicer's metadata."""
+"""One change to a response, in one of two forms.
+
+`rpcfw.http.set_response` produces ``(status, headers)``, where the status may be None. A grpcio servicer produces
+``("headers", metadata)`` or ``("trailers", metadata)``.
+"""
 response_log: ContextVar[tuple[object, list[ResponseChange]]] = ContextVar("rpcfw_response_log")
 """The `ServerContext` of a call that may be replayed, and the changes to its response."""
 replay_guards: ContextVar[tuple[object, Any]] = ContextVar("rpcfw_replay_guards", default=(None, None))
@@ -76,11 +80,12 @@ def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
     earlier = getattr(context, "reply_metadata", None) or {}
     for name in added.keys() & earlier.keys():
         added[name] = repeated([*parts_of(earlier[name]), *parts_of(added[name])], added[name])
+    # Over HTTP, `set_reply_metadata` replaces earlier headers of the same names. Save the context's two header lists by
+    # attribute name, so that the replaced headers can be restored.
     before = {name: getattr(context, name, ()) for name in ("reply_headers", "error_headers")}
     pack_metadata(added)  # validates the keys and values
     context.set_reply_metadata(added)
-    # Over HTTP, `set_reply_metadata` has replaced earlier headers of the same names, so put those back.
-    # The exception is Content-Type, of which a response can only have one.
+    # Restore the replaced headers, except Content-Type, of which a response can only have one.
     for name, headers in before.items():
         if lost := [
             pair for pair in headers if pair not in getattr(context, name) and pair[0] != "content-type"

@@ -72,9 +72,9 @@ class ResultChecks:
     """The tests for the results or stream items of one type.
 
     Attributes:
-        is_plain: Returns whether a value only has messages of exactly the declared classes, and no database rows.
-        is_valid: Like `is_plain`, but the scalars must match their types and constraints too.
-        is_acceptable: Like `is_valid`, but a dict or a row can replace a message, because the encoder validates it.
+        is_plain: Tests that each message in a value has exactly its declared class, and is not a database row.
+        is_valid: The strictest test. It adds the types and constraints of scalars to `is_plain`.
+        is_acceptable: Relaxes `is_valid` to allow stand-ins, because the encoder validates them.
         is_rewritten: Whether a serializer or a mask changes the value, so that only its encoding shows what is sent.
     """
 
@@ -83,7 +83,8 @@ class ResultChecks:
         self.is_plain = _test(node, _Declared(checks_scalars=False))
         self.is_valid = _test(node, _Declared(checks_scalars=True))
         self.is_acceptable = _test(node, _Declared(checks_scalars=True, accepts_stand_ins=True))
-        # Like `is_acceptable`, but allows unlisted values of a `Literal`. See `_Declared.checks_choices`.
+        # Relaxes `is_acceptable` to allow unlisted values of a `Literal`, which JSON sends unchanged. `problem_of` uses
+        # this test for every format.
         self._fits_json = _test(
             node, _Declared(checks_scalars=True, accepts_stand_ins=True, checks_choices=False)
         )
@@ -98,7 +99,9 @@ class ResultChecks:
         try:
             data = in_one_buffer(plan.encode)(with_declared_scalars(self._node)(value))
         except (OverflowError, ValueError, TypeError, NotImplementedError):
-            return None  # the caller's format has accepted it, as JSON accepts an integer of any size
+            # The real reply is already encoded, so this failure is not the caller's problem. For example, JSON can
+            # hold an integer that is too large for msgpack.
+            return None
         try:
             plan.decode_stored(data)
         except (ValueError, TypeError) as error:
@@ -200,7 +203,8 @@ class _Declared(Policy):
         # Without a rule, every row fails the test, so `results.settle` takes the path that checks the row's session.
         if is_table and not self.accepts_stand_ins:
             return
-        # Require all fields in `__dict__`, as `model_construct` can omit some. A table's row may load them on access.
+        # `is_stored` requires every field to be in the instance's `__dict__`, because `model_construct` can omit
+        # fields. A table's row is exempt, because it may load fields on access.
         is_stored = self.checks_scalars and isinstance(node, Model) and not is_table
         fill_record(rules, node, lambda field: self._of_field(node, field, builder), is_stored=is_stored)
         if node.class_kind == "typed dict" and self.checks_scalars:

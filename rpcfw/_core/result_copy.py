@@ -50,7 +50,8 @@ def encode_copy(declared: Any, result: Any) -> bytes:
         reveal = functools.partial(in_one_buffer(plan_of(declared, reveal=True, stored=True).encode), result)
         if _needs_secrets(declared, result, masked, reveal):
             copy = reveal()
-            # A secret leaks if the reply from the copy has a revealed value that the original's reply lacks.
+            # Decoding can move a secret into a field that is not masked, such as a `str`. A value leaks if it is in
+            # both the unmasked `copy` and the reply from that copy, but not in `masked`, the original's reply.
             sent_from_copy = _unpacked(encode(plan.decode_stored(copy)))
             if (sent_from_copy & _unpacked(copy)) - _unpacked(masked):
                 raise MessageError(
@@ -67,6 +68,7 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
     """Return the result in a copy. Warn if a validator changes the values in one of the first copies of a type."""
     plan = plan_of(declared, stored=True)
     result = receiving_arrays(plan.decode_stored)(copy)
+    # `remaining` is a cached list that all copies of this type share. `pop` uses up one comparison, and returns True.
     if len(copy) < _MAX_COMPARED_BYTES and (remaining := _comparisons(node_of(declared))) and remaining.pop():
         with contextlib.suppress(Exception):  # the reply reports a value that cannot be encoded
             if changed := _unpacked(copy) - _unpacked(in_one_buffer(plan.encode)(result)):
@@ -113,8 +115,9 @@ def _needs_secrets(declared: Any, result: Any, masked: bytes, reveal: Callable[[
     first, original = written(copy), written(result)
     if first == original:
         return False
-    # A field that reads a clock or a random number differs in every copy, with or without masks. So the masks only
-    # matter if both unmasked versions agree on a value that neither masked version has, or the reverse.
+    # A field that reads a clock or a random number differs in every copy, with or without masks. To ignore those
+    # fields, compare two masked versions (`first`, `second`) with two unmasked ones (`original`, `revealed`). The masks
+    # only matter if a value is in both versions of one pair, and in neither version of the other.
     revealed, second = written(decode(reveal())), written(decode(masked))
     return bool((original & revealed) - (first | second) or (first & second) - (original | revealed))
 

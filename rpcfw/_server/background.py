@@ -156,8 +156,8 @@ def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwa
 
 def _start_after(context: ServerContext | None, start: Callable[[], None]) -> None:
     """Call `start` when the call succeeds, or now if there is no call in progress."""
-    # Code can outlive its call, and its work then starts at once. The exception is a handler that `IdempotencyCache`
-    # keeps running for a retry (`is_held`). That handler may still fail, so the cache starts the work after it
+    # If the call has already ended, the work normally starts at once. But `IdempotencyCache` may keep the handler
+    # running for a retry, which `is_held` indicates. That handler may still fail, so its work is queued until it
     # succeeds.
     if context is None or (context.ended and not (context.after_reply and context.after_reply.is_held)):
         start()

@@ -124,7 +124,9 @@ def _copier_for(references: frozenset[Any]) -> Copier:
 def _copied(rules: Copier, result: object) -> object:
     try:
         return copy_with(rules, [], result)
-    except Exception:  # a reference cycle, or an object that refuses to be copied
+    except Exception:
+        # The result has a reference cycle, or an object that cannot be copied. Fall back to `snapshot`, which handles
+        # cycles, and shares the instances of ordinary classes instead of copying them.
         return snapshot(result, UNSENT)
 
 

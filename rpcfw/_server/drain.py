@@ -112,7 +112,8 @@ class Drain:
                 running,
             )
         self._executors.kill_if_busy()
-        # Cancelled work waits for its thread to finish. A second cancellation limits that wait.
+        # After the first `stop` above, a cancelled background job still waits for its thread to finish. Calling `stop`
+        # again cancels the job a second time, which limits that wait.
         self._background.stop()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(ENDING_S):

@@ -167,9 +167,12 @@ class Executors:
     ) -> Any:
         """Run the steps of a call in the pool, and return the last result. Raises BrokenExecutor if a process dies.
 
-        `next_work` receives the previous result, at first None, and returns the next step or None. The call only
-        waits for a slot once. An executor cannot cancel its queued work, so each step receives the call's slot, and
-        must check it with `worker.is_abandoned`. `deadline` is on the event loop's clock.
+        A step is one submission to the pool. For example, if a process lacks the service instance, a second step sends
+        the call again with a copy of the instance. `next_work` receives the previous step's result, at first None, and
+        returns the next step, or None to finish.
+
+        All steps share one slot. An executor cannot cancel its queued work, so each step receives the slot, and must
+        check it with `worker.is_abandoned`. `deadline` is on the event loop's clock.
         """
         await self._slots.acquire()
         slot = self._free_slots.pop()

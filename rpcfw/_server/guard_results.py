@@ -53,7 +53,8 @@ def on_none_of(guard: Dependency) -> OnNone:
     if guard.enter or any(class_of(each) in _ENTERED for each in values):
         # The guard returns a context manager, and None is the value of entering it, as with an `asyncio.Lock`.
         return "admit"
-    # The annotation excludes None if the filter above has removed nothing, and no member is as vague as `Any`.
+    # `values` is `declared` without None and the rest of `_NOTHING`. If both are equal, the annotation excludes None,
+    # unless a member is as vague as `Any`.
     if values == declared and not any(each in _UNKNOWN for each in values):
         return "reject"  # a guard that is declared `-> User` has found no user
     return infer_on_none(function)

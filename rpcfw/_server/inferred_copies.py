@@ -62,6 +62,7 @@ class _Inference:
     """
 
     def __init__(self, results: Iterable[Any], callers: Sequence[BatchCaller]) -> None:
+        # These copiers are only used to recognize objects that are sent as a `Ref`, which `_rebuilt` must not copy.
         copiers = (copier_of(caller.declared) for caller in callers)
         self._copiers = {id(each): each for each in copiers if each.references}.values()
         numpy = sys.modules.get("numpy")
@@ -152,10 +153,11 @@ class _Inference:
                 self._mark(part, index)
 
     def _own(self, value: Any, copies: dict[int, Any], users: int) -> Any:
-        """Return one caller's version of a value. `copies` has that caller's earlier results of this method.
+        """Return one caller's version of a value.
 
-        `users` is the number of callers that may share the value. It is 1, except inside an object that cannot be
-        copied.
+        `copies` caches that caller's versions by the ID of the original. `users` is the number of callers that may
+        share the value, unlike `_users`, which holds their indexes. The number is 1, except inside an object that
+        cannot be copied.
         """
         if id(value) not in copies:
             if issubclass(type(value), self._buffers):
@@ -165,7 +167,11 @@ class _Inference:
         return copies[id(value)]
 
     def _is_internal(self, buffer: Any, users: int) -> bool:
-        """Return whether a buffer is one of several views of a result's own memory, which copies would separate."""
+        """Return whether a buffer shares its memory with other parts of the same result, and with nothing else.
+
+        For example, a result may hold an array and a slice of that array. Copies of the two would no longer share
+        memory, so neither is copied.
+        """
         while id(buffer) in self._new and isinstance(base := _base_of(buffer), self._buffers):
             buffer = base
         # `buffer` is now the innermost base. It belongs to the result if it owns its memory and no further caller
@@ -174,7 +180,7 @@ class _Inference:
         return is_own and self._links[id(buffer)] > 1
 
     def _rebuilt(self, value: Any, copies: dict[int, Any], users: int) -> Any:
-        """Return a new object with one caller's versions of its parts. It is copied if it is shared or would change."""
+        """Return one caller's version of an object in `_new`, which is a copy if it is shared or its parts change."""
         parts = self._new[id(value)]
         count = len(self._users[id(value)])
         # An object whose identity matters is never copied. Its parts are replaced in place instead.

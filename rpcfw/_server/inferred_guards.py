@@ -50,7 +50,11 @@ def infer_on_none(function: FunctionType) -> OnNone:
 
 
 def _effect(kinds: frozenset[_Kind]) -> OnNone:
-    """Return the likely meaning of None. From a condition or a lookup, it means "no". Beside True, it is unclear."""
+    """Return the likely meaning of None from a guard.
+
+    None from a condition or a lookup means "no". Otherwise, if the guard also has `return True`, None could mean either
+    answer, so the call fails.
+    """
     if "condition" in kinds or "lookup" in kinds:
         return "reject"
     return "fail" if "true" in kinds else "admit"

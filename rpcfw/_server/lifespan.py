@@ -193,6 +193,7 @@ class Lifespan:
                 await stack.enter_async_context(entered(source, self._remaining_s))
             begun.set_result(None)
             await self._leaving.wait()
+        # If `leave` was not called, the wait was cancelled and a context manager has suppressed the cancellation.
         if not self._leaving.is_set():
             raise RuntimeError(
                 f"{' or '.join(map(name_of, self._sources))} exited while the server was running"

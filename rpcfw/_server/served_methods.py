@@ -101,6 +101,7 @@ def serve_methods(
             by_name[method.path] = entry
             entries.append(entry)
             # A replay from the cache runs no dependencies, so the cache warns about the methods that have some.
+            # `dependency_handler` wraps those methods, so their handlers are functions from its module.
             has_dependencies = getattr(handler, "__module__", "") == dependency_handler.__module__
             if has_dependencies:
                 for cache in caches:
@@ -142,7 +143,9 @@ def guarding_replays(
     async def check(call: Call, *, has_changes: bool = False) -> None:
         """Run the guards if a call with an idempotency key has not reached its handler, and so is a replay.
 
-        `has_changes` means that the cache also replays the status and headers of the first response.
+        If the cache replays a stored status or headers, it first calls this through `replay_guards`, with
+        `has_changes=True`. `replay` also calls this after the cache has returned or raised. Setting `context.begun`
+        keeps the guards from running twice.
         """
         # If a middleware has passed on a new `Call` without a context, use that of the call being served.
         context: Any = context_of(call) or context_of(serving())

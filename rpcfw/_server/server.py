@@ -144,7 +144,8 @@ class Server:
         self.grace_s = grace_s
         self._transports = dict(transports or default_transports())
         self._listen = listenable(listen, self._transports)
-        # The command line (`app_loader`) may replace the default address, but not an explicit request for a free port.
+        # `rpcfw run` may replace the default address, "tcp://127.0.0.1:0", with a fixed port (`app_loader`). A user who
+        # passes the same URL explicitly wants a free port, so compare by identity.
         self._has_default_address = any(url is DEFAULT_LISTEN for url in listen)
         self._own_lifespans = sources_of(lifespan)
         # `rpcfw run` only enters services that are context managers if the user has passed no lifespan.
@@ -383,8 +384,8 @@ class Server:
             await self._open()
             return
         if self.has_lifespan:
-            # A snapshot is the state of a service that is sent to the process pool. `_open` takes it, and compares it
-            # with this record to find the lifespan's changes.
+            # A snapshot is the state of a service that is sent to the process pool. Record each service's state now, so
+            # that `snapshot.take()` in `_open` can find what the lifespan has changed.
             for snapshot in self._executors.snapshots.values():
                 snapshot.before_lifespan()
         await self._lifespan.enter()

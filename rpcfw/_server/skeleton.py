@@ -92,7 +92,8 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
             raise
         return _unimplemented_handler(str(error))
     dependencies = dependencies_of(function, [parameter.name for parameter in method.parameters])
-    # Add those that only the interface or a base class declares. One without a key runs, but fills no parameter.
+    # Add the dependencies that only the interface or a base class declares. A dependency with an empty key fills no
+    # parameter, so it is omitted here. `dependency_handler` still runs it, from `method.inherited`.
     dependencies = {**dependencies, **{key: each for key, each in method.inherited.dependencies if key}}
     function = unguarded(function)
     problem = misfit(function, method, dependencies)
@@ -131,9 +132,9 @@ def _stream_offload(name: str, function: Callable[..., Any], method: MethodSpec)
     """Return where a method that returns a stream runs. Raises InterfaceError if it blocks and takes a stream."""
     written, offload = blocking_of(function) or (function, "none")
     if not is_blocking_generator(written):
-        # A function that returns an async iterator can only run in this process.
         is_async_stream = inspect.isasyncgenfunction(inspect.unwrap(written))
-        # Async generators and stream arguments need the event loop, so such methods are not offloaded.
+        # Async generators and stream arguments need the event loop, so methods with either are not offloaded. Any other
+        # function, such as one that returns an iterator, keeps its `offload` mode.
         return "none" if is_async_stream or method.stream_parameter else offload
     if method.stream_parameter:
         raise InterfaceError(

@@ -69,9 +69,9 @@ class ThreadPool(ThreadPoolExecutor):
         loop: The loop that may call `start`, or None.
     """
 
-    # A runner is an ordinary work item that runs jobs until none is left. While jobs are queued, at least one spare
-    # runner has been submitted and has not begun, so a job that blocks cannot hold up the others. Threads share only
-    # containers whose operations are atomic, and a race can only add a runner that finds nothing to do.
+    # A runner is an ordinary work item that runs jobs until none is left. A spare is a runner that has been submitted
+    # but has not begun. While jobs are queued, there is at least one spare, so a job that blocks cannot hold up the
+    # others. Threads share only containers whose operations are atomic, and a race can only add an idle runner.
 
     def __init__(self, size: int | None, name: str, loop: asyncio.AbstractEventLoop | None) -> None:
         super().__init__(size, thread_name_prefix=name)
@@ -89,6 +89,7 @@ class ThreadPool(ThreadPoolExecutor):
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
         self._queued.append(job)
+        # This is only a quick test before `_add_spares`. Unlike `_run`, it uses <= because both counts may be 0.
         if len(self._spares) <= len(self._runners):
             try:
                 self._add_spares()
@@ -117,6 +118,7 @@ class ThreadPool(ThreadPoolExecutor):
 
     def _add_spares(self) -> None:
         """Submit a spare for each runner, so that the number of threads doubles quickly if jobs block."""
+        # Aim for one spare per runner, or one if there is no runner, but never more spares than queued jobs.
         while len(self._spares) < min(len(self._queued), len(self._runners) or 1):
             self._spares.append(None)
             try:

@@ -118,6 +118,7 @@ class BearerToken:
             if (self._source is not None and self._source.is_fetching_here) or _has_authorization(call):
                 return await handler(call)
             await self._ensure_token(call)
+            # Remember the text of this call's token, because another call may replace the token in the meantime.
             sent = self._value
             try:
                 result = await handler(self._with_token(call))

@@ -206,8 +206,9 @@ class JwtTokens(TokenVerifier):
             self._check_issuer(token)
         # There are no keys before the first successful fetch, or after downloaded keys have expired or been withdrawn.
         if self._source is not None and not self._keys:
-            # After a failed download, calls fail at once until the next attempt is due.
-            # With `age_s=0`, only the time since the last attempt counts.
+            # After a failed download, calls fail at once until the next attempt is due. `_should_fetch(age_s=0)`
+            # returns True if `_MIN_FETCH_INTERVAL_S` has passed since the last attempt. It then records the time of the
+            # new attempt, which `_check_with_new_keys` starts below.
             if self._keep_s and not self._should_fetch(age_s=0) and self._source.has_failed:
                 raise self._unknown_key(token)
             return self._check_with_new_keys(call, token)

@@ -48,9 +48,10 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
             is_allowed = principal and not (self.roles and principal.roles.isdisjoint(self.roles))
             if is_allowed:
                 continue
-            # The rule of a remote method does not apply when other code calls the method directly. Warn if the served
-            # object only delegates to this one, because the rule is then never enforced.
+            # The rule of a remote method does not apply when other code calls the method directly.
             if is_remote(type(instance), function):
+                # If the current call is to a method of the same name, but this class is not served, the served object
+                # probably delegates to `instance`. The rule is then never enforced, so warn.
                 if call and call.method.attribute == function.__name__ and not is_served(type(instance)):
                     warn_once(
                         f"{self!r} on {function.__qualname__} only applies to remote calls; add it to the served class"

@@ -116,7 +116,8 @@ class PowerOfTwo:
         """
         now = self._clock()
         load, other = load_of(better, now, UNKNOWN_S), load_of(worse, now, UNKNOWN_S)
-        # The nodes arrive in random order. The names `better` and `worse` only apply after this swap.
+        # The nodes arrive in random order. After this swap, `load` and `one` are the load and statistics of `better`,
+        # and `other` and `two` are those of `worse`.
         if other < load:
             better, worse, load, other = worse, better, other, load
         one, two = better.statistics, worse.statistics
@@ -124,6 +125,7 @@ class PowerOfTwo:
             if load == math.inf:
                 return self._pick_weighted(nodes, call, better)
         elif max(two.picked_at, two.seen_at) + self._force_s <= now:
+            # The worse node has been idle for too long, so pick it instead.
             better, one = worse, two
         one.picked_at = now
         return better

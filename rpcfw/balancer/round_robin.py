@@ -120,7 +120,8 @@ class _Rotation:
     def _settle(self) -> None:
         """Update the number of times each node has been picked, and clear the cached order of the nodes."""
         if self.order:
-            # Level the counts, because the cached order does not make up for turns that were missed before it.
+            # The cached order gives each node one turn per round, even a node that was behind. Discard the old
+            # differences by starting from the highest count: the counts 3 and 5 both become 15 after 10 rounds.
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):
                 # The nodes before the current position have had one more turn, in the unfinished round.

@@ -44,7 +44,8 @@ async def connect(
         ```
     """
     config = Config(_ClientOptions, *sources, section="rpcfw")
-    # An unreachable store is not fatal if the servers are known without it, so collect those errors.
+    # An unreachable remote source, such as etcd, is not fatal if the servers are known without it. Setting `_skipped`
+    # to a list makes `reload` append the errors of remote sources instead of raising them.
     skipped = config._skipped = list[ConfigError]()
     table = (await config.reload()).client
     if isinstance(servers, str):

@@ -87,6 +87,8 @@ class Config(Generic[T]):
         self._warn_if_not_followed = bool(self._given) and serving() is None
         reader = f"{settings.__module__}.{settings.__qualname__} {self._section}"
         self._copies = {index: Copy(source, reader) for index, source in enumerate(self._sources)}
+        # The local copy of the files that the settings class reads itself: `env_file` and `secrets_dir`. A snapshot's
+        # `own_files` holds the contents of these files.
         self._own_files = Copy(OWN_FILES, reader)
         # The raw data of each read, which becomes the source's local copy once it has passed validation.
         self._unsaved: dict[int, Checkpoint] = {}
@@ -202,7 +204,8 @@ class Config(Generic[T]):
         """Return the local copies that this process may start from if a source is unreadable or invalid."""
         copies: _Documents = {}
         for index, copy in self._copies.items():
-            # Restore even a copy that is not returned, so that the source can detect that it has lost its data.
+            # `restore` also makes the source remember the saved version. If a store comes back empty, the source can
+            # then detect the loss of data, so restore even a copy that is not returned.
             document = copy.restore(self._sources[index])
             # Any process may use a store's `cache`. The copies that workers share are only for recovery from a crash.
             if document is not None and (copy.is_cache or _replaces_crashed_worker()):
@@ -329,7 +332,11 @@ class Config(Generic[T]):
         return ""
 
     def _apply_valid_files(self, index: int, new: dict[str, Any]) -> None:
-        """Apply one source. If a file in a folder is invalid, apply the other files and then raise ConfigError."""
+        """Apply the new document of one source, or as much of it as is valid.
+
+        If a folder is invalid, revert changed files to their applied versions until the folder passes validation.
+        ConfigError is raised even if that succeeds, so that the caller can report the invalid file.
+        """
         try:
             self._apply(self._applied | {index: new}, is_change=True)
         except ConfigError as error:
@@ -347,7 +354,7 @@ class Config(Generic[T]):
                         self._copies[index].save(rest.checkpoint)
                         break
                 else:
-                    # More than one file is invalid. Revert the known one, and search for the next.
+                    # Reverting one file was not enough. Revert the file that the error names, and search again.
                     if error.source in changed:
                         self._apply_valid_files(index, new.reverted(error.source, old))
             raise

@@ -64,7 +64,8 @@ class Copy:
         # Only a store has a cache folder, from the `cache` option of its URL.
         cache = getattr(source, "_cache_folder", None)
         self.is_cache = bool(cache)
-        # A custom source has no `_resume`, so it gets no copy. The supervisor of `rpcfw run` sets the variable.
+        # Use the cache folder, or else RPCFW_WORKER_COPIES, which the supervisor of `rpcfw run` sets. No copy is kept
+        # if neither is set, or for a custom source, which has no `_resume`.
         folder = hasattr(source, "_resume") and (cache or os.environ.get("RPCFW_WORKER_COPIES"))
         # `ascii` escapes the surrogates of an undecodable file name, which `encode` would reject.
         digest = hashlib.sha256(ascii((source.name, reader)).encode()).hexdigest()[:24]

@@ -116,9 +116,10 @@ class DiskSource:
                     if self.name in self._accepted:
                         if not old.strip():
                             base = self._accepted[self.name].data
+                        # If the edit starts from the data on disk, that data may be truncated. The edit would turn it
+                        # into a complete file, which readers would accept. `_settling_time_s` is only called because it
+                        # raises ConfigError for a truncated file.
                         if before and base is old:
-                            # This raises if the file is truncated. Otherwise, the edit would rewrite the remainder as a
-                            # complete file, and readers would accept it.
                             self._settling_time_s(self.name, before)
                     document = change(parse_document(base, self.name, format))
                     data = dump_document(document, self.name, format, base)
@@ -152,11 +153,12 @@ class DiskSource:
         return "empty" if self._path.is_file() and not _read_or_describe(self._path).data.strip() else ""
 
     def _size_of_lines(self) -> int:
-        """Return the file's size, or 0 if `_is_shorter` should not check this file.
+        """Return the file's size in bytes if it ends with a line break and is not JSON, and otherwise 0.
 
-        `rules/history.py` stores the size after each edit. The next `rpcfw rules` command has no accepted version to
-        compare with, so it passes the size to `_is_shorter` to detect truncation. JSON needs no check, because it does
-        not parse if truncated. The check does not work for a file that already lacks a final line break.
+        Each `rpcfw rules` command is a new process, with no accepted version that would reveal a truncated file.
+        `rules/history.py` therefore stores this size after an edit, and the next command passes it to `_is_shorter`.
+
+        0 disables that check, which looks for a lost final line break. Truncated JSON fails to parse anyway.
         """
         data = _read_or_describe(self._path).data if self._path.is_file() else b""
         return len(data) if _ends_line(data) and format_of(self.name) != "json" else 0

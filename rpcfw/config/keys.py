@@ -171,6 +171,7 @@ class _ModelKeys:
 
     def nesting_names(self, table: dict[str, Any]) -> set[str]:
         """Return the `names` for `_nested`: the fields that are tables, and the dotted keys that must stay flat."""
+        # `_nested` splits "database.host" if "database" is in this set, unless "database.host" is in the set too.
         names = {
             name
             for name, (_, field) in self._folded.items()
@@ -235,7 +236,8 @@ class KeyMatcher:
         """Match a mapping, a dataclass, a TypedDict or a union. Unknown keys are left for pydantic to check."""
         value_type = _mapping_value_type(unwrapped(hint))
         fields = _field_types(hint)
-        # Strict checking ends at a dataclass, a TypedDict or a union of classes. A plain mapping has no `fields`.
+        # Inside a dataclass, a TypedDict or a union of classes, unknown keys are not errors by default, even in nested
+        # models. Rejecting them would break existing configurations. A plain mapping has no `fields`, and stays strict.
         matcher = dataclasses.replace(self, is_strict=self.is_strict and not fields)
         # These fields do not appear in their exact spelling, so another spelling may set them.
         unset = {folded(name): name for name in fields if name not in table}
@@ -356,6 +358,8 @@ def _keeps_default(field: FieldInfo, empty: object) -> bool:
     if isinstance(empty, CommentedOut) and type(None) in arguments_of(field.annotation):
         return _is_table(field.annotation) and not field.is_required()
     is_unwritten = empty is None or isinstance(empty, CommentedOut)
+    # A key without a value keeps the default of any table. An explicit `{}` only keeps the default of a class with
+    # fields, because `{}` clears a dict. In both cases, the field needs a default other than None.
     is_table = _is_table(field.annotation) if is_unwritten else bool(_field_types(field.annotation))
     return field.default is not None and not field.is_required() and is_table
 

@@ -59,7 +59,8 @@ def _expanded(value: Any) -> Any:
         if name is None:  # the match is a credential
             return found[0]
         text = os.environ.get(name) or default
-        # As in a shell, ${NAME:?message} requires the variable. The message is not a default.
+        # As in a shell, ${NAME:?message} requires the variable. The pattern captures "?message" as the default, so
+        # falling back to that default is an error too.
         if text is None or (text == default and ":?" in found[0]):
             raise ValueError(f"the variable {name} is not set; set it, or write ${{{name}:-default}}")
         is_host = found.string.endswith("://", 0, found.start())

@@ -66,8 +66,8 @@ class ConfigSnapshot(Generic[T]):
 
     Attributes:
         value: The instance of the settings class.
-        own_files: The contents of the class's `env_file` and `secrets_dir`. Pass them to the next version, so that a
-            damaged file keeps them. With `rereads=False`, they replace those files.
+        own_files: The contents of the class's `env_file` and `secrets_dir`. Pass them to the next snapshot, which
+            uses them in place of any emptied or truncated file, or in place of all files if `rereads` is false.
     """
 
     def __init__(
@@ -103,7 +103,8 @@ class ConfigSnapshot(Generic[T]):
         for name, values in above:
             self._add(name, self._respelled(values), is_strict=False)
         self._add("command line", overrides)
-        # A table with a similar name is only an error if nothing else configures the class.
+        # `_typos` has an error for each table that looks like a misspelling of the section, such as [shpo] for [shop].
+        # The table may be unrelated, so the error is only raised if no source configures the class.
         if self._typos and not self._layers:
             raise self._typos[0]
         self._check_variables()
@@ -145,7 +146,11 @@ class ConfigSnapshot(Generic[T]):
             self._layers.append((name, matcher.match(values, self._model, tuple(self._section))))
 
     def _add_nested_files(self) -> None:
-        """Add the values of nested settings classes that would otherwise read a damaged file."""
+        """Add the saved values of nested settings classes whose files on disk differ from `own_files`.
+
+        A nested class reads its own `env_file` and `secrets_dir`, so it would lose the values of a truncated file.
+        If its files match `own_files`, `substitutes` yields an empty dict, and nothing is added.
+        """
         for path, model in _settings_classes(self._model):
             if not path:  # the top-level class
                 continue
@@ -159,6 +164,8 @@ class ConfigSnapshot(Generic[T]):
         """Give the keys of variables the letter case of the dictionary keys that they override."""
         earlier = self._value_at(path) if path else {}
         names = {str(key).casefold(): key for key in earlier} if isinstance(earlier, dict) else {}
+        # pydantic-settings reads LABELS__TEAM as the key "team", which would not override "Team" in a document. Use the
+        # spelling of the lower layers, unless they also have the key exactly as it is.
         keys = [key if not names or key in earlier else names.get(key, key) for key in values]
         if len(set(keys)) != len(keys):  # two keys would collapse into one
             keys = list(values)
@@ -281,8 +288,10 @@ class ConfigSnapshot(Generic[T]):
                 continue
             _, above = self._sources_of_class(model, {})
             for name, values in above:
+                # Ignore the variables that Kubernetes sets for services, such as REDIS_PORT=tcp://10.0.0.5:6379.
                 links = {key for key, item in values.items() if _SERVICE_LINK.match(f"{folded(key)}={item}")}
-                # Without a unique prefix, a variable such as HOST may be meant for something else.
+                # `own` has the keys that variables may override. It is empty unless the class has a unique prefix,
+                # because a variable such as HOST may be meant for something else.
                 own = _qualified(model, prefix) - links if prefix and prefixes.count(prefix) == 1 else ()
                 self._add(
                     name,
@@ -296,7 +305,10 @@ class ConfigSnapshot(Generic[T]):
     def _sources_of_class(
         self, model: type[BaseModel], files: dict[str, Any]
     ) -> tuple[list[Layer], list[Layer]]:
-        """Read a class's own sources. Returns those below the documents, and the environment and those above."""
+        """Read a class's own sources, and return the layers that rank below the documents and those that rank above.
+
+        By default, `secrets_dir` and `env_file` rank below the documents, and the environment ranks above.
+        """
         if not issubclass(model, settings.BaseSettings):
             return [], []
         arguments = settings.InitSettingsSource(model, {})
@@ -471,8 +483,10 @@ def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> d
 def _check_variable(source: str, name: str, value: Variable) -> None:
     if value.is_incomplete:
         reason = "a variable in ${...} is not set; set it, write ${NAME:-default}, or use single quotes"
-        # A partly expanded secret or rpcfw option is an error, whereas an empty one only causes a warning. The suffix
-        # _KEY is removed, so that CACHE_KEY does not count as a secret here, although API_KEY does.
+        # PASSWORD=ab${UNSET} would give the wrong password "ab", so that is an error for secrets and rpcfw options.
+        # PASSWORD=${UNSET} gives an empty value, and only causes a warning. `is_secret` also matches harmless names
+        # such as CACHE_KEY, which must not prevent a working configuration from loading. The suffix _KEY is therefore
+        # ignored here, except in API_KEY.
         if value and (
             is_secret(re.sub(r"(?<!api)_keys?$", "", folded(name))) or folded(name).startswith("rpcfw_")
         ):

@@ -98,9 +98,11 @@ class Folder(dict[str, Any]):
 
         If that file was added or deleted, it may be half of a rename, so all deleted files are restored too.
         """
+        # `versions` maps each file name to the `Folder` from which to take that file: `self` or `previous`.
         versions = {each: previous if each == name else self for each in self.files}
         if name not in previous.files.keys() & self.files.keys():
             versions = {each: versions.get(each, previous) for each in sorted({*versions, *previous.files})}
+        # If `name` was added, `previous` does not have it, so it is dropped here.
         files = {each: version.files[each] for each, version in versions.items() if each in version.files}
         return Folder(files, {each: versions[each].checkpoint[each] for each in files})
 
@@ -254,7 +256,8 @@ def _parse_env(text: str) -> Any:
             required = [part.name for part in parts if getattr(part, "default", "") is None]
             is_unset = any(name not in known for name in required)
             written = original.partition("=")[2].lstrip()
-            if written.startswith("'") and is_unset:  # an unset variable stays as it is written
+            # In single quotes, as in A='${B}', an unset variable stays as it is written and does not count as missing.
+            if written.startswith("'") and is_unset:
                 known.maps.append({name: f"${{{name}}}" for name in required})
                 is_unset = False
             for part in parts:
@@ -264,6 +267,7 @@ def _parse_env(text: str) -> Any:
                     raise TextError("the value is longer than 64 KiB", line)
             variables[binding.key] = variable = Variable(value)
             variable.is_incomplete = is_unset
+            # A shell takes text in single quotes literally, so it would disagree if anything was expanded or unescaped.
             variable.is_ambiguous = written.startswith("'") and not written.startswith(f"'{value}'")
     return variables
 

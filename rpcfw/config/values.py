@@ -12,7 +12,11 @@ class CommentedOut(dict[str, Any]):
 
 
 class FlatKey(str):
-    """The rest of a key such as "engine.pool.size", as opposed to a dictionary's key that contains dots."""
+    """The part of a dotted key that remains after its first name was split off, and that may need further splitting.
+
+    For example, `{"engine.pool.size": 5}` becomes `{"engine": {FlatKey("pool.size"): 5}}`. The class distinguishes that
+    remainder from a dictionary key that the user wrote with dots, such as "example.com".
+    """
 
 
 class WrittenFloat(float):
@@ -27,8 +31,9 @@ class WrittenFloat(float):
 
 def parse_float(text: str) -> float:
     """Return a number that keeps its digits if a float would change them."""
-    # The pattern excludes inf, nan and exponents of three or more digits, which stay ordinary floats. A value such as
-    # 1e999999 therefore never becomes a huge `Decimal`.
+    # An ordinary float is enough if it prints as the same text, as "1.5" does but "1.50" does not. Text that fails the
+    # pattern also stays a float: inf, nan and exponents of three or more digits. A value such as 1e999999 therefore
+    # never becomes a huge `Decimal`.
     if repr(float(text)) == text or not re.fullmatch(r"[-+\d_.]+([eE][-+]?\d\d?)?", text):
         return math.nan if "nan" in text else float(text)  # one NaN object, so that documents compare equal
     number = WrittenFloat(text)

@@ -88,6 +88,7 @@ class PhiAccrual:
         # Start with Akka's initial estimate: the expected interval plus and minus 25%.
         self._intervals = deque((interval_s * 0.75, interval_s * 1.25), maxlen=window)
         self._sum = self._squares = 0.0  # sums over the differences from the expected interval
+        # The number of intervals since `_sum_up` last recomputed the sums.
         self._since_exact = 0
         self._mean_s = self._std_s = 0.0
         self._sum_up()

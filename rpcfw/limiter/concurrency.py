@@ -117,6 +117,8 @@ class Concurrency:
         if priority is _CRITICAL and not self._has_critical:
             self._has_critical = True
             self.limit = self._limit  # the setter recomputes the limit of each priority
+        # The queue needs no check. A call only waits while its ceiling is reached, and calls of an equal or lower
+        # priority never have a higher ceiling.
         if self.running >= self._ceilings[priority]:
             return False
         self.running += 1
@@ -162,7 +164,9 @@ class Concurrency:
         """Remove a cancelled or timed-out call from the queue, or release its slot if it has already acquired one."""
         if ticket.granted is None:
             self._queues[ticket.priority].remove(ticket)
-            self._admit()  # calls of a lower priority may have waited behind this one
+            # Removing a ticket frees no slot, so this normally admits no call. It only has an effect if `wait` was
+            # called while a slot was available.
+            self._admit()
         elif ticket.granted:
             self.leave(now)
 

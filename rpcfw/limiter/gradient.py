@@ -200,6 +200,7 @@ class Gradient:
         for known in seen:
             self._update_floor(known, now)
         mean_s = sum(known.total_s for known in seen) / self._count
+        # Update the moving average of the throughput. `known_per_s` is the previous average, or 0 at first.
         rate_per_s, known_per_s = self._count / age_s, self._rate_per_s
         self._rate_per_s = (
             known_per_s + _RATE_SHARE * (rate_per_s - known_per_s) if known_per_s else rate_per_s
@@ -234,7 +235,9 @@ class Gradient:
         elif known.batch < _FLOOR_SAMPLES:
             return
         elif mean_s < known.floor_s:
-            known.floor_s += 0.5 * (mean_s - known.floor_s)  # move halfway, since the minimum is biased low
+            # A batch can be fast by chance, so adopting every lower mean would underestimate the baseline. Move only
+            # halfway.
+            known.floor_s += 0.5 * (mean_s - known.floor_s)
         elif self._peak <= 1:
             known.floor_s += 0.1 * (mean_s - known.floor_s)
         known.batch, known.batch_s = 0, 0.0
@@ -280,7 +283,8 @@ class Gradient:
                 after += known.total_s
                 known.floor_s = known.total_s / known.count
                 known.batch, known.batch_s = 0, 0.0
-        # The throughput only says something about the lowered limit if the calls have reached that limit.
+        # Compare the calls that finished during the probe with the number expected at the earlier throughput. The
+        # comparison is only meaningful if the calls have reached the lowered limit.
         same_throughput = (
             self._peak >= self.limit
             and self._count > (now - self._began_at) * self._rate_per_s * _SAME_THROUGHPUT
@@ -293,6 +297,7 @@ class Gradient:
             min(self._limit_before, enough) if too_many else self._limit_before
         )
         pause_s = max(self._probe_s, _PAUSE * (self._probe_until - self._probed_at))
+        # If the limit was too high, the lowered limit may be too high as well, so probe again without a pause.
         self._probe_at = now if too_many else now + pause_s
         self._forget_window()
 

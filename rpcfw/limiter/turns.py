@@ -68,8 +68,9 @@ class Turns:
             self._pause.cancel()
             self._pause = None
             self._begin(now)
+        # The loop is overloaded if it was already busy for the whole interval when this iteration began. The current
+        # iteration does not count, because it may be the first after a pause and contain just one slow call.
         elif self._began_at - self._busy_since > self._interval_s * tolerance:
-            # Exclude the current iteration. It may be the first after a pause and contain just one slow call.
             late_s = now - self._began_at
             if late_s > self._target_s * tolerance and late_s > _LEAST_CALLS * self._call_s:
                 return False

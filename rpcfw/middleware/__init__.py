@@ -1,6 +1,7 @@
 """Built-in client and server middleware. For authentication, see `rpcfw.auth`."""
 
-# Import this package before any of its submodules. Two threads that import them in different orders can deadlock.
+# Import `rpcfw._core.codec` before the imports below load its submodules. Two threads that import a package and its
+# submodules in different orders can deadlock.
 import rpcfw._core.codec  # noqa: F401
 from rpcfw._imports import _keeper
 from rpcfw.middleware.adaptive import AdaptiveLimit

@@ -27,7 +27,10 @@ _OVERLOAD_CODES = (Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 _LAG_TOLERANCE = (2.0, 1.0, 0.5)
 """The maximum event loop lag for critical, normal and sheddable calls, as multiples of `max_lag_s`."""
 _TARGET_SHARE, _INTERVAL_SHARE = 0.1, 0.5
-"""The target delay and the observation interval of the overload detector, as fractions of `max_lag_s`."""
+"""The settings of `Turns`, which applies the stricter threshold of `AdaptiveLimit`, as fractions of `max_lag_s`.
+
+Once the loop has been busy for the interval, calls that have waited longer than the target are rejected.
+"""
 _NORMAL, _UNARY = Priority.NORMAL, CallKind.UNARY
 
 

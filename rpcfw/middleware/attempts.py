@@ -165,9 +165,10 @@ class Attempts:
     def next_call(self) -> Call:
         """Record the start time of the next retry, and return the `Call` to send."""
         self._began = self._loop.time()
-        if self._is_replicated and self._number > 1:  # let any member forward the retry to the leader
-            # `AGE` is the time since the first attempt, rounded up to milliseconds. None removes a metadata entry.
+        if self._is_replicated and self._number > 1:
+            # `AGE` is the time since the first attempt, rounded up to milliseconds.
             age = f"{self._began - self._first_began + 0.001:.3f}" if self._may_have_run else None
+            # None removes an entry. Without `REDIRECTS`, a follower forwards the retry to the leader itself.
             return self._call.with_metadata({REDIRECTS: None, AGE: age})
         return self._call
 
@@ -212,8 +213,10 @@ class Attempts:
     def _give_up(self, error: RpcError, why: str, now: float) -> None:
         """Record why the call is not retried, and make its error describe all attempts."""
         self._note(now, f"{_NOT_RETRIED}: {why}")
+        # The error only describes the last attempt. If that attempt did not run or has an unknown outcome, and any
+        # attempt may have run, report that the outcome of the whole call is unknown.
         if self._may_have_run and (error.executed is False or error.details.get("outcome") == "unknown"):
-            error.executed = None  # this attempt did not run, but an earlier one may have
+            error.executed = None
             if not self._call.method.idempotent:
                 error.details = {**error.details, "outcome": "unknown"}
 
@@ -269,10 +272,12 @@ class Attempts:
             return False
         if call.deadline == math.inf:
             return self._is_failover(error) and self._loop.time() - self._failed_at < _FAILOVER_S
-        # A replicated call continues until its deadline, to outlast an election. Any other idempotent call stops at the
-        # attempt limit, because its caller can safely send it again.
+        # Return True for a replicated call, which must outlast an election. Return False for any other idempotent call,
+        # because its caller can safely send it again.
         if self._is_replicated or call.method.idempotent:
             return self._is_replicated
+        # Other calls continue only if the server detects duplicates. `_is_deduplicated` also pins the call to that
+        # server, and sets `_store_id`.
         return bool(self._store_id) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
 
     def _is_deduplicated(self, error: RpcError) -> bool:
@@ -343,8 +348,9 @@ class Attempts:
         before, route.redirects = self._call.route, redirects
         if before is not None:
             route.tried, route.notes, route.every = before.tried, before.notes, before.every
-        # If the caller supplied no route, `before` and `_route` are both None or both the previous internal route. The
-        # new route is then internal too, and `_note` skips it, because nobody could read the notes.
+        # `_route` is the route whose notes the caller cannot read, which `_note` therefore skips. If the caller
+        # supplied a route, `_route` stays None and never matches `before`. Otherwise, both start as None, and `_route`
+        # follows each replacement.
         if before is self._route:
             self._route = route
         self._call = msgspec.structs.replace(self._call, route=route)

@@ -131,6 +131,7 @@ class Failback:
                 if not self._may_queue(call, error) or "saga-step" in call.metadata:
                     raise
                 self._note(call, error)
+            # `later`, defined below, is the handler that sends the retries.
             self._queue(later, call, timeout_s)
             return None
 

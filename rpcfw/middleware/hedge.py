@@ -201,8 +201,8 @@ class _HedgedCall(Race):
             self._hedge.budget.refund()
         if error.code is Code.RESOURCE_EXHAUSTED or "retry_after_s" in error.details:
             self._hedge._timer.discard(self)
-        # Only the failure of an additional attempt starts the next one early, and only if one is still scheduled. The
-        # first attempt's failure is only reported if another attempt is running or has raised a declared error.
+        # If an additional attempt fails while another is scheduled, start the scheduled attempt now. A failure of the
+        # first attempt starts nothing: `Race` waits for the running attempts, or ends the call if there are none.
         elif not is_first and self._hedge._timer.discard(self):
             self.start_next(asyncio.get_running_loop().time())
 

@@ -62,9 +62,13 @@ class Race:
         self._is_answer = is_answer
         self._ending = ending
         self._caller = caller
-        self._context = contextvars.copy_context()  # the shared timer runs outside the caller's context
+        # `Hedge` starts additional attempts from one timer that all of its calls share. The timer's callback does not
+        # have this caller's context variables, so save them for `add_attempt`.
+        self._context = contextvars.copy_context()
         self._earlier_cancellations = caller.cancelling()
-        self._answer: Task | None = None  # an attempt whose declared error did not end the race
+        # A fallback in case no attempt wins: the first additional attempt that raised a declared error which
+        # `is_answer` does not consider final.
+        self._answer: Task | None = None
         self._waiter: asyncio.Future[None] | None = None
         self._interrupted = False
         self._metadata: Metadata | None = None  # the winner's reply metadata
@@ -97,7 +101,8 @@ class Race:
                     or not isinstance(error, asyncio.CancelledError | Exception)
                 ):
                     raise
-            # No other attempt has won yet. If this error is not final, raise it only if none of them wins later.
+            # No other attempt has won yet. Raise a final error or a cancellation immediately. After any other error,
+            # wait for the remaining attempts, and raise the error only if none of them wins.
             elif is_answer or not isinstance(error, Exception) or not await self._wait_for_others(error):
                 raise
         else:

@@ -122,8 +122,9 @@ class Retry:
         def recover(call: Call, began: float, error: RpcError) -> Awaitable[Any]:
             return self._repeat(handler, Attempts(self._rules, call, began, None), error)
 
-        # `attempt` calls `recover` if the first attempt fails. Middleware passes only `call`. The second parameter
-        # matches `calls.Retrying`, which forwards its arguments to this function.
+        # `attempt` calls `recover` if the first attempt fails. Middleware calls `retry(call)`, which uses the default.
+        # The C version below (`calls.Retrying`) also accepts `recover`, and forwards its arguments when it falls back
+        # to this function, so the signatures must match.
         def retry(call: Call, recover: Recover = recover) -> Awaitable[Any]:
             if call.method.kind is not _UNARY:
                 return self._call_with_streams(handler, call)

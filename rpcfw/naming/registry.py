@@ -249,7 +249,8 @@ class NamingRegistry:
             replica.start()
         self._desired.enter(entry)
         if entry.replace:
-            self._notifier.notify()  # the previous block for this name may still be waiting
+            # An earlier `bind` of this name may still be in `_until_accepted`. Wake it, as it has lost the name.
+            self._notifier.notify()
         self._desired_changed()
         try:
             await self._until_accepted(entry)
@@ -381,6 +382,8 @@ class NamingRegistry:
 
     def status_changed(self, replica: RegistryReplica) -> None:
         """Update the `problem` attribute when a registry's status changes. Called by `RegistryReplica`."""
+        # A replica has a `problem` if it cannot connect, and a `fault` if it is connected (`is_up`) but requests fail.
+        # `is_unavailable` means that the registry is unreachable, or has lost contact with its cluster.
         self._problems.report(replica.address, replica.problem or replica.fault)
         if all(replica.is_unavailable for replica in self._replicas):
             self.problem = "; ".join(replica.problem or replica.fault for replica in self._replicas)
@@ -397,6 +400,7 @@ class NamingRegistry:
     def name_lost(self, refusal: Refusal) -> None:
         """Log and remove a name binding that another process has replaced or removed. Called by `RegistryReplica`."""
         log.warning("%s", refusal.message)
+        # Entries are identified by `(is_name, key)`, and `refusal.what` is only the key.
         self._desired.lose((True, refusal.what), refusal.message)
         self._desired_changed()
         self._notifier.notify()

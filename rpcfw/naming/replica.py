@@ -184,8 +184,8 @@ class RegistryReplica:
                 # The hint may come from the remote registry, so validate it.
                 hint = error.details.get("retry_after_s")
                 retry_after_s = min(hint, _MAX_RETRY_HINT_S) if isinstance(hint, float) and hint > 0 else 0.0
-                # While the client waits to reconnect, it fails calls without trying. Keep the reason from the last
-                # real attempt.
+                # While the client waits to reconnect, it fails calls without trying to connect. Those errors have the
+                # origin CONNECTION and a `retry_after_s`. For them, keep the reason from the last real attempt.
                 was_tried = error.origin is not Origin.CONNECTION or not retry_after_s
                 reason = self.describe(error) if was_tried or not self.problem else self.problem
             except Exception as error:  # a bug here must not end the registrations of this process
@@ -298,7 +298,8 @@ class RegistryReplica:
         try:
             granted = await self.stub.register(shard.lease, number, registrations, claims)
         except RpcError as error:
-            # An empty shard that was never granted a lease must not block the others.
+            # Raise every error, with one exception: a full registry has rejected an empty shard that never had a lease.
+            # That shard has nothing to register or remove, so it must not block the other shards.
             if (
                 registrations
                 or claims

@@ -167,7 +167,8 @@ class NameServer(NameService):
     def _on_time(self, due: float) -> None:
         self._timer = None
         now = asyncio.get_running_loop().time()
-        # After a pause, renewals that arrived meanwhile are still unread, so all leases are extended once.
+        # After a pause, renewals that arrived meanwhile are still unread, so all leases are extended. This never
+        # happens twice in a row, because no lease would expire on an event loop that is always late.
         self._is_lenient = now - due > _PAUSE_S and not self._is_lenient
         if self._is_lenient:
             self._table.prolong(now)

@@ -84,7 +84,9 @@ class Streams:
             while not self.ended:
                 status, current = self._status(), table.revision(service)
                 if refreshed != self._refreshed:
-                    # A client derives the age of an entry from the status that came with it, so resend all entries.
+                    # A client derives the age of an entry from the status that came with the entry. The status has
+                    # changed, so the next list must be complete. If the revision is unchanged, only the status is sent
+                    # now.
                     may_send_changes = False
                 elif current == known:
                     await self._notifier.next_change(service)

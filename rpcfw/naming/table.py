@@ -257,7 +257,9 @@ class LeaseTable:
         of_service = self._by_service.get(registration.service)
         entry = of_service.entries.get(key) if of_service is not None else None
         if before is not None and before[0] == text and entry is not None:
-            return None  # unchanged; a process that has replaced the registration keeps it
+            # This lease has resent the same text. If another process has overwritten the entry in the meantime,
+            # resending does not take the entry back.
+            return None
         why = self._no_room(lease, before is None, of_service, len(text), entry)
         if why:
             return Refusal(key, False, Code.RESOURCE_EXHAUSTED, why)

@@ -68,7 +68,8 @@ class View:
         state = self._sources.setdefault(source, _Source())
         if alone_until is None:
             state.is_up, state.trusted_until = True, math.inf
-        # An isolated registry repeats its status. Only its first report sets the time, or it would never expire.
+        # An isolated registry repeats its status, and its entries would never expire if each report extended the time.
+        # Set the time only if the registry was up until now, or has never reported (`trusted_until` is infinite).
         elif state.is_up or state.trusted_until == math.inf:
             state.is_up, state.trusted_until = False, alone_until
         state.settled_at = settled_at

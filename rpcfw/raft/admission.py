@@ -68,13 +68,14 @@ class Admission:
         except LookupError:
             token = ""
         claim = self._check(sender, token)
-        # These are the requests that make a node follow their sender. A leader also sends `TimeoutNow`, but that only
-        # starts an election.
+        # Every request makes a node follow its sender, with two exceptions. `RequestVote` comes from a candidate.
+        # `TimeoutNow` comes from a leader, but only starts an election.
         from_leader = not isinstance(message, RequestVote | TimeoutNow)
         # A peer on an earlier release sends no identity, so only the membership can show whether it belongs here.
         if claim is None and identity.current.final and sender not in node.log.configuration.members:
             self._reject(sender, f"{sender} is not a member of cluster {identity.current.cluster}")
-        # Two leaders in one term prove data loss and stop the node, but only if both belong to this cluster.
+        # The node stops if it sees two leaders in one term, because within one cluster that proves data loss. The
+        # leader of another cluster must not stop the node, so reject a second leader that lacks this cluster's ID.
         is_second_leader = from_leader and message.term == node.term and node.leader not in (None, sender)
         if is_second_leader and not (claim and claim.cluster and claim.cluster == identity.current.cluster):
             self._reject(

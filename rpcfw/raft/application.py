@@ -112,7 +112,8 @@ class Application:
     def load(self, snapshot: Snapshot, state: bytes) -> None:
         """Replace the contents of the state machine with a snapshot received from the leader."""
         self.backlog.clear()
-        # Otherwise, a state that was copied from another member is already at least as recent as the snapshot.
+        # A state that was copied from another member reflects the entries up to `skips_until`. Only load the snapshot
+        # if it is newer.
         if snapshot.index > self.skips_until:
             self.adopt(snapshot.index, state)
         self.applied = self._raised_after = snapshot.index
@@ -180,8 +181,8 @@ class Application:
         if entries:
             self.backlog += entries
             if self._next_slice is None and not (self.is_paused or self._is_held):
-                # This may run inside a call from the leader. Leave its context, or the access rules in a command
-                # would take the leader for the caller.
+                # This may run inside a call from the leader. In that call's context, a command's access rules would
+                # treat the leader as the caller, so switch to this member's own context.
                 self._context.copy().run(self._apply)
 
     def save(self) -> bytes:
@@ -277,7 +278,7 @@ class Application:
 
     def _as_outcome(self, error: Exception, index: int) -> Exception:
         """Return the exception for the proposer of a failed command, or raise it if it must stop the member."""
-        # These three errors are specific to this member. The others may have applied the command successfully.
+        # The three errors below are specific to this member. Other members may have applied the command successfully.
         is_outcome = isinstance(error, self._outcome_errors) and not isinstance(
             error, MemoryError | UnknownCommand | Diverged
         )

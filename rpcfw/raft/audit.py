@@ -90,12 +90,14 @@ class Audit:
                 raised,
                 succeeded,
             )
+        # If a majority had the follower's outcome, the leader stops. If it had the leader's, the follower must stop.
         if self._has_majority(index, index in theirs.raised, ours):
             raise self._error(index)
         if self._has_majority(index, index in ours.raised, ours):
             self._outvoted[follower] = index
 
     def _has_majority(self, index: int, raised: bool, ours: StateReport) -> bool:
+        """Return whether a majority reports one outcome for an entry: an exception if `raised`, or else success."""
         reports = {**self._reports, self._node.id: ours}
         votes = {
             member: 1

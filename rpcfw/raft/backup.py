@@ -138,8 +138,9 @@ async def _read(storage: Storage, force: bool) -> Stored:
         log = JournalContents(Stored())
         await log.read(storage, force=True)
         logger.warning("%s; dropped all later commands", error)
-    # `held[0]` is the oldest snapshot file. Use it if the journal names an older snapshot, whose file is therefore
-    # gone, or if the journal names none (index 0) and its readable entries end before that file's index.
+    # `held[0]` is the oldest snapshot file. A forced salvage uses this file in two cases:
+    # - The journal names an older snapshot, whose file is therefore gone.
+    # - The journal names no snapshot (index 0), and its readable entries end before the file's index.
     if (
         force
         and (held := await snapshots_in(storage))

@@ -78,7 +78,8 @@ class Driver:
         self._election_ticks = options.protocol.election_ticks
         self._redirects = Redirects(node, options.protocol.heartbeat_ticks, lambda: self.knows_removal)
         self._loop = asyncio.get_running_loop()
-        self._context = contextvars.copy_context()  # do not inherit the context of a request
+        # Timers and callbacks run in this context, instead of the context of the request that schedules them.
+        self._context = contextvars.copy_context()
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self._now = self._loop.time()
         self._audit = Audit(node, self.application, options.compare_state_s, self._now)
@@ -263,6 +264,7 @@ class Driver:
         self.node.step(message)
         ready = self.node.ready()  # called immediately, so any reply in it belongs to this message
         self._set_timer()
+        # If the leader has changed, wake the calls that wait for a leader, and log the change.
         self._redirects.look()
         self.monitor.look()
         return None if ready is None else (ready, self._do(ready))

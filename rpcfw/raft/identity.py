@@ -4,7 +4,8 @@
 # A leader without an ID proposes one. Followers store their leader's proposal before they reply, and a later leader may
 # replace it. Once every member has acknowledged it in one term, all later leaders have it too, so it becomes final.
 # From then on, storage that has a log but not this ID cannot belong to the cluster.
-# Restored members have equal logs whatever their state is, so each starts with a proposal that names its backup.
+# Every restored backup becomes a snapshot at index 1 and term 1, so Raft cannot detect that members were restored from
+# different backups. Each restored member therefore starts with a proposal that contains its backup's digest.
 
 from __future__ import annotations
 
@@ -68,7 +69,8 @@ async def open_journal(
     found = await _load_identity(storage)
     identity = found or StoredIdentity(address)
     first = Stored.first(*voters)
-    # `acknowledged` is an entry that the journal is known to have held, or 0. If it is missing, the journal is damaged.
+    # `acknowledged` is the index of an entry that the journal is known to have held, or 0. A journal that no longer
+    # reaches that index is damaged.
     journal, stored = await Journal.open(storage, first, acknowledged=acknowledged)
     # `stored == first` means that the journal is empty, so there is nothing to move.
     if stored != first and _must_move(found, stored, address, voters):
@@ -119,7 +121,8 @@ def _must_move(
     # An earlier start was interrupted while it changed the address, so complete that change.
     if identity is not None and identity.moving is True:
         return True
-    # The directory of a removed member can also list a single member, which is not its owner.
+    # If B was removed from the cluster {A, B}, then B's directory also lists a single member, A. So require that the
+    # listed member owns the directory. Without an identity file, any past member could be the owner.
     owners = (
         {identity.member} if identity else {each for one in stored.configurations for each in one.members}
     )
@@ -167,9 +170,10 @@ def conflict(sender: Claim, receiver: Claim) -> str:
                 f"{one.member} belongs to cluster {one.cluster}, but {other.member} has the data of {theirs}"
             )
         if one.members and other.members and not other.has_log:
-            # Empty storage has no ID, so only the configured voters show which cluster the member is meant for.
-            # The receiver's address proves nothing: if it was reused, both clusters list it. Without another shared
-            # member, `other` must have been started with the voters from which the cluster ID was derived.
+            # `other` has empty storage, so only its configured voters show which cluster it is meant for. It is
+            # accepted if both sides list a common member. The receiver does not count, because two unrelated clusters
+            # both list an address that was reused. `other` is also accepted if its voters are the original members of
+            # `one`'s cluster, whose fingerprint starts the cluster ID.
             shared = (one.members & other.members) - {receiver.member}
             if not shared and not one.cluster.startswith(_fingerprint(other.members)):
                 return (

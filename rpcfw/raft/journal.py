@@ -134,18 +134,21 @@ class Journal:
             acknowledged: the index of a committed entry that the journal is known to have held.
 
         Raises:
-            JournalDamaged: if earlier data is missing or corrupt, or if no other voter can have a corrupt last write.
+            JournalDamaged: if earlier data is missing or corrupt, or if the last write is corrupt and the journal
+                lists no other voter from which to recover it.
         """
         log = JournalContents(first or Stored())
         name, content, end = await log.read(storage)
         stored = log.stored()
         kept = content[:end] if end > len(HEADER) else b""
-        # A crash cannot explain the last write, or the journal ends before an entry that it is known to have held.
-        # `name` is empty if there is no journal file at all.
+        # Acknowledged data may be lost in two cases: the file ends with damage that a crash cannot cause, or the
+        # journal ends before the entry `acknowledged`. `is_torn` is true for both an intact file and a partial write.
+        # `name` is empty if there is no journal file.
         if not is_torn(content, end) or (name and max(log.last_index, log.snapshot.index) < acknowledged):
             damage = (
                 f"journal file {name} is damaged at byte {end}, in a write that may have been acknowledged"
             )
+            # Recovery needs another voter. The lost write may have added one, so the message covers both cases.
             if len(stored.configurations[-1].voters) < 2:
                 raise JournalDamaged(
                     f"{damage}. If the cluster has another voter, restart this member with an empty directory. "
@@ -166,8 +169,9 @@ class Journal:
                 name,
             )
         if kept:
-            # Data written before a crash may exist only in the page cache, and a later sync does not persist it
-            # after a failed one. Rewrite the segment before the node acknowledges its entries.
+            # The data that was just read may exist only in the page cache. If an fsync failed before the restart,
+            # another fsync can succeed without writing that data. Rewrite the segment before the node acknowledges its
+            # entries.
             await storage.replace(name, kept)
         elif name:
             await storage.remove(name)

@@ -364,8 +364,8 @@ class PeerService(Peer):
         await admission.check_request(message)
         if isinstance(message, AppendEntries | Heartbeat):
             member._stale_reads.on_message(message)
-        # The token acknowledges the cluster ID that `check_request` has just saved. Another leader may replace that ID
-        # while this call waits for the answer.
+        # The token must acknowledge the cluster ID that `check_request` has just saved. Another leader may replace that
+        # ID while this call waits for `driver.answer`, so create the token first.
         token = admission.reply_token(message.sender)
         answer = await driver.answer(message)
         member._stale_reads.update()

@@ -157,13 +157,19 @@ async def hand_over(driver: Driver) -> None:
 
 
 async def _finish_founding(driver: Driver) -> None:
-    """Wait briefly until all voters of a new cluster have its first entry, so that they can elect another leader."""
+    """Wait briefly until all voters of a new cluster have its first entry.
+
+    A voter without that entry looks like one that has lost its data (see `core.recovery`). If the leader stopped now,
+    too few voters might remain to elect another.
+    """
     node = driver.node
     for _ in range(_HAND_OVER_TICKS):
         if node.role is not Role.LEADER or not node.log.is_new:
             return
         is_founded = all(map(node.matches.get, node.log.configuration.voters))
-        await asyncio.sleep(TICK_S)  # also lets the commands that waited for the voters proceed
+        # The driver delays a new cluster's first commands until the same condition holds, and polls it every tick.
+        # Sleep even if it already holds, so that those commands proceed before the handover.
+        await asyncio.sleep(TICK_S)
         if is_founded:
             return
 

@@ -98,6 +98,7 @@ def is_torn(segment: bytes, at: int) -> bool:
     """Return whether a crash explains the unreadable bytes from offset `at`. Otherwise, they are corrupt."""
     # A crash leaves a prefix of a write, in which sectors that were never written read as zeros.
     rest = segment[at:]
+    # The number of bytes from `at` to the end of its sector.
     first_sector = _SECTOR_BYTES - at % _SECTOR_BYTES
     if len(rest) < _HEAD.size or not any(rest[:first_sector]):
         return True
@@ -112,10 +113,12 @@ def is_torn(segment: bytes, at: int) -> bool:
         head = _HEAD.pack(_MARKER, 0, size, synced, kind)
         return int(checksum) ^ zlib.crc32(payload[:size], zlib.crc32(head[_CHECKED_FROM:]))
 
-    # The length field may itself be damaged. Also try the end of the file, the next marker, and each flipped bit.
+    # The length field may itself be damaged, so test the checksum with other payload sizes too: up to the end of the
+    # file, up to the next marker, and `length` with each of its 32 bits flipped in turn.
     sizes = {length, len(payload), payload.find(_MARKER), *(length ^ 1 << bit for bit in range(32))}
     if any(0 <= size <= len(payload) and not mismatch(size) for size in sizes):
         return False  # the record is complete, and only its marker or length is wrong
+    # A hole is a later sector of this record that contains only zeros, as if it had never been written.
     sectors = range(first_sector, min(len(rest), _HEAD.size + length), _SECTOR_BYTES)
     has_hole = any(not any(rest[start : start + _SECTOR_BYTES]) for start in sectors)
     if length > len(payload):

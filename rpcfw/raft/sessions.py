@@ -69,6 +69,7 @@ class Sessions:
         self._machine = machine
         self._decoder = msgspec.msgpack.Decoder(GenericAlias(tuple, (str, returns)))
         self._raises = {error.__name__: error for error in raises}
+        # The exception classes that `_run` catches and stores as a command's outcome.
         self._outcomes: tuple[type[Exception], ...] = (rpcfw.RpcError, *raises) if strict else (Exception,)
         self._max_bytes = max_bytes
         self._bytes = 0

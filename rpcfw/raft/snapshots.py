@@ -34,8 +34,8 @@ _MAX_POSTPONE_FACTOR = 4
 class Snapshots:
     """Takes, sends and receives the snapshots of one member.
 
-    A replicated service replaces both hooks, so that it can encode and decode its state in a thread. See
-    `Checkpoints._save` and `ServiceMachine.prepared`.
+    A replicated service replaces the hooks `save` and `prepared`, so that it can encode and decode its state in a
+    thread. See `Checkpoints._save` and `ServiceMachine.prepared`.
 
     Attributes:
         save: returns a log index and the state after that entry, or None if the log must be kept.

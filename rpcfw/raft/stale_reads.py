@@ -30,7 +30,9 @@ class StaleReads:
     def update(self) -> None:
         """Check whether the node has learned the cluster's commit index."""
         node = self._driver.node
-        # A leader only knows the commit index once an entry of its own term is committed.
+        # A new leader's commit index may be outdated until an entry of its own term is committed, so every member waits
+        # for such an entry. A follower's `node.commit` only covers the entries that it has received, so the index that
+        # the leader reported may be higher.
         if self._needed is None and node.leader is not None and node.log.term_at(node.commit) == node.term:
             self._needed = max(node.commit, self._leader_commit)
 

@@ -115,7 +115,8 @@ class FileRegistry:
             RpcError: `UNAVAILABLE` if the file cannot be loaded, or `UNIMPLEMENTED` if it has a `"*"` entry.
         """
         if self._task is None or self._listing is None:
-            # Load the file now, even if it was edited in place, which otherwise takes two checks.
+            # A file that was edited in place is normally loaded after two checks. Clearing `_parsed` makes
+            # `_check_file` treat the file as new, and load it immediately.
             self._parsed = None
             await self._read_file()
         if self._listing is None:

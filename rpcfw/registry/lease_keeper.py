@@ -67,7 +67,8 @@ class LeaseKeeper:
         timeout_s: The timeout for `register()`, in seconds.
         report: Called with each error message, and with an empty string on recovery.
         rng: The random number generator for jitter in renewals and retries.
-        check: A function that raises `ValueError` for a registration that the store cannot hold.
+        check: An additional check that raises `ValueError` for a registration that this store cannot hold. Every
+            registration is checked with `bytes_of` first, so the default adds no restriction.
     """
 
     def __init__(

@@ -1,6 +1,7 @@
 """Validates user-written endpoint lists and converts them to registrations.
 
-The lists come from code or from a local file. They are trusted, so labels that refer to certificates are kept.
+The lists come from code or from a local file, so they are trusted. Their URLs keep TLS settings such as `?ca=ca.pem`,
+which `registration.public` removes from the endpoints that are published in a registry.
 """
 
 from __future__ import annotations

@@ -100,7 +100,8 @@ class Registration(_Cacheable):
         try:
             return orjson.dumps(entry)
         except orjson.JSONEncodeError:
-            # msgspec accepts integers over 64 bits, and raises ValueError for lone surrogates.
+            # orjson and msgspec write the same format, but orjson raises a TypeError for `started_at=2**70` or a lone
+            # surrogate. msgspec stores the large integer, and raises ValueError for the surrogate.
             return msgspec.json.encode(entry)
 
     @classmethod

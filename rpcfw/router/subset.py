@@ -45,8 +45,8 @@ def ranking(client_id: str) -> Callable[[str], bytes]:
 class Subset:
     """A router that restricts a client to a stable subset of the nodes.
 
-    An unavailable node is replaced until it recovers. Nodes with a registered weight of 0 are excluded, unless all
-    weights are 0.
+    An unavailable node is replaced until it recovers. If there are more than `size` nodes, those with a registered
+    weight of 0 are excluded, unless all weights are 0.
 
     Args:
         client_id: A unique ID for this client. It should stay the same across restarts.
@@ -77,6 +77,7 @@ class Subset:
         return self._chosen.of(nodes)
 
     def _choose(self, nodes: Sequence[Node]) -> Sequence[Node]:
+        # If all nodes fit, a node with weight 0 cannot displace another. It stays in the list, and balancers skip it.
         if len(nodes) <= self._size:
             return nodes
         serving = weighted(nodes)

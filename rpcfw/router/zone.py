@@ -22,8 +22,8 @@ class PreferZone:
         label: The name of the label that holds a node's zone.
         min_nodes: The minimum number of nodes that the zone must have. Must be at least 1.
         min_share: The minimum size of the zone as a fraction of the average, from 0 to 1. With three zones of ten
-            nodes, 0.5 moves calls out of the zone once fewer than four of its nodes are available. Use 0 if your zones
-            intentionally differ in size.
+            nodes, 0.5 moves calls out of the zone once fewer than four of its nodes are available: zones of 4, 10 and
+            10 nodes have an average of 8. Use 0 if your zones intentionally differ in size.
 
     Example:
         ```python

@@ -106,6 +106,7 @@ class AccessLog(Observer):
         Returns `True` if the call should be skipped. Skipped calls are still logged if they fail. This method must be
         called in the handler's context.
         """
+        # The observer that `sampled` returns calls this method from both of its hooks, `skip` and `skips_served`.
         _access_log.set(self)
         return self._random() >= self._sample_ratio
 
@@ -216,7 +217,7 @@ class _Sampled(Observer):
         self.sides = log.sides
 
     def skip(self, call: Call) -> Call | None:
-        """Decide at random whether to leave a call out of the access log.
+        """Implement `Observer.skip` with the random decision of `AccessLog.skips`.
 
         Returns the call if it should be skipped, or `None` if it should be logged. Skipped calls are still logged if
         they fail.
@@ -224,7 +225,7 @@ class _Sampled(Observer):
         return call if self._log.skips() else None
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Decide at random whether to leave an incoming call out of the access log.
+        """Make the decision of `skip` for the compiled core, which calls this method without creating a `Call`.
 
         Returns `True` if the call should be skipped. Skipped calls are still logged if they fail.
         """

@@ -71,7 +71,7 @@ class Tracing(Observer):
 
     _creates_spans = True  # read by `from_servicer`, which must not add a second server span
 
-    # Version 0.2.0 exposed these two attributes and `skips_served`. They have no effect.
+    # These two attributes have no effect, and exist only for backwards compatibility.
     is_told_once = False
     skipped_calls = None
 
@@ -106,7 +106,8 @@ class Tracing(Observer):
         return own
 
     def skips_served(self, metadata: bytes) -> bool:
-        """Always return `False`. This method exists only for backwards compatibility."""
+        """Return `False`. This class only has the method for backwards compatibility."""
+        # `_QuickTracing` overrides this method. Its `skip` and the C extension call it to skip unsampled requests.
         return False
 
     def begin(self, seen: ObservedCall) -> Any:

@@ -74,7 +74,7 @@ class UnsampledSpan(NonRecordingSpan):
 
 
 def follows_parent(tracer: Any) -> bool:
-    """Return whether a tracer only generates a span ID for the child of an unsampled span."""
+    """Return whether a tracer is known to do nothing for the child of an unsampled span except generate its ID."""
     sdk = sys.modules.get("opentelemetry.sdk.trace")
     if sdk is None or type(tracer) is not sdk.Tracer:
         return False

@@ -133,14 +133,15 @@ class Transactions:
         application starts. Recovery reaches the service the same way.
         """
         name = spec_of(interface).name
-        # A link with another name belongs to a service that inherits from this interface, and is replaced below.
+        # If `Shop` inherits from `Stock`, the link for `Shop` is also stored under "Stock". That entry is not a
+        # duplicate, and a stub for `Stock` replaces it.
         if name in self._links and self._links[name].name == name:
             raise ValueError(f"there is already a stub for {name}; use that one")
         if self._running is not None:
             self._check_reachable(name, servers)
         link = Link(self, () if self._is_in_memory else servers, options, self._local)
         stub: T = link.stub(interface)
-        # The link also serves the interfaces that this one inherits from, unless they already have a link.
+        # Later entries win. The new link always serves `name`, but only serves the base interfaces that have no link.
         self._links = {**{spec.name: link for spec in specs_of(interface)}, **self._links, name: link}
         return stub
 
@@ -151,11 +152,15 @@ class Transactions:
         Raises:
             InterfaceError: A step lacks a follow-up, or does not use the session.
         """
-        # Configured rate limits must reject a step before its database transaction starts.
+        # `configured` adds the rate limits from the configuration of `rpcfw run`. Add them now, ahead of `_Steps`, so
+        # that they reject a step before its database transaction starts.
         # `Limits()` is a placeholder, because only the middleware is needed here.
         _, with_configuration = configured(Limits(), [*options.pop("middleware", ())])
         middleware = [*with_configuration]
         lifespans = sources_of(options.pop("lifespan", None))
+        # A service with saga steps gets a companion `Branches` service, which receives their follow-ups. `classes` has
+        # the companion classes by service name. `steps` has the entries for `Participant`, and `with_follow_ups` has
+        # the methods of all but the inbox entries. `implemented` has the arguments for `guard_implementation`.
         classes = {}
         steps = {}
         with_follow_ups = {}
@@ -169,6 +174,7 @@ class Transactions:
                     if step.kind != "inbox":
                         classes[spec.name] = branches_of(spec.name)
                         with_follow_ups.update(dict.fromkeys(entries, method))
+        # `extend_logins` inserts logins for follow-ups into `middleware`. Without any login, no role can be required.
         role = self._role if extend_logins(middleware, with_follow_ups, [*classes.values()]) else None
         branches = {name: cls(self._participant, role) for name, cls in classes.items()}
 
@@ -429,6 +435,7 @@ class _DatabaseName:
 class _Steps:
     """The server middleware that guards steps. `rpcfw.telemetry` reads its `gauges`."""
 
+    # A server rejects methods with the `Step` marker at startup, unless a middleware lists the marker in `handles`.
     handles = (Step,)
     _is_built_in = True
 

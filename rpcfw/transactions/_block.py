@@ -44,7 +44,8 @@ class Scheme:
     @staticmethod
     def step(state: State, event: Event) -> State:
         """Return the state after an event."""
-        # Sagas lock no rows. They use `Lock` to log where a step is sent, so it replaces `rows` instead of adding.
+        # Sagas lock no rows, so they reuse the `Lock` event and its `rows` field to log a step's database and server. A
+        # new event replaces the step's earlier `rows` instead of adding to them.
         if isinstance(event, Lock) and state.outcome == "open":
             steps = (
                 replace(one, rows=event.rows) if one.name == event.branch else one for one in state.branches
@@ -54,9 +55,10 @@ class Scheme:
         # A step is logged once its server is chosen, which may happen out of order. Branch IDs sort in call order.
         if isinstance(event, Enlist) and after is not state:
             return replace(after, branches=tuple(sorted(after.branches, key=lambda one: one.name)))
-        # On commit, plain steps are already final. Only the other kinds, which `note` names, remain pending.
         if (state.outcome, after.outcome) != ("open", "committed"):
             return after
+        # The transaction has just committed. `note` holds the kind of each step. The kind "step" is already final,
+        # while the other kinds remain pending until they are completed.
         return replace(
             after, branches=tuple(replace(one, is_pending=one.note != "step") for one in after.branches)
         )

@@ -25,7 +25,8 @@ _logger = get_logger("rpcfw.transactions")
 class Branches:
     """Completes or undoes steps. Only coordinators should call this service."""
 
-    _is_internal = True  # HTTP and gRPC expose it only by name
+    # In the `expose` option of HTTP and gRPC, "*" does not select this service. The option must list its name.
+    _is_internal = True
 
     def __init__(self, participant: Participant, role: str | None) -> None:
         self._participant, self._role = participant, role
@@ -47,6 +48,9 @@ class Branches:
 
         With the metadata `saga-database`, the result is "found", "absent", "absent in copy" or "elsewhere".
         """
+        # A coordinator sends the ID of the step's database as `saga-database`. Instead of "", it then receives FOUND
+        # (the follow-up is done), ABSENT (the step never ran), or ELSEWHERE or ABSENT_IN_COPY (another database may
+        # have the record). Any other reply is the reason for a permanent failure, with or without the ID.
         call = current_call()
         if self._role is not None and self._role not in call.principal.roles:
             raise RpcError(
@@ -94,12 +98,14 @@ def extend_logins(
     covered = {cls for cls, act in acts.items() if [*login.logins_of(middleware, act)]}
     protected = {path for path, step in steps.items() if [*login.logins_of(middleware, step)]}
     needs_default = True
-    # Go backwards, so that insertions do not move the items that are still to be visited.
+    # Go backwards, so that the innermost middleware comes first, and insertions do not move unvisited items.
     for index, wrap in reversed([*enumerate(middleware)]):
         logins = {path: found for path, step in steps.items() if (found := [*login.logins_of([wrap], step)])}
         for cls, act in acts.items():
             # This middleware authenticates some steps but not `act`, so insert the same logins for `act` after it.
             if logins and not [*login.logins_of([wrap], act)]:
+                # `default` protects the follow-ups of steps without a `Login`. Only the innermost middleware with
+                # logins supplies it (`needs_default`), and only if `act` has no `Login` of its own (`covered`).
                 default = next(iter(logins.values())) if needs_default and cls not in covered else []
                 # A step whose `Login` is in another middleware gets an empty list, so that `default` does not apply.
                 by_step = {path: logins.get(path, []) for path in protected}

@@ -22,7 +22,10 @@ ORIGIN_KEY = "saga-origin"
 RELAY_KEY = "message-relay"
 """Marks the calls that deliver outbox messages. Another instance, with other credentials, may retry such a call."""
 OUTAGE = " (outage)"
-"""The suffix of `Aborted.cause` after an outage. A new field would change every contract that declares the error."""
+"""The suffix of `Aborted.cause` after an outage.
+
+This is a suffix instead of a field, because adding a field to `Aborted` would change every contract that declares it.
+"""
 
 
 class Aborted(ServiceError, code=Code.ABORTED):
@@ -101,8 +104,8 @@ async def session() -> Any:
     return connection.session
 
 
-# A test fake that omits a dependency normally causes a warning, because the dependency may check access. This one
-# does not.
+# rpcfw warns if an override, such as a test fake, omits a dependency, because the dependency may check access.
+# `session` checks no access, so this attribute disables the warning.
 session.__dict__["_rpcfw_only_provides"] = True
 
 

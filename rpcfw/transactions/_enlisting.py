@@ -55,7 +55,7 @@ REPLAYED = "replayed"
 SEVERAL = "several"
 """The `server` of a step whose attempts went to different servers with unknown databases."""
 UNSENT = "unsent"
-"""The `server` of a step that has failed in this process, after a custom middleware has seen it."""
+"""The `server` of a step that has failed, probably before it left this process. See `_StepCall.fail`."""
 _LOST = RpcError, TimeoutError
 """The errors after which a request may have left this process."""
 _RECHECK_S = 5
@@ -158,6 +158,9 @@ class _StepCall:
             isinstance(error, Exception) and not isinstance(error, _LOST)
         )
         self.place = Destination(server=UNSENT if is_local else "", trace=self.place.trace)
+        # With NEVER, no undo is sent, and `server` is ignored. But if a custom middleware may have sent the step
+        # through another client, the undo must search the servers. UNSENT then makes one server's confirmation
+        # sufficient, even if other servers are down (`_link.py`).
         may_have_run = may_be_diverted and getattr(error, "executed", None) is not False
         self.record("" if may_have_run else NEVER)
 
@@ -182,17 +185,21 @@ class _StepCall:
                         "keep Outcome.response in a custom IdempotencyStore, and reply_metadata in middleware"
                     )
                 return result
-            # The cache has replayed the result of another step. This one has no record, which its undo must accept.
+            # The cache has replayed the result of another step, so this step has no record. `_send_step` has recorded
+            # RETURNED, with which an undo would not accept a missing record. Reset `has_run` to unknown, because this
+            # loop may still send the step again.
             self.record("")
             if await self._is_committed(id, branch, call):
                 break
-            # In both cases a later middleware sets the key, so replacing it here would have no effect.
+            # If the same aborted step is replayed twice, a later middleware has overwritten the new key. If the call
+            # has no key here, a later middleware has added one. Either way, replacing the key would have no effect.
             if branch in aborted or KEY not in call.metadata:
                 raise self._conflict(id, "which has been aborted; use another key")
             aborted.add(branch)
             # Every saga that is given this aborted step derives the same new key, so the step still runs only once.
             call = call.with_metadata({KEY: f"after {branch}"})
-        # Other kinds of step have a follow-up after a commit too, which must also accept the missing record.
+        # `note` holds the `Step.kind`. The kind "step" only has a follow-up call after an abort: its undo. Other kinds
+        # also have one after a commit. `record` only covers aborts, so log now that the record may be missing.
         if self.event.note != "step":
             event = Lock(self.event.branch, tuple(self.place._replace(has_run=REPLAYED)))
             await self.block.post(event)
@@ -320,8 +327,9 @@ class Enlisting:
                     f"{call.method.path} cannot be broadcast to several databases; call it once for each"
                 )
                 raise RpcError(Code.FAILED_PRECONDITION, problem, executed=False)
-            # Let the balancer look for another server of the step's shard. If it selects this one again, the attempt
-            # goes to the step's first server instead.
+            # This server has another database. `Unsent` makes the cluster select again, preferring addresses that are
+            # not in `tried`. The cluster adds each address before sending, so if this one is missing, selecting again
+            # would not avoid it. In that case, or if this server was already skipped, use the step's first server.
             if address in route.tried and address not in own.skipped:
                 own.skipped.add(address)
                 own.attempts -= 1
@@ -331,7 +339,7 @@ class Enlisting:
         except RpcError as error:
             # The server reports that it no longer has the database that was cached for its address.
             has_moved = error.details.get(DATABASE_KEY) == database
-            # A server's rejection counts too if it is UNAUTHENTICATED, because `Login` runs before the step. The probe
+            # A remote UNAUTHENTICATED error is also treated as unsent, because `Login` runs before the step. The probe
             # may have been rejected as well, so a retry with a new token must be free to log the database.
             is_unsent = error.executed is False and (
                 error.origin is not Origin.REMOTE or error.code is Code.UNAUTHENTICATED

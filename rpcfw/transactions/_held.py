@@ -16,7 +16,9 @@ _CLAIM_SUFFIX = re.compile(" [0-9a-f]{32}$")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HeldStep:
-    """A reservation, or another step whose record is kept until its follow-up has run.
+    """A step whose record is kept until its follow-up has run, such as a step that reserves stock.
+
+    A follow-up is the method that confirms or undoes a step once its transaction is decided.
 
     Attributes:
         id: The ID of its transaction.
@@ -34,6 +36,7 @@ class HeldStep:
 async def held_steps(store: Store) -> list[HeldStep]:
     """Return the oldest 1,000 held steps in a participant's database."""
     found = []
+    # The column `id` identifies the step, so it becomes `branch`. `HeldStep.id` comes from `transaction_id`.
     for branch, stored_id, is_claimed, arguments in await fetch(store, _HELD):
         id = _CLAIM_SUFFIX.sub("", stored_id) if is_claimed else stored_id
         found.append(HeldStep(id, branch, created_at_ms(branch) / 1000, stored_names(arguments)))

@@ -154,9 +154,9 @@ class Link:
                 reply = await reply_of(act, *arguments)
             except RpcError as error:
                 self._failing[address] = now_ms()
-                # ABORTED means that the follow-up itself has failed, which normally ends the search. But the step's
-                # method may only exist in a canary that traffic rules exclude, so continue until one of those has
-                # been asked.
+                # ABORTED means that the follow-up itself has failed, which ends the search if no server is excluded.
+                # Otherwise, the step's method may only exist on an excluded server, such as a canary. Excluded servers
+                # are asked last, so the search continues until an excluded server fails too.
                 if error.code is Code.ABORTED and (address in excluded or not excluded):
                     raise
                 evidence.errors.append(error)
@@ -197,6 +197,7 @@ class Link:
         has_fixed_servers = cluster is None or isinstance(cluster._source, Sequence)
         if has_fixed_servers:
             return
+        # Keep retrying if the wait began less than `_REGISTRATION_S` seconds ago.
         if now_ms(-_REGISTRATION_S) < waits_since:
             self._unconfirmed[message.branch] = waits_since
             raise RpcError(
@@ -229,6 +230,8 @@ class _Evidence:
         if reply == FOUND:
             # Unless the step went to a single known server, another shard may have run it too.
             return place.server not in ("", SEVERAL)
+        # An empty `has_run` means that it is unknown whether the step ran. ABSENT then proves that it did not, provided
+        # that the server could compare its database with the step's.
         never_ran = reply == ABSENT and bool(place.database) and not place.has_run
         # An old server accepts any undo with "", so that only counts if it comes from the step's own server.
         # COMPLETE only succeeds if the record exists, so its "" counts from any server.
@@ -246,16 +249,20 @@ class _Evidence:
         """Return "" if nothing is left to do, or why the follow-up cannot succeed. Raises RpcError for a retry."""
         place = self._place
         replies = self._replies
+        # Unlike in `add_reply`, this includes steps whose database is unknown. For those steps, ABSENT only counts
+        # further below, once every server has replied without an error.
         never_ran = ABSENT in replies and not place.has_run
         if place.database and never_ran:
             return ""
         if self.errors:
-            # Prefer a timeout, because it gives the next attempt more time.
+            # The caller retries the follow-up, and doubles its timeout after DEADLINE_EXCEEDED. Prefer that error, so
+            # that a slow server gets more time even if another server has failed differently.
             raise max(self.errors, key=lambda error: error.code is Code.DEADLINE_EXCEEDED)
         # Any other reply is the text of a permanent failure. `min` makes the choice among several deterministic.
         if reasons := replies - {"", ABSENT, ABSENT_IN_COPY, ELSEWHERE}:
             return min(reasons)
         if not place.database:
+            # The reply "" is from an old server that accepted the undo. The result "" means success.
             if "" in replies or never_ran:
                 return ""
         elif ABSENT in replies:

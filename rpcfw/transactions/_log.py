@@ -117,8 +117,9 @@ class SqlLog:
         self._store = pools.other
         self._lease_s = lease_s
         self._keep_s = keep_s
-        # An instance's ID starts with "0-" if it has outbox routes, and otherwise with "1-". An instance of release
-        # 0.3.0 relays if it has the lowest ID. The "00" makes newer instances sort first, so that it stops.
+        # An instance's ID starts with "0-00" if it has outbox routes, and otherwise with "1-00". Release 0.3.0 omits
+        # the "00", and relays the outbox from the instance with the lowest ID. Newer IDs sort first, so an instance of
+        # 0.3.0 stops relaying when a newer one joins.
         self._own = {"application": application, "instance": f"{int(not has_routes)}-00{new_id()}"}
         # The ID of a special row in `rpcfw_instances`. Its column `application` names the instance that is the relay.
         self._relay = f"relay-{hashlib.sha256(application.encode()).hexdigest()}"
@@ -151,8 +152,9 @@ class SqlLog:
         latest = {state.gid: state for state, _ in changes}
         self.new -= latest.keys()
         rows = [self._row(state) for state in latest.values()]
-        # When the last write of an aborted saga is retried, another instance may have started its ID again.
         columns = "state", "error", "delete_at"
+        # When the last write of an aborted saga is retried, another instance may have started the saga's ID again.
+        # `if_same` prevents the retry from overwriting that instance's row.
         upsert = insert(
             self._store, "rpcfw_transactions", rows[0], key=_KEY, update=columns, if_same="instance"
         )
@@ -213,8 +215,8 @@ class SqlLog:
             }
             if (holder := rows.pop(self._relay, None)) is None:
                 await connection.execute(insert(self._store, "rpcfw_instances", row), row)
-            # The candidates are the instances with routes, or all if none has any, except those of release 0.3.0.
-            # `min(rows)[0]` is "0" if any instance has routes, and otherwise "1" (see `__init__`).
+            # Prefer instances with routes: `min(rows)[0]` is "0" if there are any, and otherwise "1". The "-00"
+            # excludes instances of release 0.3.0. `__init__` describes the IDs.
             candidates = sorted(id for id in rows if id.startswith(f"{min(rows)[0]}-00"))
             self.has_peers = len(candidates) > 1
             if own not in candidates:

@@ -144,16 +144,17 @@ def _guarded(function: Callable[..., Any], step: Step) -> Callable[..., Any]:
 
     @functools.wraps(function)
     async def guarded(*arguments: Any, **keywords: Any) -> Any:
-        # A step may call another step directly to share code, because both are undone together. Nothing would undo this
-        # step if its caller is an ordinary method, which has no context. The same holds if this step is external and
-        # its caller is a database step, whose rollback cannot reverse outside effects. Follow-ups, which have a
-        # `step_key`, may make such a call, because they are never undone.
+        # A step may call another step directly to share code, because both are undone together. In two cases, nothing
+        # would undo this step:
+        # - The caller is an ordinary method, which has no context.
+        # - This step is external, and the caller is a database step, whose rollback cannot reverse outside effects.
+        #   A caller with a `step_key` is exempt, because it is a follow-up, which is never undone.
         context = current_context.get()
         escapes_undo = context is None or (
             step.external and not context.step_key and current_connection.get() is not None
         )
-        # Inside a `saga()` block, every direct call is an error. Elsewhere, it only matters while this server handles a
-        # call from a saga. An inbox method is exempt there, because it has no undo.
+        # Inside a `saga()` block, reject every direct call. Elsewhere, reject the two cases above only while this
+        # server handles a call from a saga, and never for an inbox method, which has no undo.
         if current_block.get() is not None or (
             escapes_undo and step.kind != "inbox" and callers_transaction()
         ):

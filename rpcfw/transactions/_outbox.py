@@ -85,7 +85,9 @@ class Notes(msgspec.Struct):
     """The trace of a message, and the sinks that have received it. A row of `rpcfw_steps` with its ID holds them."""
 
     trace: str = ""
-    delivered: dict[str, list[str]] = {}  # the methods that each sink has called
+    # The keys are the sinks that have succeeded, which a retry skips. Each value lists the inbox methods that the sink
+    # called, so that the retry still detects a second sink that calls the same method.
+    delivered: dict[str, list[str]] = {}
 
 
 async def save_notes(store: Store | Reserved, connection: Connection, id: str, **columns: Any) -> None:
@@ -112,7 +114,9 @@ class Outbox:
     async def send(self, session: Any, topic: Topic[T], message: T, key: str | None) -> str:
         """Add a message to the session's transaction, and return its ID."""
         id = new_id()
-        # Join first: after an invalid message, a rollback only discards the other sends if a transaction has begun.
+        # A caller may create two `send` coroutines, and roll back without awaiting the second because the first message
+        # is invalid. The session only forgets an unawaited send when a transaction ends, and would otherwise fail its
+        # next commit with `NeverAwaited`. So begin the transaction with `join` before validating.
         connection = await self._store.join(session)
         for statement, values in self._statements(id, topic, message, key):
             await connection.execute(statement, values)

@@ -57,7 +57,11 @@ _logger = get_logger("rpcfw.transactions")
 
 
 class _Lane(NamedTuple):
-    """The messages of a topic that have at least this `due_at`: 0 selects all, and 1 only the postponed ones."""
+    """The messages of a topic whose `due_at` is at least `min_due_at`.
+
+    `due_at` is 0 for a new message, and a timestamp for a postponed one. A `min_due_at` of 0 therefore selects all
+    messages, and 1 selects only the postponed ones.
+    """
 
     topic: str
     min_due_at: int
@@ -139,6 +143,8 @@ class Relay:
         """Deliver messages until cancelled."""
         backoff = Backoff(2 * _MIN_POLL_S, _MAX_POLL_S)
         now = asyncio.get_running_loop().time
+        # Each iteration reads a batch, starts its deliveries, and adds its largest lane to `skipped`. After a full
+        # batch, the loop may read again at once. Otherwise, it waits, and then only skips the lanes still in `turns`.
         turns: dict[_Lane, asyncio.Task[Any]] = {}
         skipped: set[_Lane] = set()
         # A search is a query that skips lanes. It may scan their whole backlog, so the time spent on searches
@@ -170,7 +176,8 @@ class Relay:
                         batch = [tasks.create_task(self._deliver(rows, term)) for rows in groups.values()]
                         # If the turn times out, its deliveries continue in the background.
                         turns[lane] = tasks.create_task(asyncio.wait(batch, timeout=_TURN_S))
-                # The batch was full, so other lanes may have messages behind it.
+                # After a full batch, other lanes may have messages behind it. Search for them now, unless it is too
+                # early for another search.
                 if lanes.total() == _BATCH and now() >= search_at:
                     continue
                 if search_s and now() >= search_at:
@@ -196,8 +203,8 @@ class Relay:
     async def record(self) -> None:
         """Store the results so far, and hide the keys with slow sinks from the next queries."""
         async with self._recording:
-            # During its term, this relay keeps extending a short period. Afterwards, it may not write again, so it
-            # hides the keys for as long as a sink can run.
+            # During its term, this relay hides a slow key for `_TURN_S`, and repeats that while the sink runs. After
+            # the term, this write might be its last, so it hides the key for as long as a sink can run.
             await self._record(_TURN_S if self.term else _TIMEOUT_S)
 
     async def _record(self, hidden_s: float) -> None:
@@ -344,7 +351,8 @@ class Relay:
 
 async def _finish(result: Any) -> None:
     """Run the coroutine or stream that a sink has returned."""
-    # A `ReplyStream` is iterated below. It is not awaitable, so the second condition has no effect.
+    # Await a coroutine or future. Streams are iterated below. The test for `ReplyStream` is redundant, because that
+    # class is not awaitable.
     if inspect.isawaitable(result) and not isinstance(result, ReplyStream):
         result = await result
     while inspect.iscoroutine(result):

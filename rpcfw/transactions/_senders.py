@@ -15,7 +15,8 @@ _GENERATED_ID = re.compile("([0-9a-f]{12})[0-9a-f]{20}")
 def sender_of(call: Call, id: str, keep_s: float) -> dict[str, str]:
     """Return the record of a message's sender. It is empty if any caller may repeat the message.
 
-    Only the first sender decides this, so a caller that poses as a relay gains no access to other messages.
+    No sender is recorded for an anonymous caller or an outbox relay. The record is only stored when an ID first
+    arrives, so a later caller cannot bypass an existing record by posing as a relay.
     """
     if not call.principal.name or RELAY_KEY in call.metadata:
         return {}

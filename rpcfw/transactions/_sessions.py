@@ -57,7 +57,11 @@ def sync_session_of(session: object) -> Session:
 
 
 def expect_before_commit(session: object, call: ExpectedCall) -> None:
-    """Make a session's commit raise NeverAwaited unless a call has started by then."""
+    """Make a session's commit raise NeverAwaited if the application has not awaited `call` by then.
+
+    `call` is a call of the outbox's `send()` or the inbox's `is_new()`. Without this check, a forgotten `await` would
+    commit the application's changes without the message's row.
+    """
     if not isinstance(session, AsyncSession | Session | scoped_session):
         return  # the call itself rejects it
     sync_session_of(session).info.setdefault(_EXPECTED, []).append(call)

@@ -28,8 +28,10 @@ _logger = get_logger("rpcfw.transactions")
 _ATTEMPTS = 10
 _WITHOUT_WARNINGS = "/*M! SET STATEMENT max_error_count = 0 FOR */"
 """A prefix that only MariaDB reads. Drivers would log a warning for each duplicate that `INSERT IGNORE` skips."""
-# `stall_limit` marks a transaction with an advisory lock that has two keys: this number, and the time limit in
-# seconds. `pg_locks` shows them as `classid` and `objid`, and `objsubid = 2` means that a lock has two keys.
+# `_END_STALLED` terminates PostgreSQL sessions whose client has stopped in the middle of a request, to free their
+# locks. It only affects transactions that `stall_limit` has marked with an advisory lock, whose two keys are `_MARK`
+# and the time limit in seconds. `pg_locks` shows the keys as `classid` and `objid`, and `objsubid = 2` means that a
+# lock has two keys.
 _MARK = int.from_bytes(b"rpcf")
 _END_STALLED = f"""SELECT (
     SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pid = waiting.pid AND locktype = 'advisory'
@@ -95,10 +97,11 @@ class Reserved:
         self.dialect = store.dialect
         self._shared = store
         # Only `SqlAlchemyStore` can create a separate pool. With a custom store, the connections are shared after all.
-        # The argument is the idle timeout, which frees the locks of a silent connection before the lease expires.
+        # `_reserve` takes an idle timeout, which frees the locks of a silent connection before the lease expires.
         self._store: Store = getattr(store, "_reserve", lambda _: store)(max(lease_s / 2, 1.0))
+        # A first attempt gets at least `_first_timeout_s`. If recent transactions were slow (`_recent_s`), its timeout
+        # grows up to `_max_first_s`.
         self._first_timeout_s = min(max(lease_s / 3, 1.0), 3.0)
-        # Recent slow commits extend the timeout.
         self._recent_s = 0.0
         self._max_first_s = min(lease_s / 2, 10.0)
         self._turn = asyncio.Semaphore(connections)

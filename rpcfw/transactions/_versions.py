@@ -35,7 +35,13 @@ _FOREVER = 1 << 62
 
 
 class _Loss(NamedTuple):
-    """An object in a message that would lose keys. `is_added` means that a serializer may have added all of those."""
+    """An object in a message that would lose keys.
+
+    Attributes:
+        keys: All keys of the stored object.
+        dropped: The keys that would be lost.
+        is_added: Whether this type's serializers write all the dropped keys, although with other values.
+    """
 
     keys: frozenset[str]
     dropped: set[str]
@@ -86,9 +92,10 @@ class TypeVersion:
         earlier: set[frozenset[str]] = set()
         later: set[frozenset[str]] = set()
         for fields, other in starts.items():
-            # If an earlier type has started again after this one, the application was rolled back to it.
-            # That only counts while an instance from that start or later has a lease, so that a brief restart of an old
-            # instance has no lasting effect. An instance records its types just before it creates its ID.
+            # If versions start in the order A, B, A, the application was rolled back, so B must treat A as a later
+            # version. A brief restart of A must not have that effect forever, so the rollback only counts while an
+            # instance from that start or later has a lease. The restarted instance itself qualifies, because it records
+            # `latest` just before it creates the ID from which `newest_instance_at` is read.
             is_rollback = own.latest <= other.latest <= newest_instance_at
             group = earlier if other.first < own.first and not is_rollback else later
             group.update(Counter(map(frozenset, msgpack.decode(fields))) - self._classes)
@@ -146,8 +153,10 @@ class TypeVersion:
 
     def _dropped_in_list(self, sent: list[Any], kept: list[Any], shown: list[Any]) -> Iterator[_Loss]:
         """Compare lists as maps from positions to items, because a class may be encoded as a list of its fields."""
+        # If no class is encoded as a list of this length, `kept` is an ordinary collection. It may be shorter because a
+        # set has merged equal items. No field is lost in that case, so ignore the extra positions.
         if len(sent) != len(kept) and frozenset(_positions(len(kept))) not in self._classes:
-            sent = sent[: len(kept)]  # a set may have merged items
+            sent = sent[: len(kept)]
         kept_items = _by_position(kept)
         samples: dict[frozenset[str], str] = {}
         if self._has_sets:
@@ -159,15 +168,18 @@ class TypeVersion:
     ) -> Iterator[_Loss]:
         """Yield the losses of a map and of its values.
 
-        A set changes the order of its items, so items at the same position may have different classes. If the map may
-        stand for a set, `samples` has the position in `kept` of one item of each class, to compare with instead.
+        A set can reorder its items, so `[cat, dog]` in `sent` may be `[dog, cat]` in `kept`. Comparing by position
+        would then report the cat's fields as lost. If the map may stand for a set, `samples` has the position in `kept`
+        of one item for each distinct set of keys, and `_partner` selects the best match to compare with.
         """
-        # A key is not lost if this type's serializers recreate it with the same value, as for a computed field.
+        # A key is not lost if this type's serializers recreate it with the same value, as for a computed field. If they
+        # write another value, such as the current time, the key counts as dropped, but qualifies for `is_added`.
         dropped = {key for key in sent.keys() - kept.keys() if (key, sent[key]) not in shown.items()}
         # It is only a loss if the map could be one of this type's classes, and that class lacks a dropped key.
         if dropped and any(kept.keys() <= keys and dropped - keys for keys in self._classes):
             yield _Loss(frozenset(sent), {*map(str, dropped)}, is_added=dropped <= shown.keys())
-        # With one sample, the order does not matter. More samples than classes suggest plain dicts.
+        # With one sample, all items have the same keys, so their order does not matter. With more samples than the type
+        # has classes, the items are probably plain dicts. In both cases, compare by position.
         mixes_classes = 1 < len(samples) <= len(self._classes)
         for key in sent.keys() & kept.keys():
             at = key
@@ -209,6 +221,11 @@ def _parts_of(declared: object) -> list[object]:
 
 
 def _keys_of(record: Record) -> list[str]:
+    """Return every key that can stand for the tag or a field of a class.
+
+    A message has only one name for each field, but any of the field's names counts as known. For example, with
+    `user_id: int = Field(alias="userId")`, the stored key "userId" is not lost if it is encoded again as "user_id".
+    """
     tag = [record.shape.tag[0]] if record.shape.tag else []
     fields = stored_fields(record)
     if record.shape.layout == "array":

@@ -205,8 +205,9 @@ class SqlAlchemyStore:
         self._turns: dict[object, asyncio.Lock] = {}
         # The schema to which the engine maps tables that name none.
         self._mapped = (engine.get_execution_options().get("schema_translate_map") or {}).get(None)
-        # The schema that each consumer of `is_new` first used, to warn if several tenants share one consumer name.
-        # The default consumer, "", starts with the engine's schema, so any other schema causes the warning.
+        # `Transactions.is_new` detects duplicate messages for each consumer name, so tenants that share a name could
+        # discard each other's messages. This maps each name to the first schema that used it, and `_join_tenant` warns
+        # about any other schema. The default name, "", starts with the engine's schema.
         self._schemas_of_consumers = {"": self._mapped}
         # The text before the names of the library's tables, such as "public.", or None until they have been found.
         self._prefix = "" if self.dialect == "sqlite" and not self._mapped else None
@@ -219,7 +220,9 @@ class SqlAlchemyStore:
         self._pool: sqlalchemy.Pool | None = None
         self._own_pools = weakref.WeakSet[sqlalchemy.Pool]()  # of this store and its copies
         self._is_reserved = False
-        # Replaces `_prefix` until the store is opened. It is separate because the sync engine may be misconfigured.
+        # The prefix that `_join_sync` found through the application's sync engine, for use until `_prefix` is known.
+        # That engine may have another database or search path. Storing its result in `_prefix` would then direct the
+        # store's own statements to the wrong tables.
         self._sync_prefix: str | None = None
         # SQL that configures each transaction of a reserved store.
         self._first_statement = ""
@@ -278,11 +281,12 @@ class SqlAlchemyStore:
         """Return a store with its own pool. The database ends its transactions if they are idle for `idle_s`.
 
         `Reserved` calls this, so that user code cannot exhaust the connections of the coordinator and the relay.
+        `idle_s` is limited to an hour, which keeps it within the range that the database accepts.
         """
         own = self._with_own_pool()
         own._is_reserved = True
-        # While `_find_tables` runs, there is no prefix yet, and the default search path must stay. In both branches,
-        # the cap of an hour keeps the timeout within the range that the database accepts.
+        # `_find_tables` also calls this method, before there is a prefix. It needs the default search path, so the path
+        # is only set once the prefix is known.
         if self.dialect == "postgresql" and self._prefix:
             schema = self._prefix.removesuffix(".").replace("'", "''")
             # The first statement sets the search path to this schema, so table names need no prefix.
@@ -300,7 +304,8 @@ class SqlAlchemyStore:
         if self._pool is None:
             return await self.engine.connect()
         failure = self.engine.dialect.loaded_dbapi.Error
-        # A step may be queued for a connection, and its cancellation must not wait for that.
+        # A reserved store delays cancellation while it connects, so that no socket leaks. A store from `_for_steps`
+        # does not, because a step may be queued for a connection, and its cancellation must not wait for that.
         run = _uninterrupted if self._is_reserved else greenlet_spawn
         try:
             raw = await run(self._pool.connect)
@@ -323,7 +328,8 @@ class SqlAlchemyStore:
     def _find_prefix(self, connection: sqlalchemy.Connection) -> str | None:
         quote = self.engine.dialect.identifier_preparer.quote_schema
         schema = connection.scalar(text(_SCHEMA[self.dialect])) or self._mapped
-        # Release 0.3.0 used the tables on the search path, so those have priority unless the others are in use.
+        # The tables can exist both on the search path, where release 0.3.0 kept its data, and in the mapped schema.
+        # Prefer the search path, unless the mapped schema's `rpcfw_instances` has a row.
         if self._mapped and sqlalchemy.inspect(connection).has_table("rpcfw_instances", self._mapped):
             instances = _statement("SELECT 1 FROM rpcfw_instances LIMIT 1", f"{quote(self._mapped)}.")
             if connection.scalar(instances):
@@ -368,7 +374,8 @@ class SqlAlchemyStore:
     async def _join_tenant(self, session: Any, consumer: str) -> Connection:
         """Return a session's transaction for `Transactions.is_new`.
 
-        If the session's own schema has the library's tables, the result uses those instead of the store's.
+        If the library's tables are on the session's search path (in MariaDB, in its current database), the result uses
+        them instead of the store's tables. A session's `schema_translate_map` does not select the tables.
         """
         connection: Any = await self.join(session)
         schema = (connection._sync.get_execution_options().get("schema_translate_map") or {}).get(None)
@@ -495,8 +502,8 @@ class _Connection:
         return (await self._run(query, values)).all()
 
     async def _run(self, sql: str, values: Values | list[Values]) -> sqlalchemy.CursorResult[Any]:
-        # Wait for the first statement on the library's tables. A subclass of the store may set the isolation level,
-        # which must come before any query.
+        # A subclass of the store may set the isolation level, which must come before any query. The setup SQL in
+        # `first_statement` is therefore delayed until a query uses one of the library's tables.
         if self.first_statement and _TABLES.search(sql):
             first = self.first_statement
             self.first_statement = ""

@@ -65,7 +65,7 @@ class DatagramTransport:
         """
         loop = asyncio.get_running_loop()
         try:
-            # None is the default of `reuse_port`, and has the same effect as False.
+            # `or None` only passes asyncio's default when the option is off. Passing False would work equally well.
             transport, _ = await loop.create_datagram_endpoint(
                 receiver, local_addr=(endpoint.host, endpoint.port), reuse_port=self._reuse_port or None
             )

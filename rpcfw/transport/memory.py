@@ -250,7 +250,7 @@ class MemoryLink(asyncio.Transport):
     # ------------------------------------------------------------------------------------------- closing
 
     def is_closing(self) -> bool:
-        """Return whether either end has closed the link."""
+        """Return whether this end is closing or closed. After the peer's `close`, this end first reads to EOF."""
         return self._closing
 
     def close(self) -> None:

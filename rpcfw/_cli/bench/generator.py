@@ -129,6 +129,7 @@ class Generator:
 
     def _renew_token(self) -> None:
         """Copy the metadata into the stub periodically, because a token file may be rotated during a long test."""
+        # `_metadata` can be a live view of token files (see `_cli/metadata.py`), while a stub keeps fixed values.
         self._stub = rpcfw.with_options(self._stub, metadata=self._metadata)
         self._renewal = asyncio.get_running_loop().call_later(_TOKEN_INTERVAL_S, self._renew_token)
 

@@ -200,7 +200,8 @@ class Load:
                 await clock.wait(due - now)
                 continue
             last_due = math.floor((now - began) * rate)  # the last call that is due, apart from rounding
-            # Start the calls that are due: at least one, and at most `_MAX_BURST`.
+            # Start the calls with numbers from `number` to `last_due`, but at most `_MAX_BURST`. Call `number` is known
+            # to be due, so `max` includes that call even if rounding has made `last_due` too small.
             upto = min(total, number + _MAX_BURST, max(last_due, number) + 1)
             for late in range(number, upto):
                 if len(self._running) < self._plan.in_flight:

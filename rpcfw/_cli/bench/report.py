@@ -157,6 +157,7 @@ class BenchReport:
         facts.append(("client CPU", f"{self._cpu * 100:.0f} %", core))
         if self.plan.rate is not None and results.delays.count:
             p50, p99 = results.delays.percentiles(50, 99)
+            # The leading "p50" labels the previous column, as in "began late  12.0 us  p50, p99 80.0 us, ...".
             worst = (
                 f"p50, p99 {time_in_words(p99)}, max {time_in_words(results.delays.max)}; part of the latency"
             )

@@ -59,7 +59,8 @@ def read_arguments(
     seen: set[str] = set()
     for pair in typed:
         name, equals, text = pair.partition("=")
-        # Translate a protobuf JSON name, such as orderId, to the declared name.
+        # Translate a protobuf JSON name, such as orderId, to the declared name. `with_field_names` renames the keys of
+        # a dict, so pass one entry and unpack the only key.
         (name,) = with_field_names({name.strip(): text}, method["parameters"])
         if not equals:
             fix = _as_pair(pair, [name for name in parameters if name not in seen])

@@ -120,6 +120,7 @@ async def _call(options: CallOptions) -> None:
                 from rpcfw._cli.call.proto_json import JsonCall
 
                 reflection = _grpc_reflection(servers.client, options.access.metadata)
+                # The second argument of `run` is the indent of the printed JSON.
                 await JsonCall(stub, name, reflection).run(data, None if options.as_json else 2)
         except GenericError as error:
             # Convert the protobuf messages in the fields of a declared error, before the error is printed.

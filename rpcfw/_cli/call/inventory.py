@@ -1,6 +1,7 @@
 """Combines the services listed in a registry with the live status of each server.
 
-Registries and servers are untrusted, so the amount of data is limited and text is sanitized for the terminal.
+Registries and servers are untrusted, so the amount of data is limited. Their text is returned unchanged, and the code
+that prints it must sanitize it, as `services.py` does.
 """
 
 from __future__ import annotations
@@ -320,8 +321,9 @@ class LiveInventory:
     @property
     def silent(self) -> bool:
         """Whether the first response from the registry is still pending, so the list of servers may be incomplete."""
-        # Each named service must have sent its list. Without names, `__aenter__` has already asked the registry, so a
-        # response is only pending if that request failed and no list has arrived since.
+        # This property describes the registry, and is unrelated to `ServerState.silent`. If services were named, the
+        # list for each must have arrived. Otherwise, `__aenter__` has already asked the registry, so a response is only
+        # pending if that request failed and no list has arrived since.
         pending = [name for name in self._names if name not in self._listed]
         return bool(pending) if self._names else bool(self._problem and not self._listed)
 

@@ -65,7 +65,8 @@ class ItemInput:
             form = "line of text" if _is_text(schema) else "JSON value per line"
             say(f"reading items from this terminal, one {form}; end with Ctrl-D")
         if schema["kind"] == "bytes" and self._raw:
-            # Read chunks until `read` returns b"" at the end of the input.
+            # `_read` passes the file's `read` method to the outer lambda. `iter` then calls the inner lambda for each
+            # chunk, until it returns b"" at the end of the input.
             return self._read(lambda read: iter(lambda: read(_PIECE_BYTES), b""))
         if _is_text(schema):
             return self._texts(reader, schema)

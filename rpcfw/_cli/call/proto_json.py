@@ -55,8 +55,9 @@ class JsonCall:
             for data in sent:
                 yield data
 
-        # The requests are already serialized, so the codec only passes them on, and the arguments are placeholders.
-        # Without a request stream, `sent` has at most one message. If it has none, b"" is the empty message.
+        # The requests are already serialized, so replace the codec's encoders with functions that pass the bytes on.
+        # Without a request stream, the arguments are ignored and `sent` has at most one message. `join` returns that
+        # message, or b"", which is protobuf's empty message.
         codec.encode_request = lambda _: b"".join(sent)
         codec.encode_item = bytes
         codec.decode_result = parser_of(codec.descriptor.output_type)
@@ -118,6 +119,7 @@ def _parse(text: str, message_class: Any, descriptor_pool: Any) -> Any:
 
 def _restore_masks(message: Any, masks: list[Any]) -> None:
     """Replace the placeholders from `_standard` with the real paths of their field masks."""
+    # A placeholder is a mask with two paths, such as ["#", "0"]. The second path is an index into `masks`.
     if message.DESCRIPTOR.full_name == "google.protobuf.FieldMask" and message.paths[:1] == ["#"]:
         message.paths[:] = masks[int(message.paths[1])]
     for field, value in message.ListFields():

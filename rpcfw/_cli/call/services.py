@@ -102,7 +102,7 @@ async def registry_at(access: Access, timeout_s: float) -> Registry:
 
 
 async def _updates(live: LiveInventory) -> AsyncIterator[list[InventoryEntry]]:
-    """Yield each new list, and report on stderr when it is cut."""
+    """Yield each new list of entries. If a list is truncated because of its length, print a notice to stderr."""
     reported = ""
     async for entries in live:
         if live.omitted and live.omitted != reported:
@@ -122,6 +122,7 @@ async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> Non
     printed: object = None
     async for entries in _updates(live):
         known = [(entry.registration, entry.health, entry.reason) for entry in entries]
+        # `live.silent` means that the registry has not sent its first response yet.
         if (known, live.problem, live.silent) == printed:
             continue
         printed = known, live.problem, live.silent

@@ -50,6 +50,7 @@ def describe(name: str | None, access: Access, *, as_json: bool, as_schema: bool
             found = await _all_schemas(servers) if service is None else [await servers.schema(service)]
             if service and method:
                 method = declared_name(service, method, found[0]["methods"])
+            # `callable_methods` omits the methods that pass objects by reference.
             uses_references = any(len(callable_methods(schema)) < len(schema["methods"]) for schema in found)
             return found, method, await _references(servers, timeout_s) if uses_references else None
 
@@ -76,6 +77,7 @@ async def _references(servers: TargetServers, timeout_s: float) -> int | None:
     with contextlib.suppress(TimeoutError, ConnectionError, RpcError):
         async with asyncio.timeout(timeout_s):
             for node in servers.client.nodes:
+                # A client with one server has a `Channel` as its only node. The nodes of a cluster are skipped.
                 if not isinstance(node, Channel):
                     continue
                 found = await node.connected()

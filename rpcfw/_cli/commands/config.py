@@ -44,7 +44,9 @@ def show(
             raise CommandError(f"--settings {settings} is not a settings class; use MODULE:NAME", Exit.USAGE)
         try:
             config = Config(model, *sources or (), section="rpcfw" if model is OtherOptions else None)
-            config._copies.clear()  # a local copy must not hide a problem
+            # If a source is unreachable or invalid, `Config` falls back to a saved copy of that source. This command
+            # must report the problem, so disable the fallback.
+            config._copies.clear()
             asyncio.run(config.reload())
             found = config.explain()
             if model is OtherOptions:

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 _NOTICE_S = 1.0
 """Seconds to wait before creating a missing key.
 
-If the store has just lost its data, running processes need this time to record the rules that they still use. That
-record prevents an edit from discarding them.
+If the store has just lost its data, running processes need this time to save the rules that they still use in the
+source's history (`record_retained`). An edit then fails instead of discarding those rules; see `rpcfw rules restore`.
 """
 
 T = TypeVar("T")
@@ -126,6 +126,8 @@ def set_(  # noqa: PLR0913  # one per option
     from rpcfw.config.rules.model import METHOD_RULES
 
     async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
+        # `value` and `is_file` are set below, before the write can create the file. `document` is empty if the source
+        # is missing or has no entries, whereas `was_empty` only applies to an existing source on disk.
         document = await peek(opened)
         was_empty = isinstance(opened, DiskSource) and opened._absence() == "empty"
         if no_create and not document:

@@ -48,6 +48,7 @@ def list_unfinished(database: Database, as_json: JsonOption = False) -> None:
         # The JSON output only contains `Status` objects; `held --json` lists the reservations. The table also shows
         # each reservation that is not a step of a listed transaction.
         if not as_json:
+            # A transaction's step stores its branch as `name`, and a held step stores the same value as `branch`.
             listed = {step.name for each in found for step in each.steps}
             rows += [
                 [step.id, "", "held", _time(step.started_at), ""]
@@ -135,7 +136,8 @@ def outbox(
 
 
 def _list_messages(database: str, as_json: bool) -> None:
-    # Failed messages come first. A parked message is marked by a prefix on its application's name.
+    # False sorts before true, so messages with an error come first. Within each group, parked messages come last. A
+    # parked message is marked by a prefix on its application's name.
     query = f"""SELECT id, application, topic, message_key, error FROM rpcfw_outbox
         ORDER BY error = '', substr(application, 1, 1) = '{PARKED}', number LIMIT 1000"""
     rows = [

@@ -104,11 +104,13 @@ class Console:
     async def preview(self, target: str, kind: str, key: str | None, value: str) -> dict[str, Any]:
         """Validate a rule without saving it, and return the instances that it selects and a warning."""
         with _rejecting_input():
-            # This method requires no token, so limit the input that it parses. 1000 only has to exceed real names.
+            # This method requires no token, so it limits the input that it parses. The limit of 1,000 characters is
+            # arbitrary, and far above the length of real names.
             if len(target) + len(kind) + len(key or "") > 1000 or len(value) > _MAX_SHOWN_CHARS:
                 raise ValueError("the rule is too large to preview")
             written = parse_json(value) if key is None else {_rule_key(kind, key): parse_json(value)}
             document = {"rpcfw": {"rules": {"services": {target: {kind: written}}}}}
+            # `validated` only uses the source's name, as a label for the document.
             rules = validated(document, [*self._sources().sources.values()][-1])
         table = rules.services[target]
         service = target.removeprefix("/").partition("/")[0]
@@ -116,6 +118,8 @@ class Console:
         addresses = {*table.weight, *table.disabled}
         listed = [entry.registration for entry in self._entries if entry.registration.service == service]
         found = [each.endpoint.address for each in listed if not selector or selects(selector, each)]
+        # `freed` is a warning about instances that the new canary rule no longer selects. The canary's percentage would
+        # stop limiting their traffic.
         freed = (
             uncapped_canary_warning(target, self._rules.combined.rules, rules, self._entries)
             if table.canary
@@ -160,7 +164,9 @@ class Console:
         await self.unlock()
         rule = self._rules.spelled(target, kind, key)
         with _rejecting_input():
-            async with self._editing:  # an edit in progress may drain the only other instance
+            # Wait for an edit in progress. If that edit disables one of two instances, disabling the other one
+            # becomes dangerous.
+            async with self._editing:
                 after = self._sources().after(rule, _new_value(value))
         return new_dangers(rule[0], self._rules.combined.rules, after, self._entries)
 
@@ -203,7 +209,8 @@ class Console:
         say(f"{action} ({' '.join(filter(None, rule))})")
         self._publish()
         rules = self._rules.combined.rules
-        # `previews` is unrelated to the `preview` method. It includes calls that reach a 0% canary by their metadata.
+        # After a canary is rolled back to 0%, a route may still send it calls that have certain metadata.
+        # `previews=True` adds a warning about these calls, which the page's permanent warnings omit.
         effect = self._fleet.warnings(rules, self._entries, previews=True).get(rule)
         freed = uncapped_canary_warning(rule[0], before, rules, self._entries)
         return "; ".join(filter(None, [warning, effect, freed])) or None

@@ -54,7 +54,8 @@ class _Site(Http):
     """The HTTP protocol with the files of the page. It checks the Host header on every address."""
 
     def __init__(self, listen: str, allowed_hosts: Sequence[str]) -> None:
-        # "localhost" is always allowed, but with an empty list, only loopback listeners would check the header.
+        # With an empty `allowed_hosts`, only loopback listeners would check the Host header. Adding "localhost",
+        # which is allowed anyway, turns the check on for every address.
         super().__init__(listen, allowed_hosts=["localhost", *allowed_hosts], docs=False)
         files = [file for file in Path(__file__).with_name("static").iterdir() if file.suffix in _TYPES]
         self._files = {f"/{file.name}": (_TYPES[file.suffix], file.read_bytes()) for file in files}

@@ -22,8 +22,8 @@ class Departure(NamedTuple):
 class Departures:
     """The instances that one service has lost. Each is listed for `GONE_S`, unless it returns or is replaced.
 
-    A new instance replaces one older instance, which may leave up to `GONE_S` before or after it arrives. The instances
-    of the first update replace nothing, because none is older.
+    A new instance replaces one older instance if the arrival and the departure are less than `GONE_S` apart, in either
+    order. The instances of the first update replace nothing, because no instance is older.
     """
 
     def __init__(self) -> None:

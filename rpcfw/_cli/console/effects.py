@@ -73,6 +73,7 @@ def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Inv
     old = before.services.get(service, TargetRules())
     new = after.services.get(service, TargetRules())
     own = [entry for entry in entries if entry.registration.service == service]
+    # The change could exclude any instance, so sample the tags of all instances.
     calls = list(_samples(service, old, [entry.registration for entry in own]))
     today = _dangers(service, old, old.canary, own, calls)
     # Compare with the old canary here too, so that raising its share or removing its rule counts as a danger.
@@ -121,8 +122,10 @@ def routing_warnings(
     if not dry_run.live:
         return
     routing = dry_run.routing
-    # These filters exclude instances. A canary at 100% needs no stable instance, but then no sample uses that filter.
+    # `_exclusions` keeps calls away from drained instances and a rolled-back canary, and `_stable` limits a canary to
+    # its share. If one of these filters leaves no instance, calls fail or reach the instances that it should exclude.
     excluding = routing._exclusions + routing._stable
+    # `routing.excludes` tests whether one instance is drained or belongs to a rolled-back canary.
     for call in _samples(name, table, [*filter(routing.excludes, dry_run.live)]):
         plan = dry_run.plan(call)
         applied = [each for each, _, _ in plan.applied]

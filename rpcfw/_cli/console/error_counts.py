@@ -52,7 +52,8 @@ class ErrorCounts:
 
     def add(self, now: float, report: Report) -> None:
         """Count the errors since the last report, or all errors of a server that started after the console."""
-        # `take` forgets a server after `SPAN_S`, so the errors of an older one may have been counted already.
+        # A server is new if it started after the console, and less than `SPAN_S` ago. A server with a longer uptime may
+        # have been counted and then forgotten by `take`, so its errors could be counted twice.
         is_new = report.uptime_s is not None and report.uptime_s < min(now - self._began, SPAN_S)
         for server, methods in ((report.server, report.incoming), ("", report.outgoing)):
             counts, traces = _errors_of(server, methods)

@@ -130,6 +130,7 @@ class _ServiceRates:
                 if not path.startswith(self._prefix):
                     continue
                 own.add(rate)
+                # A server that is in `server_versions` has already been counted under another address.
                 if server not in self.server_versions:
                     self.methods[path.removeprefix(self._prefix)].add(rate)
                     of_version.add(rate)
@@ -237,6 +238,8 @@ class Fleet(LiveInventory):
         for kind, errors in self._polled.errors.take(now).items():
             service, _, method = kind.path.partition("/")
             if service in rates:
+                # `kind.server` is empty if a client reported the errors. The timeline lists client errors under the
+                # placeholder version "(callers)".
                 version = rates[service].server_versions.get(kind.server, "") if kind.server else "(callers)"
                 self.timelines[service].add_errors((version, method, kind.code, kind.exception), errors)
 

@@ -41,6 +41,7 @@ class RuleSources:
         self._values: dict[RuleKey, Any] = {}
         # The valid rules of each source, including those that a later source overrides.
         self._written: dict[str, dict[RuleKey, Any]] = {}
+        # The time, rule and new value of each recent change. These markers are unrelated to the `Marker` class.
         self._markers: deque[tuple[float, RuleKey, Any]] = deque(maxlen=_MAX_MARKERS)
         self._followed: set[str] = set()  # the first read of a source is not a change
         self._copies = {name: Copy(source, "console") for name, source in self.sources.items()}
@@ -106,10 +107,15 @@ class RuleSources:
         return combine([(name, layers._document(rules)) for name, rules in written.items()]).rules
 
     async def edit(self, rule: RuleKey, value: Any, expected: Any, author: str) -> str:
-        """Set a rule in the last source, or remove it from its own if `value` is `...`. Return a warning, if any."""
+        """Set a rule in the last source, and return a warning or an empty string.
+
+        If `value` is `...`, remove the rule from the source that provides it instead. `expected` is the value that the
+        user saw, and StaleRule is raised if the rule has changed since. Pass `expected=...` to skip that check.
+        """
         target, kind, key = rule
         name = [*self.sources][-1]
-        # Refresh the sources, but skip the others that are known to be down, which must not delay a rollback.
+        # Refresh the last source, and every other source whose latest read succeeded. Waiting for a source that is down
+        # would delay an urgent edit, such as one from the "Roll back" button.
         await asyncio.gather(*map(self._read, {name, *self.sources.keys() - self._problems.keys()}))
         source = self.sources[self.combined.origins.get(rule, name) if value is ... else name]
         if expected is not ...:
@@ -153,8 +159,8 @@ class RuleSources:
     def _is_missing(self, name: str) -> bool:
         """Return whether a store's key has been lost, or did not exist when it was last read."""
         source = self.sources[name]
-        # `_last` is the last value read, and is kept if the store loses the key. If there is no such value, the key is
-        # missing, unless the store has not been read yet.
+        # If the source has a value (`_last`), `_was_lost` says whether the store has lost the key since. If the source
+        # has no value, the key is only known to be missing once the store has been read (`_was_read`).
         return isinstance(source, StoreSource) and (source._was_lost if source._last else source._was_read)
 
     def _apply(self, name: str, document: dict[str, Any]) -> None:

@@ -35,6 +35,7 @@ class Timeline:
             rest = total(rate for _, rate in lines[_MAX_LINES - 1 :])
             lines[_MAX_LINES - 1 :] = [(_OTHER, rest)]
         by_version = {version[:100]: rate.document() for version, rate in lines}
+        # A point is (time, calls, errors, p50, p99, rates by version). `Rate.document` has the middle four in order.
         self._points.append((now, *total(versions.values()).document().values(), by_version))
 
     def add_errors(self, kind: tuple[str, ...], errors: Occurrences) -> None:

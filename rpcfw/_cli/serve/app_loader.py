@@ -72,11 +72,12 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
             where, named = split_target(target)
             server = found.served
             if isinstance(server, Server):
-                # an explicitly named server keeps its ephemeral port, as it would when started from code
+                # A server without an address would listen on an ephemeral port. `rpcfw run app.py` uses the fixed
+                # `DEFAULT_ENDPOINT` instead, but `rpcfw run app.py:server` leaves the server unchanged.
                 if not named and server._has_default_address:
                     server.reconfigure(listen=[DEFAULT_ENDPOINT])
-            # `_served_by` rejects lost settings unless the user names an object. In that case, only warn about
-            # middleware, which may include authentication.
+            # A target such as `app.py:Shop` is served without the server settings in app.py. Warn if the settings have
+            # middleware, which may include authentication. Without `:Shop`, `_served_by` raises an error instead.
             elif lost := dropped_settings(module, ["middleware"]):
                 say(f"warning: {target} is served without the {lost} of {where}")
             yield found
@@ -249,7 +250,9 @@ def _service_classes(module: ModuleType, served: Sequence[Any] = ()) -> list[typ
         if isinstance(part, Reference) and spec_of(part.cls.interface).name != spec.name
     }
     roots = [value for value in classes if spec_of(value).name not in passed]
-    return roots if roots or served else classes  # the services may all refer to each other
+    # If the services all refer to each other, there is no root, so return every class. If the module has a server,
+    # its `served` objects are the roots, so an empty result is correct.
+    return roots if roots or served else classes
 
 
 def _is_service_class(value: Any, module: ModuleType) -> bool:

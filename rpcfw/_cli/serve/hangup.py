@@ -38,8 +38,8 @@ class Hangups:
     async def run(self, restart: Callable[[], None]) -> None:
         """Call `restart` for each restart request, until this coroutine is cancelled."""
         while True:
-            # Use the previous check, because the terminal may have closed just before this one and its SIGHUP may still
-            # be pending.
+            # `had_terminal` is deliberately one iteration old. If the terminal has just closed, its SIGHUP may still be
+            # pending. With an up-to-date value, that signal would be mistaken for a restart request.
             had_terminal, self._had_terminal = self._had_terminal, _has_terminal()
             try:
                 # Poll, so that a process that has outlived its terminal accepts restart requests.

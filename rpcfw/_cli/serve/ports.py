@@ -43,8 +43,9 @@ def reserve(endpoint: Endpoint, held: contextlib.ExitStack) -> Endpoint:
                         probe.bind((address[0], port, *address[2:]))
                 holder.bind((address[0], port, *address[2:]))
             except OSError as error:
-                # `port` is only 0 if the system must choose it and no address is bound yet. IPv4 addresses come first,
-                # so a failure at that point is not caused by missing IPv6 support.
+                # Skip an address that this host lacks. With a fixed port, every address can be skipped, in which case
+                # nothing is reserved and no error is raised here. With port 0, the first address must succeed, because
+                # binding it selects the port. IPv4 addresses come first.
                 if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and port:
                     continue  # "localhost" resolves to ::1 even on hosts without IPv6
                 raise

@@ -34,12 +34,12 @@ def add_protocols(server: Server, options: ServerSettings, target: str) -> None:
     if options.expose is not None and any(isinstance(one, BuiltinProtocol) for one in server.protocols):
         problem = f"--expose cannot be used because {target} already configures HTTP or gRPC"
         raise CommandError(f"{problem}; use expose=[...] there", Exit.USAGE)
-    # An option such as --cors-origin normally enables HTTP, which serves every method. If the server already has a
-    # protocol that hides some methods, select that protocol instead. Its class has the name of its option.
+    # If no protocol is selected, `_selected` enables HTTP for an option such as --cors-origin. HTTP would expose every
+    # method, even if the server's own protocol hides some. So select the server's protocol instead.
     if not (options.http or options.http_listen or options.grpc or options.grpc_listen):
         # Only protocols that are based on HTTP have `serves_all`.
         limited = (one for one in server.protocols if getattr(one, "serves_all", None) is False)
-        # For example, an instance of `Mcp` or of a subclass sets `mcp=True` in the options.
+        # An option is the lowercase name of its class, so `Mcp` or a subclass of `Mcp` sets `mcp=True`.
         names: Any = {cls.__name__.lower(): True for one in limited for cls in type(one).__mro__}
         options = dataclasses.replace(options, **{name: names[name] for name in _TITLES if name in names})
     for name, arguments in _selected(options).items():

@@ -119,6 +119,7 @@ def _peers(options: PeerOptions) -> list[str]:
         if count > 1:
             raise CommandError(f"--peers contains {address} {count} times; list each member once", Exit.USAGE)
     if len(peers) % 2 == 0:
+        # The number of members that may fail. For example, four peers tolerate one failure, as do three.
         tolerated = len(peers) // 2 - 1
         say(
             f"note: {len(peers)} peers tolerate no more failures than {len(peers) - 1} ({tolerated}); use an odd "
@@ -178,5 +179,6 @@ def _print_usage(endpoints: Sequence[rpcfw.Endpoint]) -> None:
 
 def _place(endpoint: rpcfw.Endpoint) -> str:
     """Return `host:port` for an example URL, with the placeholder HOST in place of a wildcard address."""
+    # The keys of `LOOPBACK` are the wildcard addresses, such as 0.0.0.0.
     host = "HOST" if endpoint.host in LOOPBACK else endpoint.host
     return f"{f'[{host}]' if ':' in host else host}:{endpoint.port}"

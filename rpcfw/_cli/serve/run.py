@@ -52,7 +52,8 @@ LATE_S = 7.0
 class RunOptions(ServerSettings):
     """The options of `rpcfw run`, as plain data that can be passed to a worker process.
 
-    In a worker, `metrics` is the path of its socket.
+    The inherited `metrics` is normally the address of the metrics page. In a worker, it is instead the path of the
+    socket on which the worker serves its metrics to the supervisor.
 
     Attributes:
         target: The target to serve; see `rpcfw._cli.serve.app_loader`.
@@ -216,7 +217,10 @@ async def serve_opened(
     shutdown.begin()
     async with opening as opened:
         server = await _server(opened.served, options, claim)
+        # The server now exists, so remove the hook that `serve` installed. Later servers must not get its limits.
         overrides.clear()
+        # The application's startup code has had its chance to configure logging. Add the default handler if there is
+        # none, and apply the log options again in case that code has replaced them.
         start_logging(options.log_level, options.log_format)
         gc.collect()
         gc.freeze()  # exclude startup objects from future garbage collections

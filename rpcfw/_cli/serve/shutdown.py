@@ -228,7 +228,9 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
     """Limit how long the interpreter waits for other threads at exit. Must be called from the main thread."""
 
     def joined() -> None:
-        # The threads have ended in time, unless `_end_stuck` is running this hook from a timer's thread.
+        # `acquire` always returns True, but blocks while another thread runs the hooks, so that they run only once. In
+        # the main thread, this hook means that all threads have ended in time, so cancel the timers. In a timer's
+        # thread, `_end_stuck` is the caller and already holds the reentrant lock, so keep the timers.
         if _running_hooks.acquire() and threading.current_thread() is threading.main_thread():
             if sys.platform != "win32":
                 signal.signal(signal.SIGURG, signal.SIG_DFL)
@@ -242,7 +244,8 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
     if sys.platform == "win32":
         timers = [_after(timeout_s, timed_out)]
     else:
-        # A signal interrupts the main thread's wait, because hooks may use objects that only work in that thread.
+        # Exit hooks may use objects that only work in the main thread, which is blocked while it joins the others. The
+        # timer therefore sends a signal, whose handler runs the hooks in the main thread.
         # SIGURG is ignored by default, so it is harmless if it arrives after `joined` has removed this handler.
         signal.signal(signal.SIGURG, timed_out)
         timers = [_after(timeout_s, signal.pthread_kill, threading.get_ident(), signal.SIGURG)]

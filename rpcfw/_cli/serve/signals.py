@@ -123,7 +123,8 @@ class SignalListener:
         if error is None:
             if sys.platform == "win32":  # its event loop resets the wakeup descriptor when it closes
                 self.take_over()
-            atexit.register(_ignore_stop_signals)  # until then, a signal can end the wait for other threads
+            # Python waits for those threads before it runs exit hooks, so a signal can still end that wait.
+            atexit.register(_ignore_stop_signals)
             return
         self._pid = None
         for number, handler in self._handlers.items():
@@ -171,6 +172,7 @@ class SignalListener:
         self._after_fork()
 
     def _handle(self) -> None:
+        """Install the handlers for the stop signals."""
         for number in STOP_SIGNALS:
             signal.signal(number, self._in_main_thread)
             if sys.platform != "win32":

@@ -166,7 +166,9 @@ class Supervisor:
         self._tasks: set[asyncio.Task[None]] = set()  # the supervisor exits when these have ended
         self._keepers: dict[int, asyncio.Task[None]] = {}  # the `_keep_running` task of each worker number
         self._outdated = asyncio.Event()  # a rolling restart was requested
-        self._has_unfinished_restart = False  # if so, the code on disk may never become ready
+        # True from the start of a rolling restart until one succeeds. Meanwhile, a worker that restarts after a crash
+        # loads the new release, which may be broken (see `_start`).
+        self._has_unfinished_restart = False
         self._directory = _working_directory()
         self._copies = copies
 
@@ -230,7 +232,10 @@ class Supervisor:
         self._tasks.add(self._keepers[number])
 
     async def _keep_running(self, number: int, serving: WorkerProcess | None) -> None:
-        """Keep one worker running, and replace it when it crashes, until another task takes over its number."""
+        """Keep one worker running, and replace it when it crashes, until another task takes over its number.
+
+        `serving` is a worker that a rolling restart has already started, or None to start a new worker.
+        """
         loop = asyncio.get_running_loop()
         crashes, keeper = 0, asyncio.current_task()
         while serving or (not self._ending.is_set() and self._keepers[number] is keeper):
@@ -239,7 +244,7 @@ class Supervisor:
             if serving is None:
                 worker = await self._start(number)
                 ready = await self._wait_until_serving(worker)
-            else:  # a rolling restart has already started the first worker
+            else:
                 worker, ready = serving, True
                 serving = None
             following = loop.create_task(self._follow_status(worker))
@@ -303,7 +308,8 @@ class Supervisor:
         self._has_unfinished_restart = True
         # Resolve the path again, because a symbolic link in it may now point to the new release.
         os.chdir(self._directory)
-        # Start with workers that have crashed, because `steer_to_replacement` requires that all workers listen.
+        # A retiring worker directs new connections to its replacement by the index of the replacement's socket
+        # (`steering.py`). That index is only correct if all workers listen, so replace crashed workers first.
         listening = {worker.number for worker in self._workers if worker in self._group}
         for number in sorted(range(1, self._count + 1), key=lambda number: number in listening):
             if self._outdated.is_set() or self._ending.is_set():

@@ -48,6 +48,7 @@ def main(descriptor: str, options_json: str) -> None:
         await until_ready(server.health, options.disabled_services, options.worker)
 
     async def claim(server: rpcfw.Server) -> Sequence[str]:
+        """Prepare the server to listen, and return the endpoints whose ports the supervisor has reserved."""
         if options.waits_until_ready:
             server._before_listening = lambda: before_listening(server)
         if options.reload:
@@ -78,6 +79,8 @@ def main(descriptor: str, options_json: str) -> None:
 
 def _status(server: rpcfw.Server, hint: str) -> WorkerStatus:
     services = {spec.name: spec.version for spec in server.specs}
+    # `health.unhealthy()` only lists the services that were set to NOT_SERVING, which the supervisor calls disabled.
+    # `health._not_ready()` also covers a failing readiness check.
     return WorkerStatus(
         hint,
         services,

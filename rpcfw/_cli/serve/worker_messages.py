@@ -68,7 +68,8 @@ class Order(_Message):
         listen: Listen on these reserved endpoints.
         drain_s: Shut down gracefully within this many seconds.
         code: Exit immediately with this code.
-        replaced_among: A replacement is serving, so shut down gracefully. The value is the number of workers.
+        replaced_among: Direct new connections to the replacement, and shut down gracefully. The value is the number of
+            workers, which is also the kernel's index of the replacement's socket (see `steering.py`).
     """
 
     listen: Sequence[str] = ()

@@ -46,6 +46,7 @@ class WorkerProcess:
                 process = await asyncio.create_subprocess_exec(
                     *command, port.address, options_json, env=environment
                 )
+                # Wait until the worker connects. `accept` returns None if the process exits first.
                 link = await port.accept(asyncio.ensure_future(process.wait()))
             # If the worker exited before it connected, an unconnected socket makes `line` report that exit.
             return cls(number, process, link or socket.socket())

@@ -185,7 +185,7 @@ class NodeSelector:
             except RpcError:
                 if len(best) == len(permitted):
                     raise
-                # Routers or breakers only allow the other nodes.
+                # Routers or breakers have excluded every node in `best`. Try again with the worse-ranked nodes too.
                 return self.select(permitted, call, now, balancer)
 
         node: Node = routing.choose(candidates, call, self._balancer, pick)

@@ -219,7 +219,8 @@ class Cluster(RetryableHandler):
     def _supports(self, endpoint: Endpoint) -> bool:
         if endpoint.transport.scheme in self._transports or isinstance(self._source, Sequence):
             return True
-        # Datagrams are neither encrypted nor signed, so a registry must not direct a TLS-only client to them.
+        # The scheme has no transport, so `has_transport` is only true for a datagram endpoint. Datagrams are neither
+        # encrypted nor signed, so a registry may only direct a client to them if the client also allows plain TCP.
         return has_transport(endpoint, self._transports) and "tcp" in self._transports
 
     def release(self, peer: Peer) -> None:
@@ -330,7 +331,8 @@ class Cluster(RetryableHandler):
                 why = "responding again" if was_stalled else "not responding; routing calls to other nodes"
                 self._peer_changed(peer, ClusterEvent(now, EventKind.STALLED, peer.address, "", why))
             elif was_stalled:
-                # Calls that were being sent or were queued may have reached the peer since the last check.
+                # The peer is still stalled, and calls that were being sent or were queued may have reached it since the
+                # last check. Notify the pools again, so that they move these calls to other nodes.
                 self._peer_changed(peer, None)
 
     def _peer_changed(self, peer: Peer, event: ClusterEvent | None) -> None:

@@ -62,8 +62,9 @@ async def call_at_node(
             result = await self.call_with_routing(call, recover)
         else:
             clock, statistics, circuit = node.now, node.statistics, node.circuit
-            # A circuit breaker gives each call a ticket, which is handed back with the outcome. A closed circuit has
-            # one shared `ticket`. Otherwise, `passed` holds a ticket from each of the node's breakers.
+            # A circuit breaker gives each call a ticket, which is handed back with the outcome. `circuit` is the
+            # combined state of the node's breakers. While the circuit is closed, all calls share its `ticket`.
+            # Otherwise, `node.begins` asks each breaker, and `passed` holds the (breaker, ticket) pairs.
             began, ticket, future = clock(), 0, None
             passed: Passed | None = None
             again = None

@@ -1,8 +1,9 @@
 """Failover for calls that are waiting on a stalled (unresponsive) node.
 
-Only idempotent calls are moved to another node, and a retry budget limits their number. Other calls wait for their
-reply or for the connection to close. If nodes stall repeatedly, no calls are moved, because repeated stalls indicate
-overload and resending calls would make it worse.
+A call that is still queued has not run, so it can safely move to another node. A call that was already sent only moves
+if it is idempotent, and otherwise waits for its reply or for the connection to close. Resending calls would make an
+overload worse, so each resent call takes a token from a retry budget. Repeated stalls can exhaust that budget, and sent
+calls then stay on their node until successful calls have refilled it.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ class Handover:
         self._answered = 0  # calls already deposited in the budget
 
     def take(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
-        """Abort the calls that are waiting on unresponsive nodes, so that they can be resent to other nodes."""
-        # A call fails with `Abandoned` if it was already sent, or with `Unsent` if it was still queued.
-        # `stalled` contains the unresponsive nodes, and `nodes` contains all nodes of the service.
+        """Abort the calls that are waiting on the `stalled` nodes, so that they can be resent to other nodes.
+
+        `nodes` contains all nodes of the service, including the stalled ones.
+        """
         # Successful calls earn the budget. They are added up here, so that the calls themselves do no extra work.
         answered = sum(node.statistics.successes for node in nodes)
         self._budget.deposit(now, max(0, answered - self._answered))
@@ -50,6 +52,7 @@ class Handover:
             return call.rules.routing.can_move(reachable, known, call)
 
         def take(call: Call) -> bool:
+            """Return whether to resend a call that was already sent. If so, withdraw a token from the budget."""
             may_move = call.method.idempotent and not (call.route is not None and call.route.moved)
             return can_reroute(call) and may_move and self._budget.withdraw(now)
 
@@ -59,7 +62,9 @@ class Handover:
         for node in stalled:
             if isinstance(node.channel, Channel):
                 for connection in node.channel.connections:
+                    # Fail the matching queued calls with `Unsent`.
                     connection.turn_away(can_reroute)
+                    # Fail the matching calls that were already sent with `Abandoned`.
                     connection.abandon(take)
 
 

@@ -90,7 +90,7 @@ class KnownNodes:
         self._index = NodeIndex()
         self._changed_nodes: NodeSet = {}  # their entries in the index are out of date
         # Each service has its own pacers, so that a large one does not delay the others.
-        # A server with several services is retried by the one that connected to it first.
+        # If a server has several services, its retries use the pacers of the service that started the connection.
         self._first_attempts = Pacer(lambda: FIRST_ATTEMPTS_PER_S)
         self._retries = RetryPacers(is_urgent=lambda: bool(self._node_changes) and not self._ready)
         self._refreshes = 0  # lets `Pool` detect that its cached candidates are out of date
@@ -256,8 +256,8 @@ class KnownNodes:
         self._sweep_outliers(now)
         self._update_index()  # both steps can eject or restore nodes
         usable = self._without_stalled(self._without_ejected(self._index.available()), now)
-        # If no node is ready yet, wait for the preferred nodes, so that a standby does not get the first calls just
-        # because it connected sooner. Otherwise, a new preferred node must not interrupt calls while it connects.
+        # While no node is ready, wait for the preferred nodes, so that a standby does not get the first calls just
+        # because it connected sooner. Once a node is ready, calls continue while a new preferred node connects.
         self._set_ready(self._index.preferred(usable, patient=not self._ready))
         self._schedule_refresh(now)
         self._node_changes.notify()
@@ -308,11 +308,12 @@ class KnownNodes:
         return responsive
 
     def _set_ready(self, ready: tuple[Node, ...]) -> None:
-        """Set the nodes that receive calls, and use the fast path if any of them can take any call."""
+        """Set the nodes that receive calls, and use the fast path if every ready node can take every call."""
         # Datagram nodes only take one-way calls. If there are nodes of both kinds, the choice depends on the call.
         is_mixed = 0 < len(self._index.one_way) < len(self.nodes)
         replying = without(ready, self._index.one_way) if is_mixed else ready
-        # Balancers keep their state for as long as they receive the same sequence.
+        # A balancer keeps its state while it receives the same tuple object. Keep the old tuples unless the nodes or
+        # their registrations have changed.
         if ready != self._ready or replying != self._replying or self._descriptions_changed:
             self._ready, self._replying, self._descriptions_changed = ready, replying, False
         has_open_breaker = len(without(ready, self._index.guarded)) < len(ready)

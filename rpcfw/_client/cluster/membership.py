@@ -84,7 +84,7 @@ class Membership:
         return changes if self._subset_size is None else self._within_subset(changes, self._subset_size)
 
     def extend(self, candidates: Iterable[Registration]) -> Changes:
-        """Add a subset of the candidates to the client's own subset."""
+        """Add servers that a traffic rule needs to `extra`: up to `subset_size` candidates of each priority."""
         size = self._subset_size
         if size is None:
             return {}

@@ -34,7 +34,8 @@ class Reroute:
         self._node = node
         self._call = call
         self._source = source
-        # A node that is known to lack the method is only selected if there is no other.
+        # `_is_last` means that this object must not resend the call. A node that is known to lack the method is only
+        # selected if there is no other node, so resending would not help.
         self._is_last = node.address in missing.get(call.method.path, ())
 
     def wait_s(self, error: RpcError) -> float | None:
@@ -45,8 +46,10 @@ class Reroute:
         # Resend at most once. `RepeatedReply` also passes the errors of the resent call to this object, but that call
         # has its own `Reroute`.
         self._is_last = True
+        # The request stream may make calls of its own, and one of them may fail because another method is missing. This
+        # call's local check runs before the stream is read, so a later local error says nothing about this node.
         if is_consumed and error.origin is not Origin.REMOTE:
-            return None  # the request stream raised the error
+            return None
         self._missing.setdefault(call.method.path, set()).add(self._node.address)
         if is_consumed or (call.route is not None and call.route.pinned is not None):
             return None

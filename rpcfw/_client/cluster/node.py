@@ -62,7 +62,8 @@ class Node:
         unlisted_at: when the registry stopped listing the node, or None while it is listed.
     """
 
-    # While `circuit` is closed, a unary call may skip `begins`. See `counted_from` for `is_untimed`.
+    # `fast_path.py` reads two of these attributes for unary calls. While `circuit` is closed, no breaker can reject a
+    # call, so `begins` may be skipped. While `is_untimed` is true, `counted_from` must correct the call's start time.
 
     __slots__ = ("_has_method_breakers", "_losses", "_on_breaker", "_on_failure", "_options",
                  "_outlier", "_reported_s", "_reported_successes", "_timed_from", "address", "breaker",
@@ -239,7 +240,8 @@ class Node:
         self.succeeded(begun, self.now(), passed)
         return result
 
-    # Call outcomes. These methods are inlined for speed, because they run for every call.
+    # Call outcomes. For speed, `fast_path.py` does the work of `begins` and `succeeded` itself for simple unary calls.
+    # If you change either method, update that module too.
 
     def begins(self, call: Call, now: float) -> Passed:
         """Check a new call against the node's circuit breakers, and count it as in progress.
@@ -272,9 +274,10 @@ class Node:
 
     def counted_from(self, begun: float, now: float) -> float:
         """Return the start time to use when calculating a call's latency."""
-        # This is normally `begun`. The latency would be misleading for the first call to a node, or if the client was
-        # suspended during the call. In those cases, the start time is adjusted so that the call does not affect the
-        # latency estimate.
+        # The first call to a node, and a call during which the client was suspended, have misleading latencies. They
+        # get an artificial start time that makes their latency equal to the current estimate.
+        # Only calls that start at or after `_timed_from` keep their real start time. `_timed_from` is +inf until the
+        # first reply (no call qualifies), then -inf (every call does), or the time at which the last pause ended.
         if begun >= self._timed_from:
             # Older calls may still be running, so callers must keep using this method until the window has passed.
             self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S
@@ -344,7 +347,9 @@ class Node:
         Also sets the `endpoint` of an `RpcError` to this node's address, unless it is already set.
         """
         if isinstance(error, Abandoned):
-            return None  # the stall is already known
+            # The client abandons a call after detecting that the server is not responding, so this error adds no
+            # information about the node.
+            return None
         if isinstance(error, RpcError):
             if not error.endpoint:
                 error.endpoint = self.address
@@ -409,7 +414,11 @@ class StreamedCall:
         self._breakers = ()
 
     def ended(self, error: BaseException | None) -> None:
-        """Record the end of the stream. A stream that the caller closed early counts as a success."""
+        """Record the end of the stream.
+
+        If the caller closes the stream early, the call counts as a success if an item has arrived. Otherwise, it counts
+        as neither a success nor a failure.
+        """
         node = self._node
         failed: bool | None
         if error is None:

@@ -89,8 +89,8 @@ class Pacer:
 class RetryPacers:
     """Separate queues for nodes that have just gone down, and for those that have been down for long.
 
-    In one queue, a server that restarts would wait behind thousands of dead ones. If it went first instead, a mass
-    failure would keep the others from being retried at all.
+    In one queue, a server that restarts would wait behind thousands of dead ones. If recent failures had priority in
+    that queue, a mass failure would keep the nodes that failed earlier from being retried at all.
     """
 
     def __init__(self, is_urgent: Callable[[], bool]) -> None:

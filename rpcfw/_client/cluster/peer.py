@@ -89,7 +89,9 @@ class Peer:
         self._started_at = -math.inf
         self._woke_at = -math.inf  # when this process resumed after a pause
         self._failing_since: float | None = None  # the first attempt since the last connection
-        self._close_reason = ""  # why the last connection closed, while reconnecting
+        # The reason for a graceful close, such as an idle timeout. It is only set while the peer reconnects, so a
+        # non-empty value also means that the DOWN event is postponed until reconnecting fails.
+        self._close_reason = ""
         self._wakeup: asyncio.Future[float] | None = None
         self._connection_task: asyncio.Task[None] | None = None
 
@@ -243,7 +245,8 @@ class Peer:
                 self._heard(session.peer_load)
 
         session.on_pong = heard
-        share = self._rng.uniform(0.5, 1.0)  # jitter the first interval to spread the heartbeats
+        # The fraction of the ping interval to wait. The first wait is random, to spread the peers' heartbeats.
+        share = self._rng.uniform(0.5, 1.0)
         try:
             while connection.usable:
                 now = loop.time()
@@ -251,7 +254,7 @@ class Peer:
                 every_s = max(self._options.heartbeat_s, self._least_ping_s())
                 if not is_slow and every_s >= longest_s:  # the server allows too few pings for this detector
                     is_slow, detector = True, self._options.new_detector(every_s)
-                following = now + every_s * share
+                following = now + every_s * share  # the time of the next ping
                 share = 1.0
                 while connection.usable and now < following:
                     # Always wait before deciding, however briefly: a process pause is only detected after a wait.

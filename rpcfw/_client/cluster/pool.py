@@ -128,14 +128,20 @@ class Pool(KnownNodes):
         return Outcomes((node.address, outcome) for node, outcome in zip(nodes, outcomes, strict=True))
 
     async def servers(self, call: Call) -> tuple[dict[str, bool], set[str]]:
-        """Return whether each address is up, and those that the routers prefer. Raises RpcError if none is up."""
+        """Return whether each address is up, and the addresses that the routers prefer for `call`.
+
+        `transactions/_link.py` uses the result to search for the server that has a step's database. Raises RpcError if
+        no server is up.
+        """
         await self._wait_until_all_tried(call, self._loop.time() + self._options.wait_s)
         servers = {node.address: node.peer.up for node in self.nodes.values() if not node.peer.one_way}
         if not any(servers.values()):
             raise self._no_node_error(call)
         nodes: Sequence[Any] = self._replying
         for router in self._options.routers:
-            with contextlib.suppress(Exception):  # the call lacks the metadata that middleware would add
+            # `call` is never sent, so no middleware has added metadata to it. A router that requires metadata may
+            # therefore fail, and is skipped.
+            with contextlib.suppress(Exception):
                 nodes = nodes and router.route(nodes, call)
         return servers, {node.address for node in nodes}
 
@@ -157,7 +163,10 @@ class Pool(KnownNodes):
         return self._has_untried_nodes() and timeout.restart()
 
     def _has_untried_nodes(self) -> bool:
-        """Return whether first connection attempts are queued, or were queued and may still be in progress."""
+        """Return whether the rate limit on new connections may be the reason why nodes are still connecting.
+
+        A first attempt can take `attempt_s` after it leaves the queue, so a recently emptied queue counts too.
+        """
         return self._first_attempts.had_queue(self._options.attempt_s) and bool(self._index.connecting())
 
     def _all_tried(self, call: Call) -> bool:
@@ -196,6 +205,7 @@ class Pool(KnownNodes):
             ends_at = timeout.ends_at
             if now < halfway and isinstance(call, RuledCall):
                 ends_at = min(halfway, ends_at)
+            # A wait that ends with a change to the nodes never counts as timed out, even if the time is now over.
             may_wait = await self._node_changes.changes_before(ends_at) or not timeout.is_over()
 
     def _choose_now(self, call: Call, now: float, *, may_wait: bool) -> Node | None:
@@ -233,7 +243,8 @@ class Pool(KnownNodes):
                 return node
             if may_wait and self._index.connecting():
                 return None
-        # An `ExactRoute` that is not pinned to an address still bypasses the routers, as in `_pinned_node`.
+        # rpcfw always creates an `ExactRoute` with an address, so `_pinned_node` normally handles the call. If the
+        # address has been cleared, the call takes the first ready node, without routers or load balancing.
         return nodes[0] if type(call.route) is ExactRoute else self._selector.select(nodes, call, now)
 
     def _check_may_wait(self, call: Call, *, may_wait: bool) -> None:
@@ -259,8 +270,9 @@ class Pool(KnownNodes):
             if is_better_coming and may_wait:
                 return None
         node = self._selector.by_rules(routing, nodes, call, now)
-        # `out` holds the ejected nodes. If the selected node is itself excluded, then excluded nodes do receive calls,
-        # for example because no others are left, so their ejections must stay in effect.
+        # Outlier detection has ejected the nodes in `out`. Ejecting a node is unnecessary if traffic rules already keep
+        # calls away from it. But the rules can fall back to an excluded node, for example if no others are left, so
+        # only end ejections if the selected node is not excluded.
         if self._outlier is not None and self._outlier.out and not routing.excludes(node):
             self._restore_excluded(self._outlier, routing, now)
         return node
@@ -295,6 +307,7 @@ class Pool(KnownNodes):
 
     def _seek_better_nodes(self, routing: CallRouting, nodes: RuledNodes, call: RuledCall) -> bool:
         """Connect to nodes that suit a call better than the reachable ones, and return whether to wait for them."""
+        # `is_forced` is true if there is a forced rule that no reachable node satisfies.
         permitted, penalty, is_forced = routing.permitted(nodes.reachable, nodes.known, call)
         if nodes.connecting:
             # Wait if a connecting node may have the method that the permitted ones lack, or has a better priority.
@@ -305,19 +318,21 @@ class Pool(KnownNodes):
                 return True
         if penalty and self._connect_for_rules(routing, nodes, call, penalty):
             return True
-        # A forced rule is worth waiting for if an unreachable node satisfies it. A call without any time limit does not
-        # wait, because it keeps the rules that it started with, even if the operator removes them.
+        # A call keeps the rules that it started with, even if the operator removes them. Without a time limit, it could
+        # wait for a forced rule forever, so it does not wait at all.
         if not is_forced or (call.deadline == math.inf and self._has_wait_for_ready(call)):
             return False
+        # Repeat the test with the unreachable nodes included. Waiting only helps if the forced rules are then met.
         _, _, matches_no_known_node = routing.permitted(nodes.known, nodes.known, call)
         return not matches_no_known_node
 
     def _connect_for_rules(
         self, routing: CallRouting, nodes: RuledNodes, call: RuledCall, penalty: int
     ) -> bool:
-        """Connect to nodes that may satisfy a call's unmet rules. Return whether there are any."""
+        """Connect to nodes that may satisfy a call's unmet rules. Return whether the call should wait."""
         if nodes.connecting and not self._first_attempts.had_queue(self._options.attempt_s):
-            return True  # all attempts have started, so they end soon
+            # All connection attempts have started and will end soon, so wait for them without checking the rules.
+            return True
         if better := _better_among(nodes.with_connecting, routing, nodes, call, penalty):
             for node in better[:_MAX_URGENT_NODES]:
                 node.peer.start(self._retries)

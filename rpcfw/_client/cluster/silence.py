@@ -82,8 +82,9 @@ class Silence:
             self._asked_at += late_s
         if heard_at >= self._asked_at:  # the ping was answered
             took_s = heard_at - self._asked_at
-            # Remember a slow answer, so that a busy server gets a longer timeout below. A fast answer is ignored:
-            # twice its time is within `PING_TIMEOUT_S`. The peak decays with each answer.
+            # The timeout below is twice the slowest recent answer, so that a busy server gets more time. An answer
+            # within `CHECK_INTERVAL_S` (0.2 s) is ignored, because the minimum timeout (0.4 s) is already twice as
+            # long. The peak decays with each answer.
             self._slowest_s = max(took_s if took_s > CHECK_INTERVAL_S else 0.0, self._slowest_s * _DECAY)
             self._asked_at = math.inf
         if self._asked_at == math.inf:  # no ping is outstanding
@@ -98,9 +99,9 @@ class SilenceWatch:
     """A timer that runs a callback five times per second to check for unresponsive servers."""
 
     # The callback receives the current time and, if this process was just paused, the length of the pause.
-    # After a pause, each peer's heartbeat task (`Peer._exchange_heartbeats`) may be overdue too. Its timer only
-    # resolves a future, so the task resumes one loop iteration after this callback. By then, `Silence` has recorded
-    # the pause, and the task does not mistake it for missed heartbeats.
+    # `Silence` must record a pause before `Peer._exchange_heartbeats` resumes, or that task would mistake the pause for
+    # missed heartbeats. This order holds even if both timers are overdue: this callback runs directly from its timer,
+    # while a sleeping task resumes one loop iteration after its timer.
 
     def __init__(self, callback: Callable[[float, float], None]) -> None:
         self._callback = callback

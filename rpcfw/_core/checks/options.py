@@ -24,7 +24,9 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
     # limit. `for_none` maps field names to the value to use instead of None.
     for field in dataclasses.fields(cls):
         # The types are strings, because the classes are defined with `from __future__ import annotations`.
-        if field.type in ("int", "float", "float | None") and field.repr:  # aliases have repr=False
+        # A field with repr=False is an alias, such as `Limits.spin_turns` for `busy_poll_turns`. `resolve_aliases` has
+        # already copied the alias's value to the main field, so only the main field is checked.
+        if field.type in ("int", "float", "float | None") and field.repr:
             value = getattr(options, field.name)
             if value is None and field.name in for_none:
                 value = for_none[field.name]

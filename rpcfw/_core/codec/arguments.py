@@ -91,7 +91,8 @@ class ArgumentsPlan(Plan):
         before = head[:-BINARY_HEAD_BYTES]
         for name, place in self.binaries:
             if before.endswith(name):
-                # Decode with an empty value in place of the large one, which is then inserted without a copy.
+                # Decode with an empty value in place of the large one. `binary` is a view of an entire `bytes` object,
+                # so `binary.obj` is the large value without a copy.
                 values: Arguments = self.decode(before + _EMPTY_BINARY)
                 return (*values[:place], binary.obj, *values[place + 1 :])
         return tuple(self.decode(head + binary))
@@ -166,8 +167,9 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
             encode = _without_copying(names, encode, write)
         encode = _reducing(names, nodes, reducer, encode, encode, reveal)
         has_arrays = any(node.holds(is_array) for node in nodes)
-        # `reveal` is false for the fields of a declared error. Like a result, those are sent after the handler has
-        # returned, so their arrays must be copied.
+        # This codec encodes requests (`reveal` is true) and the fields of declared errors (`reveal` is false). A
+        # request borrows its arrays until the call ends. An error is sent after the handler has returned, so its arrays
+        # must be copied.
         return sending_arrays(encode, borrow=reveal) if has_arrays else encode
 
     decoders = lazy_decoders(lambda: decoders_of(node_of(record), is_arguments=True), *nodes)
@@ -223,6 +225,7 @@ def _reducing(
         return exact
     expected = [reducer.expected(node) if reducer.may_change(node) else None for node in nodes]
     steps = [reducer.of(node) if reducer.may_change(node) else same for node in nodes]
+    # The arguments are exact if they are a tuple whose items match `expected` by position. None matches any value.
     return if_exact({tuple: (POSITIONS, expected)}, exact, then(_each_argument(names, steps, reveal), finish))
 
 

@@ -62,7 +62,7 @@ class Plan:
 
     Attributes:
         decode_small: A faster `decode` for messages of up to `GUARDED_BYTES`.
-        read: The type to decode if it differs from `type`, as for a list of items.
+        read: The type to decode if it differs from `type`. A stream encodes one `Item`, but decodes `list[Item]`.
         decode_unlimited: The decoder of `decode_stored`, if it differs from `decode_small`.
         open_stream: Only set for stream items with references. Returns an encoder and a callback for one stream.
             The sender passes the callback the number of items in each sent batch, and None when the stream ends.
@@ -100,9 +100,10 @@ class Plan:
         return self.decode(head + binary)
 
     def reducer(self, finish: Convert, *, reveal: bool) -> Convert:
-        """Return a function that removes undeclared fields from a value, for another format. It raises PlacedError.
+        """Return a function that removes undeclared fields from a value, for a format such as protobuf.
 
-        `finish` is applied to the result unless that is the value itself.
+        The function returns an exact value unchanged. It reduces any other value, and passes the result to `finish`.
+        It raises PlacedError for an invalid value.
         """
         return _reducing(self.node, Reducer(), same, finish, reveal)
 
@@ -147,7 +148,8 @@ def built(build: Callable[[], Convert], *nodes: Node) -> Convert:
 
 def lazy_decoders(build: Callable[[], Decoders], *nodes: Node) -> Decoders:
     """Return decoders that are built together, in the same way as by `built`."""
-    # Many methods may share a large type. One decoder is enough to show that it is accepted.
+    # Building can wait if the types contain classes, and msgspec and pydantic are known to accept the types. An earlier
+    # decoder proves that, so a large type that many methods share is only checked once at startup.
     is_checked = all(node in _decodable for node in nodes) or not any(map(_may_be_rejected, nodes))
     if not is_checked or not any(node.holds(Record) for node in nodes):
         decoders = build()

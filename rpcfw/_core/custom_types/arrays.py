@@ -30,8 +30,9 @@ _MAX_BYTES = 2**32 - 1
 _MAX_TEXT_BYTES = 2**26
 """The limit for an array that is built from strings, in which every item takes the space of the longest."""
 _MAX_EMPTY_ROWS = 250_000
+"""The maximum number of rows in an empty array, whose shape the size of the message does not restrict."""
 _MAX_EMPTY_ITEMS = 2**28
-"""Limits for the shape of an empty array, which the size of the message does not restrict."""
+"""The maximum size in bytes that an empty array would have without its dimensions of length 0."""
 
 
 @dataclasses.dataclass

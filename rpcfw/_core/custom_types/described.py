@@ -80,7 +80,9 @@ def _describe(declared: Any) -> Described | None:
         wire_type = Any
     serializer = adapter.core_schema.get("serialization", {})
     is_always_used = "function" in serializer and not serializer.get("when_used", "").startswith("json")
-    if wire_type is bytes or (wire_type is Any and is_always_used):  # JSON cannot represent binary data
+    # JSON mode cannot represent binary data. A serializer with an unknown output type may return bytes too, so use
+    # Python mode if the serializer also runs in that mode.
+    if wire_type is bytes or (wire_type is Any and is_always_used):
         return Described(wire_type, "python")
     return Described(wire_type, "json")
 

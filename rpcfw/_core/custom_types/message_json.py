@@ -209,7 +209,9 @@ def _map_reader(field: Any, is_strict: bool) -> Read:
     if key_field.type == key_field.TYPE_BOOL:
         read_key = _bool_key
     elif read_key is _integer:
-        # Match the fallback to `json_format`, in which `messages._known` checks a map's values, but not its keys.
+        # Text such as "1e18" may lose digits as a float, so it is normally rejected for an integer. The fallback to
+        # `json_format` does not apply that check to the keys of a map. Accept these keys here too, so that both paths
+        # agree.
         read_key = functools.partial(_integer, may_round=True)
 
     def read_map(entries: Any) -> Any:
@@ -307,6 +309,7 @@ def _float_reader(field: Any) -> Read:
             raise UncommonError from None
         if abs(number) <= largest:
             return number
+        # For a 32-bit field, a number just above the maximum, such as 3.4028235e38, rounds to the maximum.
         if abs(number) < _ROUNDS_TO_INFINITY:
             return math.copysign(largest, number)
         # `json_format` rejects the spelling "nan", and NaN or Infinity without quotes.
@@ -369,6 +372,7 @@ def _bool_key(key: Any) -> Any:
 
 
 def _bytes(value: Any) -> Any:
+    # Each entry of `TEXTS` is the pattern of a type's valid text, followed by a description for errors.
     if type(value) is not str or not TEXTS["google.protobuf.BytesValue"][0].fullmatch(value):
         raise UncommonError
     return base64.urlsafe_b64decode(value + "=" * (4 - len(value) % 4))

@@ -221,7 +221,11 @@ def _known(descriptor: Any, data: Any) -> Any:
 
 
 def _in_range(field: Any, value: Any) -> Any:
-    """Check a float's range. `json_format` reads large quoted numbers as infinity, and rejects the largest float."""
+    """Return the value to pass to `json_format` for a float field. Raises ValueError if it is out of range.
+
+    `json_format` would read "1e999" as infinity. It would also reject 3.4028235e38, the usual spelling of the largest
+    32-bit float, so a number near that limit is returned rounded to the field's precision.
+    """
     # A value without digits, such as "NaN" or "Infinity", has not overflowed.
     if type(value) not in (str, float) or not re.search(r"\d", str(value)):
         return value

@@ -53,12 +53,12 @@ def class_hints(
 
     Type variables are replaced with `arguments`. Raises UnresolvedAnnotation if an annotation cannot be resolved.
     """
-    # Annotations that other libraries could not resolve are remembered. Codecs read them later, when the enclosing
-    # function's locals no longer exist.
     bindings = class_bindings(cls, arguments)
     hints: dict[str, Any] = {}
     for definer, written in _definitions(cls):
         own = bindings.get(definer, {})
+        # Codecs ask for the hints later, when the locals of an enclosing function no longer exist. So prefer the result
+        # that `_resolve_own` has stored in `_resolved`.
         resolved = _resolved.get(definer) or _resolve_own(definer, written, namespace)
         hints |= {name: completed(substitute(hint, own)) for name, hint in resolved.items()}
     return hints
@@ -90,7 +90,9 @@ def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace
     found = dict(scope.resolve(written))
     variables = getattr(definer, "__parameters__", ())
     resolved = {name: completed(hint, variables) for name, hint in found.items()}
-    # Remember the result if it needed names from outside the module, or if `completed` has changed it.
+    # Store the result if another library may find other types. If the scope has names from outside the module, that
+    # library may fail to resolve strings, so compare with `written`. Otherwise, that library would arrive at `found`,
+    # and only the changes from `completed` matter.
     if resolved != (written if scope.is_wider else found):
         _resolved[definer] = resolved
     return resolved

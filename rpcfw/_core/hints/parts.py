@@ -69,7 +69,10 @@ def metadata_of(hint: object) -> tuple[Any, ...]:
 
 
 def without_annotations(hint: object) -> tuple[Any, list[Any]]:
-    """Unwrap `Annotated` and `NewType`, and return the underlying type and its metadata (innermost first)."""
+    """Unwrap `Annotated` and `NewType`, and return the underlying type and its metadata (innermost first).
+
+    Unlike `unwrapped`, this function does not resolve type aliases.
+    """
     metadata: list[Any] = []
     while True:
         if get_origin(hint) is Annotated:

@@ -37,7 +37,7 @@ class _Unknown(enum.Enum):
 REQUIRED: Final = _Required.REQUIRED
 """Marks a parameter or field without a default."""
 UNKNOWN: Final = _Unknown.UNKNOWN
-"""Represents a default that is produced by a factory and may differ each time."""
+"""Marks an optional field without a fixed default: a factory creates the value, or the field stays absent or unset."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class Field:
 
     Attributes:
         name: The name on the wire.
-        default: The default value, `REQUIRED` if there is none, or `UNKNOWN` if it comes from a factory.
+        default: The default value, `REQUIRED` for a required field, or `UNKNOWN` if there is no fixed default.
         may_be_absent: Whether a sender may omit the field.
         attribute: The name in Python.
         factory: The function that creates the default, if there is one.

@@ -142,6 +142,7 @@ def _with_all_arguments(hint: Any, cls: Any, given: tuple[Any, ...]) -> Any:
         return hint
     bindings = bind(parameters, given)
     arguments = tuple(bindings.get(parameter, parameter) for parameter in parameters)
+    # Keep the hint if no variable was bound, or if the hint already has exactly these arguments.
     return hint if arguments in (parameters, get_args(hint)) else cls[arguments]
 
 
@@ -153,7 +154,8 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
     bindings: dict[Any, Any] = {}
     for index, parameter in enumerate(parameters):
         argument = given[index] if index < len(given) else _fallback_type(parameter)
-        # Python fills in a default such as `list[T]` as it is written, without substituting `T`.
+        # Python fills in a default such as `list[T]` as it is written, so `T` is substituted here. If the parameter has
+        # no `__default__`, the test only matches the unbound parameter itself, which stays unchanged.
         if argument is getattr(parameter, "__default__", parameter):
             argument = substitute(argument, bindings)
         if argument is not parameter:

@@ -23,7 +23,9 @@ def annotations_of(owner: Any) -> dict[str, Any]:
     if sys.version_info >= (3, 14):
         annotations = get_annotations(owner, format=Format.FORWARDREF)
         if not annotations and inspect.isroutine(owner) and hasattr(owner, "__wrapped__"):
-            return annotations_of(owner.__wrapped__)  # `functools.wraps` omits annotations that were assigned
+            # `functools.wraps` copies `__annotate__` instead of `__annotations__`. If code has assigned the wrapped
+            # function's `__annotations__` directly, the wrapper therefore has no annotations.
+            return annotations_of(owner.__wrapped__)
         return annotations
     else:
         return inspect.get_annotations(owner)
@@ -40,6 +42,7 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     """Return the signature of a callable. Unknown names in its annotations become forward references."""
     if sys.version_info >= (3, 14):
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    # `co_argcount` is an integer unless `__code__` is a mock, so this branch handles all ordinary callables.
     elif isinstance(getattr(getattr(function, "__code__", None), "co_argcount", 0), int):
         return inspect.signature(function, follow_wrapped=follow_wrapped)
     else:  # early releases of Python 3.11 fail to read the mocked code of an `AsyncMock`

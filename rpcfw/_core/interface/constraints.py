@@ -73,7 +73,7 @@ def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any
 
 
 def narrowed(schema: Schema, constraints: Mapping[str, Any], choices: list[Schema]) -> dict[str, Any]:
-    """Return a schema with a "narrowed" entry, which describes the values that the implementation also accepts.
+    """Return a schema with a "narrowed" entry, which describes the subset of values that the implementation accepts.
 
     An implementation can be stricter than its interface. It may add `constraints`, or accept only the types in
     `choices`, such as a Literal in place of `str`.

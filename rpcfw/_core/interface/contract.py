@@ -26,6 +26,8 @@ def contract_schema(spec: ServiceSpec) -> Schema:
 
     If an implementation adds to a method, "declared" holds that method as the interface alone declares it.
     """
+    # Describe each method twice: `methods` includes the implementation's additions, and `declared` does not. Then keep
+    # only the entries of `declared` that differ.
     methods, declared = (
         {name: _method(method) for name, method in each.methods.items()}
         for each in (spec, spec_of(spec.interface))

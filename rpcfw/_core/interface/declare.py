@@ -241,6 +241,7 @@ def _declare(cls: C, name: Any, version: Any, frame: FrameType) -> C:
     definitions = describer.finish()
     fingerprints = Fingerprints(definitions)
     for key, schema in schemas.items():
+        # `whole` hashes the wire format. `places` hashes the field names of classes that are sent as arrays.
         whole, places = fingerprints.of(schema)
         methods[key] = dataclasses.replace(
             methods[key], fingerprint=whole, places=places, schema=schema, definitions=definitions

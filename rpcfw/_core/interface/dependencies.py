@@ -184,6 +184,7 @@ def check_not_from_request(where: str, parameter: inspect.Parameter) -> None:
 def report_hidden(function: Any, running: Collection[Dependency] = ()) -> None:
     """Warn about the dependencies of a function, and of those that it wraps, that are not in `running`."""
     layers = [getattr(function, "__func__", function)]
+    # The loop appends wrapped functions to `layers`, and then visits them too.
     for layer in (each for each in layers if type(each) is FunctionType):
         # A function that takes `*args` is probably a decorator's wrapper, so the functions in its closure are added.
         is_wrapper = layer.__code__.co_flags & inspect.CO_VARARGS

@@ -209,7 +209,9 @@ class Describer:
             return {"kind": "str"}
         described = self._schema(inner, place)
         notes = node.notes[len(inner.notes) :]
-        # `implementation.merged_types` adds these notes where an implementation is stricter than its interface.
+        # If an implementation is stricter than its interface, `implementation.merged_types` adds a `_SecondCheck`. A
+        # check has either a constraint in `note`, such as `Field(gt=0)`, or only a narrower type in `hint`, such as a
+        # Literal. `constraints_in` reads the first kind, and `_alternatives` reads the second.
         checks = [note for note in notes if type(note).__name__ == "_SecondCheck"]
         constraints = constraints_in(notes)
         if not constraints and not checks:
@@ -271,14 +273,17 @@ class Describer:
         return {"kind": "map", "keys": keys, "values": values}
 
     def _union(self, node: Union, place: _Place) -> Schema:
+        # `written` has one schema for each child, and `members` is the same list with nested unions flattened.
+        # `node.members` has nodes instead of schemas, and omits None.
         written = [self._schema(child, place) for child in node.children]
         members = flattened(written)
         _check_members(node, written, members, place)
+        # A child, such as a root model or a registered class, can itself be described as an untagged union.
         inner = next((each for each in written if each.get("untagged")), None)
         # A receiver has no members to tell apart if the union is `Any`, or has at most one member besides None.
         if members[0]["kind"] == "any" or (inner is None and _count_values(members) < 2):
             return self._joined(members)
-        # A root model or a registered class can itself be an untagged union, to which this union only adds None.
+        # This union only adds None to the untagged union `inner`.
         if inner and len(node.members) == 1:
             return with_none(inner)
         # Rivals are members that a receiver cannot tell apart by their encoded values. They are only allowed in an
@@ -416,7 +421,11 @@ def _count_values(members: list[Schema]) -> int:
 
 
 def _can_name_members(union: Union, place: _Place) -> bool:
-    """Return whether a union can be untagged. JSON has no member names, so pydantic must be able to decode it."""
+    """Return whether a union can be untagged, which means that the sender names the member of each value.
+
+    JSON does not carry these names, so pydantic selects the member when it decodes JSON. The union must therefore not
+    contain a type that pydantic would read differently than rpcfw, such as a registered class.
+    """
     if place.in_model:
         return not any(isinstance(member, Custom) for member in union.members)
     return not union.holds(_is_decoded_without_pydantic, Reach.OUTSIDE_MODELS)

@@ -16,7 +16,10 @@ from typing import Final, NamedTuple
 from rpcfw._core.interface.kinds import Schema
 
 _MAX_FRAGMENTS: Final = 4
-"""The maximum number of cached fragments per class. Most classes are always reached in the same order."""
+"""The maximum number of JSON texts (`_Fragment`) that are cached for one class or union.
+
+The text depends on which nested classes a method has already used, but most classes only need one variant.
+"""
 
 
 class _Seen(NamedTuple):

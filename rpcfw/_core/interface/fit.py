@@ -19,13 +19,16 @@ from rpcfw._core.interface.spec import MethodSpec
 def misfit(function: Callable[..., Any], method: MethodSpec, provided: Collection[str] = ()) -> str:
     """Check whether a bound function accepts a method's arguments, ignoring the parameters named in `provided`.
 
-    Return a description of the problem and its fix, or an empty string if there is no problem.
+    Return a description of the problem and its fix, or an empty string if there is no problem. The caller appends the
+    description directly to the method's name, so it starts with a colon or a parameter list.
     """
     if clash := [parameter.name for parameter in method.parameters if parameter.name in provided]:
         return f": {clash[0]!r} is a dependency, but the caller also sends it; remove it from the interface"
     if _has_same_names(function, method):
         return ""
     try:
+        # `shown` is the signature of the outermost wrapper, which the server calls. `decorated` is the signature of the
+        # function inside the decorators. They are equal if there is no decorator.
         shown = _without(signature_of(function, follow_wrapped=False), provided)
         decorated = _without(signature_of(function), provided)
     except (TypeError, ValueError):  # some functions in C have no signature
@@ -35,7 +38,8 @@ def misfit(function: Callable[..., Any], method: MethodSpec, provided: Collectio
     except TypeError as error:
         problem = str(error)
     if not problem:
-        # A decorator may add arguments or remove some, so the wrapped function's signature can differ.
+        # A wrapper with `*args` accepts any order, so also check the inner function for reordered parameters.
+        # Ignore a failure to bind, because the decorator may add or remove arguments.
         with contextlib.suppress(TypeError):
             problem, shown = _misplaced(decorated, method), decorated
     if not problem:

@@ -77,7 +77,10 @@ def checks_of(function: Any) -> list[Check]:
 
 
 def _may_skip(function: Any) -> bool:
-    """Return whether the outermost layer of a guarded function is a decorator that may not call it."""
+    """Return whether the outermost decorator of a guarded function might skip the check, as a cache hit does.
+
+    Wrappers from rpcfw and contextlib are assumed not to skip the check.
+    """
     outer = getattr(function, "__func__", function)
     module = getattr(outer, "__globals__", {}).get("__name__", "")
     return not module.startswith(("rpcfw.", "contextlib")) and bool(checks_of(outer))

@@ -120,6 +120,7 @@ class Marker:
         return {"name": self.schema_name, "values": values}
 
 
+# `middleware` names the server factory here, because the server itself enforces guards; see `_how_to_handle`.
 class Guard(Marker, middleware="rpcfw.serve(...)"):
     """The dependencies that `rpcfw.guard` lists. Every server handles this marker, and no other one replaces it."""
 
@@ -203,6 +204,8 @@ class _MarkerInheritance:
 
     def overridable(self) -> tuple[Marker, ...]:
         """Return the nearest markers of each type, except for guards."""
+        # First find the markers that would apply without siblings. Those determine what each sibling can add in the
+        # second pass.
         related = [_own(cls) for cls in self._marked if cls not in self._siblings]
         without_siblings = _nearest([*self._of_methods, *related])
         of_classes = [self._class_defaults(cls, without_siblings) for cls in self._marked]
@@ -217,6 +220,7 @@ class _MarkerInheritance:
             return _own(cls)
         # A sibling that is itself a service only supplies the types of marker that the method would otherwise lack.
         settled = {type(each) for each in without_siblings} if SERVICE_ATTRIBUTE in vars(cls) else set()
+        # `is_public` identifies `@public`, which a sibling cannot supply because it would remove a restriction.
         return tuple(
             each for each in _own(cls) if type(each) not in settled and not getattr(each, "is_public", False)
         )
@@ -228,7 +232,12 @@ class _MarkerInheritance:
         return list(dict.fromkeys(each for level in levels for each in level if isinstance(each, Guard)))
 
     def _is_other_service(self, cls: type) -> bool:
-        """Return whether a class is a sibling service that one of the method's own services does not extend."""
+        """Return whether a class is a separate service, whose class-level guards do not apply to the method.
+
+        In ``class Shop(Admin, Orders)``, where both bases are services, the guards of `Admin` do not run for the
+        methods of `Orders`. That holds even if `Shop` is a service too: one service that has the method without
+        extending `Admin` is enough. If `Admin` is an ordinary mixin, its guards do run.
+        """
         if cls not in self._siblings or SERVICE_ATTRIBUTE not in vars(cls):
             return False
         services = [each for each in self._lineage if SERVICE_ATTRIBUTE in vars(each)]
@@ -350,6 +359,7 @@ def unconsumed(member: Any) -> list[Marker]:
         if type(layer) is FunctionType and unguarded(layer) is not layer
         for marker in _own(layer)[:1]
     ]
+    # A guard has a wrapper too, but that only reports misuse. The guard's dependencies only run for remote methods.
     return [marker for marker in markers if marker not in checked or isinstance(marker, Guard)]
 
 
@@ -382,6 +392,9 @@ def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
     found = _own(vars(cls)[attribute])
     layers = layers_of(cls, attribute)
     levels = [_own(layer) for layer in layers]
+    # The original function of this attribute is hidden, so use the record of the class body. If no attribute visibly
+    # wraps the function of an unplaced marker, that function could be the hidden one. Raise an error rather than risk
+    # ignoring an access rule.
     if not layers and (record := _records.get(cls)):
         for marker, marked in record.unplaced:
             if not any(_wraps(each, marked) for each in vars(cls).values() if each is not record):
@@ -396,15 +409,17 @@ def _of_method(cls: type, attribute: str) -> tuple[Marker, ...]:
 
 
 def layers_of(cls: type, attribute: str) -> tuple[Any, ...]:
-    """Return the wrappers that decorators have added around a method's original function.
+    """Return the wrappers that decorators have added to a method, and its original function, outermost first.
 
     Return an empty tuple if the original function cannot be found.
     """
     chains = wrapped_by(vars(cls).get(attribute))
     found: dict[int, Any] = {}
+    # Take the first chain that ends at the method's `def`.
     for layer in next((layers for layers in chains if _def_name(cls, layers[-1]) == attribute), ()):
         inner = layer
-        while inner is not None and id(inner) not in found:  # the shortest chain may skip some wrappers
+        # That chain is the shortest one, so it may skip wrappers. Follow `__wrapped__` to add them.
+        while inner is not None and id(inner) not in found:
             found[id(inner)] = inner
             is_wrapper = type(inner) is FunctionType and _def_name(cls, inner) != attribute
             inner = vars(inner).get("__wrapped__") if is_wrapper else None
@@ -422,7 +437,8 @@ def _attribute_of(cls: type, marked: Any) -> str:
     """Return the name of the method of `cls` that a decorated object wraps, or an empty string if there is none."""
     for layers in wrapped_by(marked):
         name = _def_name(cls, layers[-1])
-        # The object may also refer to another method, as in `preview = public(cached(count))`.
+        # In `preview = public(cached(count))`, the marked object leads to `def count`, but `count` is not marked. So
+        # accept the name only if that attribute wraps the marked object, or if its layers cannot be inspected.
         if name in vars(cls) and (not layers_of(cls, name) or _wraps(vars(cls)[name], marked)):
             return name
     return ""

@@ -23,6 +23,7 @@ def _spell(schema: Schema, part: Callable[[Schema], str], definitions: Mapping[s
     kind = schema["kind"]
     if "custom" in schema:
         return str(schema["custom"])
+    # "reference" marks a remote object. The unrelated kind "ref" points to a named type in `definitions`.
     if "reference" in schema:
         return f"Ref[{schema['reference']}]"
     if kind == "ref":

@@ -185,7 +185,8 @@ def _stream_of(hint: object) -> Node | None:
     node = node_of(hint)
     if node.cls not in _STREAMS:
         return None
-    # Look through one `Annotated`. Any wrapper that remains is an alias or a NewType.
+    # Only `Annotated` has `outer_notes`, so this unwraps `Annotated[AsyncIterator[int], ...]` once. If the result still
+    # wraps another type, it is an alias or a NewType, which does not declare a stream.
     written = node.wrapped if node.wrapped and node.outer_notes else node
     return written if written.wrapped is None else None
 
@@ -204,6 +205,8 @@ def item_type(where: str, stream: Any) -> Any:
         raise InterfaceError(
             f"{where}: a stream cannot have constraints; put them on its items, as in AsyncIterator[Annotated[...]]"
         )
+    # An alias, or a FastAPI-style `File()` or `Form()` annotation, has no effect on a stream parameter. Renaming the
+    # parameter replaces the alias, and `form=True` on the route replaces `File()` and `Form()`.
     if any(getattr(note, "alias", None) or type(note).__name__ in ("File", "Form") for note in notes):
         warn_once(f"{where}: a stream ignores aliases and File(); rename it, and pass form=True to its route")
     arguments = node_of(stream).arguments

@@ -63,13 +63,14 @@ class Parameter:
 
 
 class Inherited(NamedTuple):
-    """The declarations that apply to a served method, although the function that runs does not show them.
+    """The declarations that a served method inherits from its interface or from a method that it overrides.
 
     Attributes:
         dependencies: Each dependency, with the name of the parameter that receives its value, or an empty string.
         offload: Where a sync function runs.
-        parameters: The interface's parameters, if they differ. Copies of the arguments use these, so that the
-            implementation's validators run once.
+        parameters: The interface's parameters, if the implementation's differ. A codec with `stored=True` copies
+            arguments by encoding and decoding them. It uses these parameters, because decoding would otherwise run
+            the implementation's validators a second time.
     """
 
     dependencies: tuple[tuple[str, Any], ...] = ()

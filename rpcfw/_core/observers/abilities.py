@@ -36,11 +36,14 @@ class Forwarder(Observer, abc.ABC):
 
     @abc.abstractmethod
     def new_entry(self) -> bytes:
-        """Return the entry for a unary call that starts in the current context, or ``b""`` to be notified."""
+        """Return the entry for a unary call that starts in the current context.
+
+        Return ``b""`` instead if `begin` and `end` must run for the call.
+        """
 
     @abc.abstractmethod
     def with_entry(self, metadata: bytes, entry: bytes) -> bytes:
-        """Return the encoded metadata of a first attempt, or ``b""`` to be notified of the attempt."""
+        """Return the encoded metadata of a first attempt, or ``b""`` if `begin` and `end` must run for it."""
 
     @abc.abstractmethod
     def resume(self, entry: bytes) -> None:
@@ -87,6 +90,7 @@ class SkippingObserver(Observer):
 
     def begin(self, seen: ObservedCall) -> Any:
         """Notify the wrapped observer that a call has started, unless the observer skips the call."""
+        # `skip` returns None to observe the call. To skip it, `skip` returns the call, possibly with new metadata.
         given = self._observer.skip(seen.call)
         if given is None:
             return self._observer.begin(seen)

@@ -50,7 +50,9 @@ class ClientObservers:
 
     def __init__(self, observers: Sequence[Observer]) -> None:
         subscribed = [observer for observer in observers if _BOTH & set(observer.sides)]
-        # `_counting` provides the counters, `_timing` only receives outcomes, and `_notified` needs `begin` and `end`.
+        # The observers form three groups. `_counting` is the one observer whose counters are updated directly. The
+        # observers in `_timing` only receive each call's duration and outcome. All others are in `_notified`, and need
+        # `begin` and `end`.
         self._counting, self._timing, _ = counting_of(
             [each for each in subscribed if Side.CLIENT in each.sides]
         )
@@ -99,6 +101,7 @@ class ClientObservers:
         return top
 
     def _skip(self, call: Call) -> Call | None:
+        """Return the call to send if all observers skip it, or None if the call must be observed."""
         for observer in self._notified:
             try:
                 given = observer.skip(call)
@@ -115,6 +118,7 @@ def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call
     # The handler avoids the overhead of an extra coroutine.
 
     def choose(call: Call) -> Awaitable[Any]:
+        # `skip` returns None to observe the call. Otherwise, it returns the call, possibly with new metadata.
         given = skip(call)
         return observed(call) if given is None else unobserved(given)
 
@@ -158,9 +162,11 @@ def _unless_forwarded(handler: Handler, observed: Handler, forwarder: Forwarder)
         whole.context = contextvars.copy_context()
         whole.entry = entry
         try:
+            # `exchange` is the field behind `Call.server_context`, which an outgoing call does not have.
             return await handler(replace(call, exchange=None, traffic=whole))
         finally:
-            whole.context = None  # middleware that sends the call later starts a new one
+            # Mark the call as finished. If middleware sends it again later, that attempt is reported on its own.
+            whole.context = None
 
     return choose
 
@@ -180,6 +186,7 @@ class _ForwardedAttempts(RetryableHandler):
             return self._observed(call, recover)
         if not whole.attempts and (metadata := self._forwarder.with_entry(call.metadata_bytes, whole.entry)):
             whole.attempts = 1
+            # Clear `exchange` as an observed attempt does, because an outgoing call has no server context.
             sent = replace(call, metadata_bytes=metadata, exchange=None, traffic=None)
             return self._unobserved(sent, recover and functools.partial(_recover_original, recover, call))
         # This attempt must be reported, so catch up on the `begin` that was skipped for the call.
@@ -214,6 +221,7 @@ class _Counters:
         self._counter.begun = count
 
     def replied(self, took_s: float, size: int, /) -> bool:
+        """Report a successful call. Return False if it was slow, in which case the caller also calls `succeeded`."""
         for other in self._others:
             other.succeeded(took_s)
         return self._counter.replied(took_s, size)
@@ -320,7 +328,9 @@ class _Counting:
             counter: CallCounter | _Counters | None
             counter = counter_of(self._observer, method, self._observers)
             if counter is not None and self._timing:
-                # Streams need `begin` and `end`, because they last longer than their handlers.
+                # A stream outlasts its handler, so timing the handler would give the `_timing` observers a wrong
+                # duration. Dropping the counter sends the stream through `begin` and `end`. Without `_timing`, the
+                # counting observer decides alone: the built-in metrics return no counter for a stream.
                 others = [observer.outcomes(method) for observer in self._timing]
                 counter = _Counters(counter, others) if method.kind is _UNARY else None
             self._known[method.path] = (

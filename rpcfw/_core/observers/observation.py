@@ -192,7 +192,8 @@ class MadeCall(Observation):
         context: The context in which the observers' `begin` and `end` run.
         whole: For an attempt, the call that it belongs to.
         attempts: The number of attempts so far.
-        entry: If not empty, the first attempt is not reported, and only gets this metadata. See `Forwarder`.
+        entry: An encoded metadata entry, such as the `traceparent` of an unsampled call. If it is not empty, the first
+            attempt sends the entry, and is not reported to observers. See `Forwarder`.
     """
 
     context: contextvars.Context | None = None

@@ -36,7 +36,8 @@ class ServerObservers(Observers):
         counting: The observer that counts calls, if there is one.
         timing: The observers that are also given the outcome of each counted call.
         counters: The counter for each method that has been called, or None if the method needs `begin` and `end`.
-        skipping: The observers that can skip calls.
+        skipping: The observers other than `counting` and `timing`. Each is notified of a call unless its `skip` method
+            excludes the call, which the default method never does.
         skips_served: A function that decides from a call's metadata whether to skip it. The C extension uses it, and
             reports the other calls to `_notified`.
         reports_failures: Whether a skipped call that fails is still reported to the observers in `skipping`.
@@ -56,6 +57,9 @@ class ServerObservers(Observers):
         if isinstance(sampled, Observer):
             others = [sampled]
         self.has_fast_path = bool(subscribed) and (len(others) == 1 or all(map(skips, others)))
+        # Python calls `skip` itself before it notifies `skipping`. The C extension calls `skips_served` instead, and
+        # then notifies `_notified`. A function that always returns False therefore reports every call. If there are
+        # observers in `skipping` but `skips_served` is None, the compiled path is disabled.
         self.skipping = self._notified = Observers(others, Side.SERVER)
         self.skips_served: Callable[[bytes], bool] | None = None
         if len(others) == 1:
@@ -76,7 +80,8 @@ class ServerObservers(Observers):
             if counter is None:
                 observers = self
         # All fields are passed by position, because keywords and assignments are much slower on a Struct.
-        # They are those of `ObservedCall`, followed by `observers`, `begun`, `server` and `counter`.
+        # They are the 13 fields of `ObservedCall`, followed by `observers`, `begun`, `server` and `counter`. The
+        # literals are the initial values of fields that are not known yet, such as the outcome.
         return CountedCall(
             call, _SERVER, _NOT_BEGUN, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, counter
         )  # fmt: skip
@@ -89,6 +94,7 @@ class ServerObservers(Observers):
 
     def running(self, call: Call, began: float, peer: str, size: int) -> CountedCall:
         """Return the object that reports a call which the C extension has started and counted."""
+        # The fields are in the same order as in `counted`.
         return CountedCall(
             call, _SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, self._notified, (), self, None
         )  # fmt: skip
@@ -126,7 +132,8 @@ class CountedCall(Observation):
         if (counter := self.counter) is not None:
             counter.begun += 1
             counter.request_bytes += self.request_bytes
-        # The argument `only` is ignored. The parameter exists to match `Observation.begin`.
+        # The parameter `only` exists to match `Observation.begin`. Its value is overwritten here with the observers
+        # that do not skip this call.
         if self.observers.each and (only := self._not_skipping()):
             Observation.begin(self, only)
 
@@ -162,6 +169,7 @@ class CountedCall(Observation):
                     outcomes = observer.outcomes(self.call.method)
                     outcomes.failed(took_s, self.code, self.error, refused=self.refused)
             else:
+                # `replied` returns False for a slow call, whose duration must be recorded separately.
                 if not counter.replied(took_s, self.reply_bytes):
                     self.server.succeeded(counter, took_s)
                 for observer in self.server.timing:

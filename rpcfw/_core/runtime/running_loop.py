@@ -79,7 +79,7 @@ class RunningLoopCheck:
 
 def running_loop_check(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop | RunningLoopCheck:
     """Return an object that can be used to check whether `loop` is the running event loop."""
-    # Call the object's `is_running` method.
-    # asyncio and uvloop loops are returned unchanged, so the check is only valid in the loop's thread. Other loops are
-    # wrapped in a `RunningLoopCheck`.
+    # The caller uses the result's `is_running` method. asyncio and uvloop loops are returned unchanged, and their
+    # `is_running` is true in every thread while the loop runs. The caller must therefore also check the thread, with a
+    # lock from `mark_of_thread`.
     return loop if type(loop).__module__.partition(".")[0] in _PLAIN else RunningLoopCheck(loop)

@@ -67,7 +67,8 @@ def _current_task() -> asyncio.Task[Any] | None:
 
 def list_current_task() -> None:
     """Make `asyncio.all_tasks()` include the task that the C extension uses to run the current handler."""
-    # asyncio finds tasks by calling weak references, so this adds a callable that returns the current task. Registering
+    # asyncio keeps its tasks in a WeakSet, which calls each weak reference in its `data` to get the task.
+    # `_current_task` is called in the same way, so it acts as a reference to whichever task is running. Registering
     # each carrier while its handler runs would cost 0.3 µs per call. Python 3.14 has no such references and makes
     # registration cheap, so `dispatch.h` registers the carriers there instead.
     if sys.version_info < (3, 14):

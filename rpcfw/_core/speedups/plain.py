@@ -26,7 +26,8 @@ MAX_BATCH = 32
 PARTS = 2
 """The number of queue entries per frame: header and body. Joining them only at write time is faster."""
 _pack = HEADER.pack
-# In little-endian order, the upper bytes of the last two numbers set the method ID and the extra field to zero.
+# This has the same 16 bytes as `HEADER`. The second "I" covers the type, flags and method ID, and "Q" covers the stream
+# ID and extra field. The method ID and extra field are the high bytes of these numbers, and so are zero.
 pack_reply = struct.Struct("<IIQ").pack
 """Packs a reply header from three numbers, which is faster than six: length, type with flags, and stream ID."""
 PLAIN_REPLY = REPLY | END << 8
@@ -98,7 +99,10 @@ class Splitter:
     _body: memoryview | None
     """The separate buffer of a large body that is being received, or None."""
     _after_large: bool
-    """Whether a large message has just ended. Another may follow, so the next read is limited to `_peek`."""
+    """Whether a large message has just ended, so that the next read is limited to `_peek`.
+
+    If another large message follows, most of its body can then be read into its own buffer instead of being copied.
+    """
     _closed: bool
     _greeted: bool
     """Whether `_greet` has accepted the first bytes of the connection."""
@@ -396,7 +400,8 @@ def load_of(node: Any, now: float, unknown_s: float) -> float:
     load: int = (in_flight + 1) << min(statistics.consecutive_failures, _MAX_DOUBLINGS)
     latency_s: float = statistics.latency_s(now)
     if in_flight and latency_s and statistics.picked_at > statistics.seen_at:
-        # No call has finished since the last pick. Only a reply may lower the latency.
+        # No call has finished since the last pick. The estimate decays over time, so a stalled server would appear ever
+        # faster. Use the estimate without decay, or the time since the pick if that is longer.
         latency_s = max(statistics.peak_s, now - statistics.picked_at)
     if latency_s:
         return latency_s * load / weight

@@ -33,6 +33,7 @@ def _escape(record: logging.LogRecord) -> bool:
         if error is not None and _needs_escaping(error):
             # Formatters print `exc_text` if it is set. Error trackers still get the exception from `exc_info`.
             text = "".join(traceback.format_exception(error)).removesuffix("\n")
+            # A traceback keeps its line breaks, so indent every line to keep it from looking like a new record.
             record.exc_text = textwrap.indent(as_text(text), "  ")
     return True
 

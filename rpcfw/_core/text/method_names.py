@@ -53,6 +53,7 @@ def declared_name(service: str, name: str, methods: Collection[str]) -> str:
         return name
     typed = {name, f"{service}/{name}"}
     found = [one for one in methods if name in _joined(service, one)]
+    # `spellings` converts the declared name. Also convert the user's name, so that `get_a_b` finds `GetAB`.
     found = found or [one for one in methods if typed & spellings(service, one) or one == pascal_case(name)]
     return found[0] if len(found) == 1 else name
 

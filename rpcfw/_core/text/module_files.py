@@ -106,8 +106,10 @@ def _root_around(folder: Path, path: Path) -> Path:
         if root in on_path or (root.name == "src" and _is_of_project(root, here)):
             return root
     # Relative imports only work inside a package, so a folder that uses them is one even without `__init__.py`.
+    # `is_outermost` means that `locate` found no `__init__.py`, so `folder` is still the path's own directory.
     is_outermost = folder == (path if path.is_dir() else path.parent)
     if is_in_package and is_outermost and len(around) > 1:
+        # Use the nearest ancestor that is the current directory or a project root, or else the folder's parent.
         return next(
             (root for root in around[1:] if root == here or (root / "pyproject.toml").is_file()), around[1]
         )

@@ -27,8 +27,10 @@ def for_openssl(path: Path | str) -> Iterator[str]:
 
     On Linux the copy is in memory, so that a private key is not written to disk.
     """
-    data = Path(path).read_bytes() if os.path.isfile(path) else b""  # a pipe can be read only once
+    # A pipe can be read only once, so leave it for OpenSSL. Empty data selects the original path below.
+    data = Path(path).read_bytes() if os.path.isfile(path) else b""
     decoded = pem_text(data).encode()
+    # For a UTF-8 file, decoding only removes the byte order mark and normalizes the line endings.
     unchanged = data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
     # No copy is needed for UTF-8 or a legacy encoding, in which the PEM blocks are already ASCII.
     if decoded == unchanged or decoded == data.decode("latin-1").encode():

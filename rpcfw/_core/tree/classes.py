@@ -1,4 +1,4 @@
-"""Recognizes pydantic's classes, and the hooks that a program has defined on its own, without importing pydantic.
+"""Recognizes pydantic's classes, and the validators and serializers of user classes, without importing pydantic.
 
 These functions take a class instead of a node, because they are also used for the classes of values.
 """
@@ -68,7 +68,7 @@ def applies_to(decorator: Any, name: str) -> bool:
 
 
 def reads_input(cls: type, name: str = "") -> bool:
-    """Return whether a pydantic class has a validator that receives its input, or the input of the field `name`."""
+    """Return whether a validator receives the raw, unvalidated input of a pydantic class or of its field `name`."""
     decorators = decorators_of(cls)
     validators = [*decorators.model_validators.values(), *decorators.root_validators.values()]
     if name:

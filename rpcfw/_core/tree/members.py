@@ -81,6 +81,7 @@ def _data_of(member: Node, prefix: str = "") -> _AcceptedData:
             return _AcceptedData(
                 (kind,), names, tuple((keys[name], tags) for name, tags in tags_of(member).items())
             )
+    # All other types, such as `bytes`, `UUID` and `datetime`, count as `str`, as their values do in `_kind_of`.
     return _AcceptedData((member.cls if member.cls in (bool, int, float) else str,))
 
 
@@ -206,7 +207,9 @@ def _is_instance(node: Node, value: object, exactly: bool) -> bool:
             return isinstance(value, dict) and _is_typed_dict(node, value, exactly)
     if exactly:
         return type(value) is node.cls
-    if isinstance(node, Foreign) and not isinstance(value, node.cls):  # an `EmailStr` is a plain `str`
+    # The values of some pydantic types are not instances of the type: an `EmailStr` is a plain `str`. Compare the
+    # schema kinds of the type and the value instead, which are both "str" in this example.
+    if isinstance(node, Foreign) and not isinstance(value, node.cls):
         cls: type = type(value)
         return foreign_kind(node.cls) == ("str" if is_sent_as_text(cls) else SCALAR_KINDS.get(cls, ""))
     return isinstance(value, SCALARS.get(node.cls) or node.cls)

@@ -32,7 +32,7 @@ Mode = Literal["", "json", "python"]
 """The mode in which pydantic serializes a field, or an empty string if it does not."""
 
 _UNTYPED = re.compile(r"(?i)\b(any|object|jsonvalue|(dict|mapping|list|tuple|sequence)(?!\[))\b")
-"""Matches an annotation, quoted or not, that does not select the fields of its value."""
+"""Matches an annotation, quoted or not, that allows objects of any class, such as `Any` or a bare `dict`."""
 
 
 @per_node
@@ -43,6 +43,12 @@ def written_fields(model: Model) -> dict[str, Mode]:
 
 
 def _mode_of_field(model: Model, field: TypedField) -> Mode:
+    """Return the mode in which pydantic serializes a field, or "" if rpcfw reads the field itself.
+
+    The first case that applies decides: an untagged union that rpcfw can write, a third-party type with a pydantic
+    schema, the program's own serializer, and a custom type. Any other field only needs pydantic if it has `exclude_if`,
+    a type that msgpack lacks, or an encoding such as `Base64Bytes`.
+    """
     node = field.node
     if _names_members(model, field):
         return ""
@@ -135,7 +141,10 @@ def mode_for(when_used: str) -> Mode:
 
 
 def writes_own_classes(node: Node) -> bool:
-    """Return whether pydantic may write the objects in a type with the fields of their own classes."""
+    """Return whether pydantic may serialize an object in a type by its runtime class instead of the declared class.
+
+    For example, `SerializeAsAny[User]` also writes the fields that a subclass of `User` adds.
+    """
     as_any = has_note(node, "SerializeAsAny", "SkipValidation", "InstanceOf", "PlainValidator")
     if (as_any or serializers_of(node)) and node.holds(Record):
         return True

@@ -54,12 +54,14 @@ def per_node(function: Callable[Concatenate[N, P], T]) -> Callable[Concatenate[N
 
 
 class Reach(enum.IntEnum):
-    """The classes whose fields a walk of the tree visits. The classes themselves are always visited."""
+    """How deep a walk of the tree goes. If it stays outside a class, it visits the class but not its fields."""
 
     OUTSIDE_CLASSES = enum.auto()
+    """Do not visit the fields of any class."""
     OUTSIDE_MODELS = enum.auto()
     """Visit the fields of all classes except those that pydantic validates."""
     EVERYWHERE = enum.auto()
+    """Visit the fields of all classes."""
 
 
 @dataclasses.dataclass(eq=False, repr=False)

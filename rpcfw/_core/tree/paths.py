@@ -11,7 +11,8 @@ from rpcfw._core.tree.unions import is_untagged
 def nodes_at(node: Node, path: Sequence[object] = ()) -> Iterator[Node]:
     """Yield the possible types at a path.
 
-    A union is replaced with its members, unless it is untagged, which means that its data names the member.
+    A union is replaced with its members. The exception is an untagged union, whose members have no tag field to
+    distinguish them. The sender wraps its value with the member's name, and paths do not lead into that wrapper.
     """
     if isinstance(node, Union) and not is_untagged(node):
         for member in node.children:

@@ -99,6 +99,7 @@ def is_table(node: Node) -> bool:
 def is_pydantic_class_or_list(node: Node) -> bool:
     """Return whether one call of pydantic handles the JSON of a type: one of its classes, or a list of one."""
     if isinstance(node, Items) and node.cls is list:
+        # The item must be the class itself, without a wrapper such as `Annotated`, an alias or a NewType.
         return isinstance(node.item, PydanticClass) and not node.item.wrapped
     return isinstance(node, PydanticClass)
 
@@ -114,13 +115,17 @@ def is_unknown_to_pydantic(node: Node) -> bool:
 
 
 def has_encoding(node: Node) -> bool:
-    """Return whether pydantic sends a type in another form, as it sends `Base64Bytes` and `Json[...]` as text."""
+    """Return whether pydantic sends a type in another form, as it sends `Base64Bytes` and `Json[...]` as text.
+
+    Only the node itself is checked. `is_encoded` also checks the members of a union. `holds_encoded` also searches
+    nested types, and counts serializers.
+    """
     return is_described(node) or is_instance_of(node.cls, *_ENCODINGS) or has_note(node, *_ENCODINGS)
 
 
 @per_node
 def is_encoded(node: Node) -> bool:
-    """Return whether a type, or a member of a union, has an encoding."""
+    """Return whether `has_encoding` is true for a type or for a member of a union, as in `Base64Bytes | None`."""
     return has_encoding(node) or (isinstance(node, Union) and any(map(is_encoded, node.children)))
 
 
@@ -143,12 +148,16 @@ def is_input_validator(note: object) -> bool:
 
 
 def takes_input(node: Node) -> bool:
-    """Return whether a type's own metadata has a validator that runs before the type is checked."""
+    """Return whether a type's own metadata has a validator that receives the raw input, such as `BeforeValidator`."""
     return has_note(node, *_INPUT_VALIDATORS)
 
 
 def sees_input(node: Node) -> bool:
-    """Return whether the data of a type may not match the type, because of its own validators or serializers."""
+    """Return whether the data that is received for a type may have another type.
+
+    For example, an `int` may arrive as text if a `BeforeValidator` parses the text, or if a `PlainSerializer` wrote it.
+    `takes_input` only covers the validator.
+    """
     return takes_input(node) or bool(serializers_of(node, is_json=False))
 
 
@@ -198,7 +207,10 @@ def holds_encoded(node: Node) -> bool:
 
 
 def holds_messages(node: Node) -> bool:
-    """Return whether a type contains a class with fields, or anything else that is not sent as it is."""
+    """Return whether a type contains a part that may need conversion before it is sent.
+
+    Besides classes with fields, this includes remote references, custom types, serializers and encoded types.
+    """
     return node.holds(Record) or node.holds(Reference) or node.holds(Custom) or holds_encoded(node)
 
 

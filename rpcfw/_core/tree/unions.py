@@ -161,10 +161,12 @@ def _wire_forms(node: Node, around: tuple[Node, ...] = ()) -> Iterator[Node]:
 
 @per_node
 def _has_enclosing_member(union: Node) -> bool:
-    """Return whether a union is inside a recursive alias or root model that is also one of its members.
+    """Return whether a union is part of the definition of one of its own members.
 
-    An example is `list[Json | None]` in the alias `Json`. Schemas describe such a union as `Any`, so it has no names.
+    For example, in `type Json = int | list[Json | None]`, the union `Json | None` is part of its member `Json`. Schemas
+    describe that union as `Any`, so its members have no names on the wire.
     """
+    # Find the members that are aliases or root models, and then search their definitions for the union.
     members = _reachable(union, through=(Union,))
     named = [member for member in members if _is_root_model(member) or _has_alias(member)]
     inside = (part for member in named for part in _reachable(member, (Union, Items, Positions, Entries)))
@@ -172,7 +174,7 @@ def _has_enclosing_member(union: Node) -> bool:
 
 
 def _reachable(start: Node, through: tuple[type[Node], ...]) -> list[Node]:
-    """Return the nodes below `start` that are only nested in root models and in some kinds of node."""
+    """Return the nodes below `start`, descending only into root models and the node classes in `through`."""
     found = list(start.children) if isinstance(start, through) or _is_root_model(start) else []
     for node in found:  # also visits the nodes that the loop appends
         if isinstance(node, through) or _is_root_model(node):

@@ -76,6 +76,7 @@ def source_error(error: Exception) -> Exception:
     return error
 
 
+# In metadata, `KEY` names the idempotency key, and `MEMORY` names the ID of a server's idempotency cache.
 _KEY_ON_THE_WIRE, _MEMORY_ON_THE_WIRE = KEY.encode(), MEMORY.encode()
 _needs_check = re.compile(_MEMORY_ON_THE_WIRE + b"|" + _KEY_ON_THE_WIRE + b"(?!\\xc4\\x10)").search
 """Searches encoded metadata for a cache ID (`MEMORY`), or for an idempotency key that the caller has supplied.
@@ -106,6 +107,7 @@ def check_server(call: Call, peer: str, memory: str) -> None:
     if not _needs_check(call.metadata_bytes):
         return
     metadata = call.metadata
+    # A retry carries the ID of the cache that the first attempt was sent to. No other cache can detect the duplicate.
     known_to = metadata.get(MEMORY)
     if known_to is not None and known_to != memory:
         raise RpcError(

@@ -66,7 +66,9 @@ class CallQueue:
                 self._woken -= 1
             self._waiting.pop(place, None)
             if self._waiting:
-                self._loop.call_soon(self.admit)  # this call may still fail before it starts
+                # An admitted call may fail before it is sent, which would leave its slot unused while other calls wait.
+                # Check for free slots again once this call has had the chance to start.
+                self._loop.call_soon(self.admit)
 
     def admit(self) -> None:
         """Wake as many queued calls as the connection's limit on concurrent calls allows."""

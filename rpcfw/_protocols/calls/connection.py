@@ -113,6 +113,7 @@ class PooledConnection:
             if future is not None and isinstance(error, asyncio.CancelledError):
                 self.give_up(stream, Code.CANCELLED)
             future = None  # break the cycle: future -> error -> traceback -> this frame
+            # From here on, `result` is the awaitable of the next attempt, or None if there is no further attempt.
             result = next_attempt(call, recover, above, began, error)
             if result is None:
                 if counted is not None:
@@ -123,7 +124,7 @@ class PooledConnection:
             if counted is not None and not counted.counter.replied(clock() - began, 0):
                 counted.succeeded(clock() - began)
             return result
-        # The attempt has failed, and `result` is the awaitable of the next one.
+        # Only a failed attempt reaches this line.
         return await (result if counted is None else counted.outcome_of(result, began))
 
     async def opened(self, timeout_s: float) -> None:

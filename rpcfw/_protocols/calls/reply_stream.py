@@ -71,8 +71,9 @@ class _Reply:
         self._given: Batch | BaseException | None = None  # the task's output, until a reader takes it
         self._readers = Notifier()
         self._start = StreamStart()
-        self._asked: asyncio.Future[None] | None = None  # awaited by the task between batches
+        self._asked: asyncio.Future[None] | None = None  # a reader resolves it to request the next batch
         self._creator = _current_task()
+        # `_interrupted` is true from a cancelled read until the next read.
         self._watches_creator = self._interrupted = False
 
     def __aiter__(self) -> Self:
@@ -159,7 +160,7 @@ class _Reply:
 
     async def _relayed(self) -> Batch:
         """Ask the task for the next batch, starting the task if necessary, and return the batch or raise its error."""
-        asked = False
+        asked = False  # whether this reader has already waited for a batch
         while self._given is None:
             if self._batches is not None:  # another reader took the first batch
                 return await self._batches.__anext__()

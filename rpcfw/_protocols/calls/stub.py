@@ -76,7 +76,7 @@ def caller_for(service: object, client: Caller) -> Caller:
 
 
 class _WithWaiting(Struct, frozen=True):
-    """A handler that sets `Call.wait_for_ready`, which saves stubs without that option a check on each call."""
+    """A handler that sets `Call.wait_for_ready`. As a wrapper, it costs nothing for stubs without that option."""
 
     handler: Handler
     waits: bool
@@ -198,8 +198,9 @@ class Stub(core.Stub):
 
     def _call(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Awaitable[T]:  # pyright: ignore[reportInvalidTypeVarUse]
         """Call a remote method that returns a single value, and return an awaitable for the result."""
-        # The fast path requires that the stub's loop is the running one. On Python 3.11, `get_running_loop` makes a
-        # system call (`ASKS_SYSTEM`), so test a lock that only the loop's thread owns instead.
+        # The fast path requires that the stub's loop is the running one. Otherwise, `_call_by_name` binds the stub to
+        # the loop and names the coroutine. On Python 3.11 (`ASKS_SYSTEM`), `get_running_loop` makes a system call, so
+        # test a lock that only the loop's thread owns instead.
         loop: Any = self._loop
         if not (
             self._thread._is_owned() and loop.is_running() if ASKS_SYSTEM else get_running_loop() is loop

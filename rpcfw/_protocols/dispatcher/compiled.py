@@ -36,10 +36,13 @@ def compiled_dispatch(dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop) -
         loop=loop,
         task_factory=loop.get_task_factory,
         observers=observers,
+        # `counters` has the metrics of each method. The `timed` callback reports the duration of a successful call to
+        # the observers in `timing`.
         counters=None if observers.counting is None else observers.counters,
         timed=observers.timed if observers.timing else None,
         skips_served=observers.skips_served,
         clock=exact_clock(loop) if callbacks.is_timed else None,
+        # The server's totals, such as `running` and `served`.
         counts=dispatcher,
     )
     return dispatch
@@ -73,7 +76,8 @@ class CompiledDispatch:
         """Notify the server's observers, such as tracing, that a call has started."""
         context: Any = call.server_context
         context.observation = self._observers.running(call, self._observers.clock(), context.peer, size)
-        # The core counts the call in the metrics itself. Call the base class, because the override would count it too.
+        # The core counts the call in the metrics itself. The observation is a `CountedCall`, whose `begin` would count
+        # the call again, so call the method of the base class.
         Observation.begin(context.observation)
 
     def notify_replied(self, call: Call, size: int) -> None:
@@ -81,7 +85,7 @@ class CompiledDispatch:
         context: Any = call.server_context
         observation, context.observation = context.observation, None
         observation.reply_bytes = size
-        # As in `notify_observers`, bypass the override that would count the call again.
+        # Bypass `CountedCall.end`, which would count the call again.
         Observation.end(observation)
 
     async def conclude(
@@ -98,7 +102,9 @@ class CompiledDispatch:
         `body` is the encoded result, if the core has encoded it. `begun` has the start time and the request's size.
         """
         context: Any = call.server_context
-        context.task = False  # there is nothing to cancel, unless this coroutine waits
+        # False means that there is no task to cancel, whereas None would mean that the call has ended. `_cancellable`
+        # sets the task if this coroutine waits.
+        context.task = False
         if self.is_timed:
             # No local variable for the observation: it will hold the error, whose traceback refers to this frame.
             if context.observation is None:  # the observers have skipped the call
@@ -117,6 +123,9 @@ class CompiledDispatch:
                     HandlerTask(_reraise(problem), name=method.path)
             result = body = None  # a slow client must not keep them in memory
             if context.held:  # a large message holds part of the memory budget until the reply is sent
+                # `CountedCall.replied` stops timing the call before the reply is sent. An HTTP call on the Python path
+                # has a plain `Observation`, whose `replied` does nothing, so its duration includes sending. A compiled
+                # HTTP call skips `replied` to report the same duration.
                 if context.observation is not None and not context._duration_includes_sending:
                     context.observation.replied()
                 await _cancellable(context, context.until_sent())

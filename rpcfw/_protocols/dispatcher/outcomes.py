@@ -83,7 +83,8 @@ def _caller_error(codec: MethodCodec, error: BaseException, *, dev: bool) -> Exc
         # Drop a downstream server's redirect: its target does not serve this service.
         details = {name: value for name, value in error.details.items() if name != REDIRECT_TO}
         own = with_view(RpcError(error.code, error.message, details, executed=True), public_view(error))
-        if public_view(error) is not None:  # an error hook finds the application's `HTTPException` there
+        # Keep `__cause__`, from which an error hook reads the application's `HTTPException`.
+        if public_view(error) is not None:
             own.__cause__ = error.__cause__
         return outward(codec.path, own, error, dev=dev)
     declared = declared_as(codec, error)
@@ -194,7 +195,8 @@ def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
     """
     cls = declared.error
     if declared.plan is not None:  # the error has typed fields, rather than only `args`
-        # The default message shows the field values. If a value has undeclared fields, it would reveal them.
+        # The default `__str__` prints the field values, which would reveal the extra fields of a value's subclass. The
+        # error is then rebuilt from its declared types. A class with its own `__str__` chooses what to reveal.
         has_own_text = cls.__str__ not in (ServiceError.__str__, Exception.__str__)
         is_exact = type(error) is cls and (has_own_text or is_sent_as_it_is(node_of(cls), error))
         narrowed: Exception = error if is_exact else instance_maker(node_of(cls))(error)

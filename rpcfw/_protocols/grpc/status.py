@@ -33,7 +33,11 @@ _UNESCAPED: Final = string.punctuation.replace("%", "") + " "
 _MAX_MESSAGE_BYTES: Final = 2048
 """gRPC clients reject more than 8 KiB of trailers by default, and the message is sent twice."""
 _MAX_DETAILS_BYTES: Final = 40_000
-"""Clients that use libnghttp2 close the whole connection if one header exceeds 64 KiB."""
+"""Clients that use libnghttp2 close the whole connection if one header exceeds 64 KiB. Base64 adds a third to the size.
+
+This limit only protects the connection. For example, 20,000 bytes of details are sent in full, although a client with
+the default limit of 8 KiB rejects the trailers of that call.
+"""
 
 
 class GrpcStatus(NamedTuple):
@@ -117,6 +121,8 @@ def status_of(
             )
     except (TypeError, ValueError, OverflowError, RecursionError):
         return GrpcStatus(code, f"{message} (the details cannot be serialized)")
+    # The last argument is `is_rich`. An error from `error_with_details` has the key `DETAILS`, and is sent as a
+    # google.rpc.Status even if its list of details is empty.
     return GrpcStatus(code, str(message), details, DETAILS in error.details)
 
 

@@ -55,14 +55,16 @@ def _route_path(scope: Message, sent: str, root: str) -> str:
         root = ""
     # With FastAPI(root_path=...), the path contains the mount point but not the proxy's prefix.
     for prefix in (root, root.removeprefix(scope.get("app_root_path", "").rstrip("/"))):
-        # If the client sent the prefix before this path, the parent has already removed it.
+        # Remove the prefix only once. If the client sent /api/api/x to the mount point /api, and `decoded` is /api/x,
+        # the parent has already removed the prefix.
         if prefix and f"{decoded}/".startswith(f"{prefix}/") and not original.endswith(prefix + decoded):
             decoded = decoded[len(prefix) :]
             break
     if "%" not in sent and "%" not in decoded:
         return decoded or "/"
     if decoded[:1] == "/" and original.endswith(decoded):
-        # The path is the end of the one that the client sent, so take that end with its original encoding.
+        # `decoded` is a suffix of the client's path, so take that suffix from `sent`, with its encoding. If `sent` is
+        # /api/a%2Fb and `decoded` is /a/b, skip two slashes and return /a%2Fb.
         skipped_slashes = original.count("/") - decoded[1:].count("/")
         return "/" + _SLASH.split(sent, skipped_slashes)[-1]
     # The parent has rewritten the path. Encode it again, and restore the segments that had encoded slashes.
@@ -82,7 +84,8 @@ class AsgiExchange(Exchange):
         path = _route_path(scope, sent, self.root_path)
         if "%2F" in path or "%2f" in path:
             own_root = getattr(getattr(running_uvicorn(), "config", None), "root_path", "").rstrip("/")
-            # Frameworks such as Starlette add "app" to the scope. Otherwise, a parent shows in a changed path.
+            # Frameworks such as Starlette add "app" to the scope. Other parents are detected because they change the
+            # path. `own_root` is uvicorn's `--root-path`, so a difference of only that prefix does not count.
             has_parent = "app" in scope or sent not in (path, own_root + path)
             if has_parent:
                 # The parent has read %2F as a separator. The gateway compares both readings of the path.

@@ -98,7 +98,8 @@ class OperationCodec:
 
     def _create_readers(self) -> None:
         operation = self.operation
-        # `_server/dependencies.py` sets `provider_defaults` on the handlers of methods that have dependencies.
+        # `method.written` is the handler without middleware. Its `provider_defaults` names the optional parameters of
+        # its dependencies, such as `limit` in `def paging(limit=10)`; see `_server/dependencies.py`.
         self._names = MisplacedNames(operation, getattr(self.method.written, "provider_defaults", ()))
         self._keys = MisplacedKeys(operation)
         has_aliases = any(each.name in operation.aliases for each in operation.body.parameters)
@@ -109,9 +110,9 @@ class OperationCodec:
         if operation.form is not None:
             checked = {*operation.query.types, *self._names.not_in_query, *self._names.renamed}
             self._form = FormReader(operation.form, checked)
-        # Compatibility with callers of release 0.3.0, which ignored `Query` markers on parameters such as models. If
-        # such a marker leaves one optional parameter in the body, that parameter is now the whole body. Those callers
-        # still send `{}` to mean "no arguments", so it selects the parameter's default instead of an empty value.
+        # In `search(where: Annotated[Filter, Query()], page: Page | None = None)`, `page` is the whole body. Callers
+        # written for release 0.3.0 treat the body as an object with both parameters, and send `{}` for "no arguments".
+        # Decoding `{}` would create an empty `Page`, so treat the body as omitted and use the default.
         whole = operation.body.whole
         self._empty_is_omitted = bool(whole and whole.default is not REQUIRED and moved_to_query(operation))
 
@@ -213,6 +214,7 @@ class OperationCodec:
         if query and names.checks_values:
             names.check_query_values(query, values, has_body=bool(parts) or body not in _EMPTY_BODIES)
         if body and self._keys.is_needed:
+            # Leave out the query's keys that name a parameter of another part, such as the path or the body.
             in_query = query.keys() - names.not_in_query.keys() if query else ()
             self._keys.check(body, values, in_query, is_msgpack)
         return values

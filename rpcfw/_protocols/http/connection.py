@@ -76,7 +76,8 @@ class Http1Exchange(Exchange):
         received: Whether the whole request has been received.
         finished: Whether the response has ended or the client has disconnected.
         paused: Whether the listener has stopped reading the body.
-        is_chunked: Whether a streamed response is sent in chunks, which HTTP/1.0 does not support.
+        is_chunked: Whether a streamed response is sent in chunks. False for every HTTP/1.0 request, and for a stream
+            with a Content-Length.
         number: The position of this request on its connection.
         error: The error to send instead of passing the request to the application.
     """
@@ -118,7 +119,8 @@ class Http1Exchange(Exchange):
         if not self.received:
             length = self.headers.get("content-length")
             if self.expects_continue or length is None or int(length) > _READ_AHEAD_BYTES:
-                # A request with neither header has no body, so its connection can still be reused.
+                # A request without a body also gets here, because it has no Content-Length. It has no Transfer-Encoding
+                # either, and is the only request here whose connection stays open.
                 self.keep_alive = (
                     self.keep_alive and length is None and "transfer-encoding" not in self.headers
                 )
@@ -186,7 +188,8 @@ class Http1Exchange(Exchange):
             self.keep_alive = False
             end = b"connection: close\r\n" + end
         elif not self.is_chunked:
-            # An HTTP/1.0 client assumes that the connection closes, unless it receives this header.
+            # `is_chunked` is False for every HTTP/1.0 client, which assumes that the connection closes unless it
+            # receives this header. An HTTP/1.1 stream with a Content-Length also gets the header, which is harmless.
             end = b"connection: keep-alive\r\n" + end
         every = self.with_extra(headers) if self.extra_headers else tuple(headers)
         # The time is rounded to seconds, so that `response_start` can cache its result.

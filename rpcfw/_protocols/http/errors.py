@@ -116,7 +116,8 @@ def _status_and_headers(error: RpcError) -> tuple[int, Headers]:
     view = public_view(error)
     if view is None or view.status is None:
         return STATUS_OF[error.code], ()
-    # The server describes the body itself. A header that cannot be sent must not hide the error.
+    # The server encodes the body, so the error cannot set Content-Type. Other headers that cannot be set are dropped
+    # too, because raising an exception here would hide the original error.
     sendable = [(name, value) for name, value in view.headers if is_settable(name) and name != "content-type"]
     return view.status, [(name, header_value(value)) for name, value in sendable]
 

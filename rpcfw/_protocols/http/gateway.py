@@ -172,7 +172,8 @@ class HttpGateway:
         headers = exchange.headers
         length = int(headers["content-length"]) if "content-length" in headers else 0
         is_chunked = "transfer-encoding" in headers
-        # A chunked body may turn out to be empty, so a missing type is only reported once data arrives.
+        # A chunked request counts as having a body, unless it has no Content-Type and is not a stream. In that case the
+        # body may turn out to be empty, so the missing type is only reported once data arrives.
         may_be_empty = is_chunked and "content-type" not in headers and operation.stream is None
         has_body = not may_be_empty if is_chunked else length > 0
         codec, content_type, media_type, is_gzip = self._formats(
@@ -187,7 +188,8 @@ class HttpGateway:
             content_type = ("", "")
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
-        # A service with grpc-gateway routes trusts X-Forwarded-For, so its other routes must add to that header too.
+        # A service that was written for grpc-gateway trusts the last address in X-Forwarded-For. A caller could forge
+        # that address through one of the service's other routes, so append the peer's address there too.
         if self._proto_calls and not operation.is_proto and operation.method.service in self.proto_services:
             metadata = with_forwarded(dict(headers), exchange, self._limits.max_metadata_bytes)
         timeout_s = timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s

@@ -71,7 +71,7 @@ def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
     if not special.isdisjoint(_RESERVED):
         metadata |= {key: headers[name] for name, key in RESERVED_METADATA.items() if name in headers}
     packed = _pack(metadata) if metadata else b""
-    repeats = 0
+    repeats = 0  # the bytes that repeated header names add; 0 if no binary header has several values
     # Binary headers are rare, so search the encoded data once instead of testing each name. `in` is slower than
     # `find`.
     if packed.find(b"-bin") >= 0:

@@ -107,6 +107,8 @@ def form_of(declared: Any) -> Form:
 
 def repeated_items(declared: object) -> list[Any]:
     """Return the item types of a sequence that is written as JSON in a URL, but that FastAPI reads as repeated."""
+    # For example, `tuple[int, str]` is normally written as `?a=[1,"x"]`. With a marker such as `Query()`, rpcfw also
+    # accepts FastAPI's form `?a=1&a=x`, and needs the item types to convert each value.
     if form_of(declared) != "json":
         return []
     for member in json_members(node_of(declared)):

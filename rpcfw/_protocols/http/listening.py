@@ -68,6 +68,8 @@ class HttpProtocol(BuiltinProtocol):
             # An endpoint with a gRPC URL is only reported by the gRPC protocol.
             if not isinstance(self, GrpcProtocol):
                 endpoints = [endpoint for endpoint in endpoints if not endpoint.is_grpc]
+        # If two servers share this object, the second uses the copy `_latest`. Report the copy's endpoints if the first
+        # server has none or has closed.
         if self._latest is not None and (not endpoints or self._host.connections.closed):
             return self._latest.endpoints
         return [_url_of(endpoint, self.schemes) for endpoint in endpoints if endpoint.scheme != "udp"]
@@ -229,7 +231,9 @@ class HttpProtocol(BuiltinProtocol):
             self._listener.close()
         await self._host.connections.close()
         if (listener := self._listener) is not None:
-            if not self._host.dispatcher.draining:  # the start failed
+            # A server that closes without draining has failed to start. Forget the listener, so that `endpoints` omits
+            # its address. After a normal shutdown, `endpoints` still reports the address.
+            if not self._host.dispatcher.draining:
                 self._listener = None
             await listener.wait_closed()
 

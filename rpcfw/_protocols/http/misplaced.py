@@ -69,7 +69,7 @@ class MisplacedNames:
                 )
 
     def check_query_values(self, query: Texts, values: Sequence[Any], *, has_body: bool) -> None:
-        """Reject an argument in the query string that belongs in the path or the body, unless it is repeated."""
+        """Reject a query argument that belongs in the path or the body, unless it has the same value there."""
         operation = self._operation
         for name, texts in query.items():
             if name in self.not_in_query:
@@ -94,7 +94,7 @@ class MisplacedNames:
                 )
 
     def check_form(self, form: Texts, path_values: Sequence[str], query: Texts) -> None:
-        """Reject an argument in a form that belongs in the URL, unless it is repeated."""
+        """Reject an argument in a form that belongs in the URL, unless the URL has the same value."""
         operation = self._operation
         in_url: dict[str, object] = {name: query.get(name) for name in operation.query.types}
         for parameter, text in zip(operation.path.parameters, path_values, strict=True):
@@ -141,8 +141,12 @@ class MisplacedKeys:
     def _names_from_url(self) -> list[str]:
         """Return the parameters in the URL that a caller might put into the body instead."""
         operation = self._operation
+        # If the body accepts any key, as a dict does, a key with a parameter's name may be ordinary data. Only check
+        # the parameters that a marker has moved out of the body.
         if self._is_open:
             return moved_to_query(operation)
+        # Path parameters are only checked if the body's keys are parameter names. For example, if the whole body of
+        # PUT /orders/{id} is an order, its key "id" is not compared with the path.
         has_named_keys = operation.in_body and not operation.body.is_whole
         return [each.name for each in (operation.in_url if has_named_keys else operation.query.parameters)]
 
@@ -152,8 +156,8 @@ class MisplacedKeys:
         self._own_keys = keys or {*fields}
         self._is_open = keys is None
         is_optional = all(field.default is not REQUIRED for field in fields.values())
-        # A type that takes any key, or whose validator sees the raw input, may use that key on purpose. It is only
-        # checked if `_has_moved`, because callers that were written for 0.3.0 do wrap the value.
+        # {"order": {...}} may be a valid value of `order` if the type accepts any key, or if a validator sees the raw
+        # input. For these types, only detect wrapping if `_has_moved`, because callers written for 0.3.0 do wrap.
         if is_optional and (self._has_moved or not (self._is_open or validates_input(declared))):
             self._wrapper = name
 
@@ -183,6 +187,8 @@ class MisplacedKeys:
         """Return whether the value that must be the whole body was sent under its parameter's name."""
         if self._wrapper in self._own_keys:
             return False
+        # `unknown` has the keys that are not parameter names, which includes the value's own fields. A field at the
+        # top level shows that the value is not wrapped.
         has_own_keys = unknown if self._is_open else self._own_keys & unknown
         if has_own_keys:
             return False
@@ -196,6 +202,8 @@ class MisplacedKeys:
         """Return whether the message that must be under its parameter's name was sent as the whole body."""
         if name in found and name not in self._embedded_keys:
             return False
+        # The message is unwrapped if one of its fields is at the top level. `_embedded_keys` is empty if the message
+        # may read any key, and then every key that is not a parameter name counts as a field.
         return bool(unknown & self._embedded_keys if self._embedded_keys else unknown)
 
 
@@ -234,7 +242,8 @@ def _check_repeated(
         # For the path /orders/7, the body may have the ID as 7, as "7", or as null if the caller has left it unset.
         if parameter in operation.path.parameters and as_text(data, is_msgpack) in ("null", str(value)):
             return
-        # `reveal` only affects the plan's encoder, so it has no effect here.
+        # `reveal` does not affect decoding, but it is part of the cache key of plans. Passing True, here and in
+        # `_json_decoder`, selects the same plan as the readers in `parts/`.
         decode = (
             plan_of(parameter.type, reveal=True).decode
             if is_msgpack

@@ -97,7 +97,9 @@ class RequestReader(Generic[T]):
     def _decline_upgrade(self) -> bytes:
         """Replace the parser after an Upgrade header, and return a request head that prepares it for the body.
 
-        httptools skips the body of such a request, but Java's HttpClient and ``curl --http2`` send one.
+        httptools skips the body of an upgrade request, but Java's HttpClient and ``curl --http2`` send one. So the new
+        parser receives a synthetic POST head with the same framing headers. `on_headers_complete` ignores that head,
+        and the body goes to the original exchange, which `on_message_complete` has left open.
         """
         self._parser = httptools.HttpRequestParser(self)
         self._is_upgrade = False
@@ -172,6 +174,7 @@ def _check_framing(version: str, headers: dict[str, str]) -> None:
         raise HttpError(400, "Transfer-Encoding must be 'chunked', and requires HTTP/1.1")
     if len(headers.get("content-length", "")) > _MAX_LENGTH_DIGITS:
         raise HttpError(400, f"Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
-    # Repeated headers have been joined with commas. The default makes a missing Host fail too, except in HTTP/1.0.
+    # Repeated headers have been joined with commas, so a comma means several Host headers. HTTP/1.1 also requires the
+    # header, so a missing Host defaults to "," and fails the same test.
     if "," in headers.get("host", "," if version == "1.1" else ""):
         raise HttpError(400, "the request must have exactly one Host header")

@@ -180,7 +180,8 @@ class JsonLinesUpload(Upload):
             self._first, self._decoder = None, text_decoder(data, self._charset)
             data = data.removeprefix(codecs.BOM_UTF8)
         data = as_utf8(data, self._decoder, final=final)
-        # The first character other than whitespace decides whether the body is an array or has one item per line.
+        # The first character other than whitespace decides whether the body is an array or has one item per line. For
+        # one item per line, clear `_decode_array`, so that a later chunk cannot be mistaken for an array.
         if self._decode_array and not self._is_array and (start := data.lstrip()[:1]):
             self._is_array = start == b"["
             self._decode_array = self._decode_array if self._is_array else None

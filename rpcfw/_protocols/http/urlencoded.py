@@ -10,8 +10,9 @@ import string
 from collections.abc import Iterator
 from typing import Final
 
-# `_unescaped` uses these two tables for `bytes.translate` to change the "%" of each valid escape to "=". For example,
-# "%4F%zz" becomes "=4F%zz". It finds the escapes in a scratch copy, where it marks them with the byte 0x01.
+# `_unescaped` uses the fast quoted-printable decoder, whose escapes start with "=" instead of "%". These two tables for
+# `bytes.translate` convert the valid escapes, so that "%4F%zz" becomes "=4F%zz". The escapes are found in a scratch
+# copy, and marked there with the byte 0x01.
 _HEX_AS_ZERO: Final = bytes.maketrans(
     string.hexdigits.encode() + b"\x01", b"0" * len(string.hexdigits) + b"."
 )

@@ -106,7 +106,10 @@ class ProtectedResource:
         elif status == 403 and (scopes := self._scopes_for(missing_roles)):
             fields = {"error": "insufficient_scope", "scope": " ".join(scopes)}
         if self._servers:
-            root = quote(exchange.root_path)  # a mounted application only receives the paths below it
+            # The metadata of https://host/mcp is at `_WELL_KNOWN` + /mcp. An application that is mounted at /api only
+            # receives paths below /api, so it uses /api + `_WELL_KNOWN` + its local path. The public URL's path would
+            # repeat /api.
+            root = quote(exchange.root_path)
             path = urlsplit(self._url).path.rstrip("/") if self._url and not root else self._path
             fields["resource_metadata"] = f"{self._origin(exchange)}{root}{_WELL_KNOWN}{path}"
         return ("Bearer " + ", ".join(f'{name}="{value}"' for name, value in fields.items())).rstrip()

@@ -49,7 +49,9 @@ class _Message:
 
 _Type = Node | _Message
 _UNCHECKED: Final = node_of(Any)
-_parse: Final = msgspec.json.Decoder(float_hook=float).decode  # a Decimal can exceed the range of a float
+# A Decimal argument can exceed the range of a float, as 1e999 does. msgspec rejects that number by default, but `float`
+# returns infinity. The lost value does not matter, because only names are checked.
+_parse: Final = msgspec.json.Decoder(float_hook=float).decode
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

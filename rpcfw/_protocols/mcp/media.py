@@ -45,7 +45,7 @@ def holds_media(node: Node) -> bool:
 
 
 def check_media(result: Node, method_path: str) -> None:
-    """Raise InterfaceError if a result has `Media` inside a JSON object, where a model would only see base64."""
+    """Raise InterfaceError if a result has `Media` inside a JSON object, where an LLM would only see base64."""
     for node in result.walk(Reach.OUTSIDE_CLASSES):
         if isinstance(node, Record | Entries) and not _is_media(node) and holds_media(node):
             raise InterfaceError(

@@ -159,7 +159,8 @@ class Mcp(HttpProtocol):
                 raise ValueError(
                     f"the path {both[0]} is already in use; remove its route, or move MCP with path= or listen="
                 )
-        # A service with grpc-gateway routes trusts X-Forwarded-For, so calls over MCP must add to that header too.
+        # A service with grpc-gateway routes trusts the last address in X-Forwarded-For. An MCP caller could forge that
+        # header, so calls to these services append the caller's real address, as they do over `Http`.
         for http in (each for each in self._host.protocols if isinstance(each, Http)):
             self._catalog.forwarded.update(http._gateway.proto_services)
         await super().start(dispatcher)
@@ -171,7 +172,8 @@ class Mcp(HttpProtocol):
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection, unless `Http` or `Grpc` shares the ports and passes on the requests."""
-        # `Http` and `Grpc` have no fixed `paths`, because they accept every request.
+        # `paths` is empty for `Http` and `Grpc`, which accept every request. If all protocols have `paths`, neither of
+        # the two is present, and MCP must accept the connection itself.
         is_alone = all(other.paths for other in self._on_same_ports())
         return self.http1(endpoint) if is_alone and self._is_request(first) else None
 

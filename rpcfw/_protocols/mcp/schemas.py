@@ -120,10 +120,11 @@ def _referenced_names(root: Json) -> set[str]:
 
 
 def _portable(schema: Json) -> Json:
-    """Reduce a schema to its structure, because clients validate a result after the method has already run.
+    """Reduce an output schema to its structure, so that clients do not reject valid results.
 
-    Constraints describe the input, so a default, a masked secret or a naive datetime can violate them. No field is
-    required, because a client keeps the schema while a deployment adds or removes fields.
+    Clients validate each result, and a mismatch would fail a call that has already taken effect. Constraints describe
+    the input, so a default, a masked secret or a naive datetime can violate them. No field is required, because a
+    client keeps the schema while a deployment adds or removes fields.
     """
     kept = {keyword: value for keyword, value in schema.items() if keyword in _PORTABLE_KEYWORDS}
     if kept.get("additionalProperties") is False:

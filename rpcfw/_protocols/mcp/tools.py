@@ -78,6 +78,7 @@ class Tool:
             raise MessageError(
                 f"invalid arguments ({error!s:.200}); the parameters are: {expected}"
             ) from None
+        # Decode the data as the JSON body of an HTTP request that has no path values and no query string.
         arguments = self.codec.arguments((), "", data, (JSON, ""))
         self._field_names.check(data)
         return arguments

@@ -15,7 +15,8 @@ from rpcfw._core.tree import node_of
 
 _ONE_ITEM = b"\x91"
 """The first byte of an array with one item."""
-# `GUARDED_BYTES` is a number of items here: the most values that a message can hold without being counted first.
+# Limit the number of items, because each becomes a `Raw` object. A message of up to `GUARDED_BYTES` bytes needs no
+# memory check and can hold one item per byte, so the same number of items is safe here.
 _BATCH = Annotated[list[msgspec.Raw], msgspec.Meta(max_length=GUARDED_BYTES)]
 
 

@@ -57,7 +57,7 @@ class _Measurements:
     # pause: the number of writes before polling starts again.
     # longer: the current backoff, from which the next `pause` is computed if polling does not help.
     # asleep: the wait times without polling, in seconds.
-    # awake: the wait times with polling, or None once they have been compared.
+    # awake: the wait times with polling. None means that polling passed `is_worth_it`, so it is no longer timed.
     # work_from: the CPU time at the start of the current series of samples.
     # work_asleep_s: the CPU time used during the samples without polling.
     # patience_s: how long to poll for the next frame. This is the longest wait measured without polling.
@@ -148,7 +148,8 @@ class BusyPoller(PollPause):
         if turns < 0:
             raise ValueError(f"busy_poll_turns must be non-negative, got {turns}; use 0 to disable polling")
         self._turns = turns
-        # `left` is the number of writes to ignore. It is in the base class, so that C code can count it down.
+        # `left` is the number of writes that `expect` ignores during a pause in polling. It is in the base class, so
+        # that C code can count it down. The whole remaining pause is `left + _record.pause` writes.
         self.left = 0 if turns else sys.maxsize
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context = contextvars.Context()  # avoids keeping a call's context alive
@@ -182,8 +183,9 @@ class BusyPoller(PollPause):
             if self._period_record.awake is not None:
                 self._written_at = perf_counter()
         elif self._record.pause > _SAMPLES and not self._large_left:
-            # Ignore most of the pause. Only its last `_SAMPLES` writes are timed, as the baseline without polling.
-            # The current write is the first ignored one, so 1 is subtracted.
+            # Only the last `_SAMPLES` writes of a pause are timed, as the baseline without polling. Move the earlier
+            # writes to `left`, which is cheaper to count down. For example, a pause of 64 consists of this write, 31
+            # ignored writes in `left`, and 32 timed writes in `pause`.
             self.left, self._record.pause = self._record.pause - _SAMPLES - 1, _SAMPLES
             self._written_at = 0.0
         elif self._record.pause:

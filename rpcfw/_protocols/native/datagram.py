@@ -57,7 +57,7 @@ class DatagramChannel:
         self.endpoint = endpoint
         # This stays 0, because a call ends as soon as its datagram is sent.
         self.in_flight = 0
-        # As in a `Channel` without a connection, this keeps calls off the cluster's fast path.
+        # In a `Channel`, `sole` is the only open connection. None keeps calls off the cluster's fast path.
         self.sole = None
         self._link: DatagramLink | None = None
         self._receiver = _Pongs()
@@ -254,7 +254,10 @@ class _Datagram(ServerContext):
         path = method.spec.path if method is not None else "a call"
         if refused:
             logger.debug("%s in a datagram from %s was rejected: %s", path, self.peer, error)
-        elif not isinstance(error, RpcError) or error.executed:  # otherwise it was logged already
+        # No caller receives the error, so log declared errors and the handler's own `RpcError`, which has
+        # `executed=True`. `caller_error` has already logged an undeclared exception, and has replaced it with an
+        # `RpcError` that does not set `executed`.
+        elif not isinstance(error, RpcError) or error.executed:
             counting_repeats(logger, path, error).error(
                 "%s failed: %s: %s", path, type(error).__name__, error, exc_info=error
             )

@@ -71,7 +71,8 @@ def _always(stream: int) -> bool:
 class _ChunkedMessage:
     """A large outgoing message that is written in chunks: its header, its unsent data, and a future for completion."""
 
-    # Chunks are compressed once `size` has dropped to `compress_at`, which is 0 if the rest is sent uncompressed.
+    # `size` is the number of unsent bytes, and counts down from `total`. Only the last `compress_at` bytes may be
+    # compressed. For example, `total - 100` leaves the first 100 bytes uncompressed, and 0 disables compression.
 
     __slots__ = (
         "compress_at",
@@ -211,8 +212,12 @@ class FrameWriter(WriteBatcher):
         if frames <= 1 and sent <= 1 and (pacer is None or not pacer.is_timing):  # one call at a time
             self.batch = PARTS
             return
+        # `most` estimates how many frames will be sent before the next read. `joins` is whether the pacer prefers to
+        # send all of them in one write.
         most, joins = max(frames, sent), False
         if pacer is not None:
+            # The pacer counts the reads of all the client's connections. If the count is unchanged since this
+            # connection's last read, no other connection has received data in between.
             alone = pacer.read_number == self._read_number
             pacer.read_number = self._read_number = pacer.read_number + 1
             if most > 1 or pacer.is_timing:
@@ -358,6 +363,8 @@ class FrameWriter(WriteBatcher):
         while left:
             if self.congested or not self._bulk or self._closed:
                 return
+            # If `_may_continue` returns False, it has dropped the request, copied its final frame or paused the writer.
+            # The next iteration therefore sees a different state.
             if self._bulk[0].is_borrowed and not self._may_continue(self._bulk[0]):
                 continue
             count = min(self._burst, left)
@@ -429,9 +436,10 @@ class FrameWriter(WriteBatcher):
         if bulk.size > limit:
             bulk.started = True
             parts += [_pack(limit, CHUNK, 0, 0, stream, bulk.total), *bulk.take(limit)]
-            # The final frame of a borrowed request must wait for `_may_continue`, however small it is.
+            # Leave a large remainder for the next call, but append a small one below as the final frame. The final
+            # frame of a borrowed request must wait for `_may_continue`, however small it is.
             if bulk.size >= min(limit, COPIED_BYTES) or bulk.is_borrowed:
-                return False  # a small remainder is sent together with the last chunk
+                return False
         parts += [_pack(bulk.size, kind, flags, method, stream, extra), *bulk.take(bulk.size)]
         return True
 

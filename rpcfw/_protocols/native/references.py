@@ -168,7 +168,10 @@ class LinkedCodecs:
         self.last_encoded: set[int] = set()  # the `id()` of each object in the latest message or item
 
     def keep_last(self) -> Callable[[float], None]:
-        """Call `ReferenceTable.keep` for the objects in the arguments that were just encoded."""
+        """Delay the cleanup of the objects in the arguments that were just encoded, so that a retry can send them.
+
+        Return a function that ends the delay after a number of seconds.
+        """
         return self._table.keep(self._last_exported)
 
     def keep_last_after(self, reply: asyncio.Future[Any], delay_s: Callable[[Any], float]) -> None:
@@ -192,9 +195,10 @@ class LinkedCodecs:
         reply.add_done_callback(on_end)
 
     def skip_arguments(self) -> None:
-        """Clear the previous message's `returned`, so that `keep_received` does not keep its objects for this call.
+        """Prepare for a call whose arguments are only decoded after authentication.
 
-        Decoding normally clears it. Call this if the arguments are only decoded after authentication.
+        The table's `returned` still lists the objects of the previous message, because decoding has not reset it.
+        Clear the list, or `keep_received` would keep those unrelated objects alive during this call.
         """
         self._table.returned.clear()
 
@@ -277,7 +281,11 @@ class LinkedCodecs:
         return encode_item, on_sent
 
     def _settle(self, sent: Sent, streams: list[int] | None = None) -> None:
-        """Send SETTLE after the chunked messages in progress. Until then, returned proxies cannot be released."""
+        """Send SETTLE for a message's references, and allow the proxies that it sent back to be released.
+
+        SETTLE and RELEASE must not overtake the message, which may still be being written in chunks. This method
+        therefore waits for each stream that is sending now, and is called again with the remaining `streams`.
+        """
         streams = self._writer.sending() if streams is None else streams
         while sent and streams:
             if self._writer.is_sending(stream := streams.pop()):

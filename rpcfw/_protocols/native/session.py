@@ -136,6 +136,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             budget=resources.budget,
             max_hello_bytes=max_hello_bytes,
         )
+        # Receive the binary value at the end of a large message in a separate buffer. See `head`.
         self._reader.parts = True
         self.settings = settings
         self.budget = resources.budget
@@ -281,7 +282,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
         progress, now = self._reader.progress, self._loop.time()
         if progress == 0 or progress != self._progress:
             self._progress, self._progress_at = progress, now
-        # A tunnel shares the table of its outer session. Here and below, only that outer session manages the table.
+        # A tunnel shares `references`, the table of remote references, with its outer session. Only the outer session
+        # checks, pauses and closes that table.
         if self.references is not None and not self.is_tunnel and self.references.is_stalled(timeout_s):
             return True
         return progress != 0 and now - self._progress_at >= timeout_s

@@ -26,8 +26,9 @@ from rpcfw.errors import Code, ProtocolError, RpcError
 HELD_BYTES = 64 * 1024
 """The minimum size of a message that counts against the memory budget."""
 _BATCH_ITEMS = 64
+"""The number of items at which a batch is sent, provided that the batch has at least `_ENOUGH_BYTES`."""
 _ENOUGH_BYTES = 8 * 1024
-"""A batch of `_BATCH_ITEMS` items is sent if it has this size. Otherwise, it can grow to `_MOST_ITEMS`."""
+"""The size below which a batch may grow beyond `_BATCH_ITEMS` items, up to `_MOST_ITEMS`."""
 _MOST_ITEMS = 256
 """The maximum number of very small stream items per batch. For larger items, the maximum is `_BATCH_ITEMS`.
 
@@ -345,7 +346,9 @@ class ItemReceiver:
         """
         # A batch counts as consumed when the next one is requested.
         while True:
-            taken, self._taken = self._taken, 0  # includes what another reader took in the meantime
+            # Read `_taken` again after each wait. A stream normally has one consumer, but if a second task has taken a
+            # batch in the meantime, the credit for that batch must be returned too.
+            taken, self._taken = self._taken, 0
             if taken:
                 granted = self._window.consume(taken)
                 if granted and not self._ended:

@@ -38,7 +38,9 @@ class Tunnel:
             buffer = self.inner.get_buffer(len(rest))
             size = min(len(buffer), len(rest))
             buffer[:size], rest = rest[:size], rest[size:]
-            del buffer  # the session may hand the underlying bytes to a handler
+            # `buffer_updated` may complete a large message that is stored in a `BytesIO` (`wire/large.py`).
+            # `BytesIO.getvalue` copies the whole message while any view of it exists, so drop this view first.
+            del buffer
             self.inner.buffer_updated(size)
 
     def write(self, data: bytes | bytearray | memoryview, /) -> None:

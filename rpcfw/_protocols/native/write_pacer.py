@@ -1,4 +1,7 @@
-"""Decides whether a busy client should send its requests in small batches or once per event loop iteration."""
+"""Decides how a busy client writes its requests.
+
+*Early* writes send a few requests at a time. A *joined* write sends all requests of one event loop iteration together.
+"""
 
 # If client and server each have a core, early writes are faster, because the server handles the first calls while the
 # client prepares the rest. If they share a core, each early write only causes a context switch. A process cannot detect
@@ -16,7 +19,7 @@ _SETTLING_READS = 4
 _TIMED_READS, _TIMINGS = 12, 8
 """The number of reads per sample, and the number of samples per strategy."""
 _MAX_TIME_RATIO = 0.93
-"""Batched writes are chosen if they take less than this fraction of the time that early writes take.
+"""Joined writes are chosen if they take less than this fraction of the time that early writes take.
 
 The margin allows for measurement noise.
 """
@@ -57,7 +60,7 @@ class WritePacer:
         self._replies_until_timing = self._pause_length = _FIRST_PAUSE
         self._reads = self._frames = self.read_number = 0
         self._since = 0.0
-        self._timings: tuple[list[float], list[float]] = ([], [])  # early writes, batched writes
+        self._timings: tuple[list[float], list[float]] = ([], [])  # early writes, joined writes
 
     def joins(self, frames: int) -> bool:
         """Record that replies were received, and return whether the next requests should be sent in a single write."""

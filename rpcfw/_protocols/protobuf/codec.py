@@ -67,8 +67,9 @@ def message_codec(
         except Exception as error:
             raise _decoding_error(descriptor, error) from None
 
-    # A compiled function passes the values that it does not handle to another function. The encoder gets a second
-    # attempt once dicts and rows have become instances, and everything else is left to the functions in Python.
+    # Each compiled function takes a fallback for the values that it does not handle. Encoding tries the compiled
+    # encoder, then the same encoder after `conform` has turned dicts and rows into instances, and finally the Python
+    # `encode` from above. Decoding falls back directly to the Python `decode`.
     if choice.records is not None and layouts.encoding is not None:
         compiled = functools.partial(choice.records.encode_message, layouts.encoding)
         conform = _explaining(plan.conformer(reveal=direction.is_request), form, plan)
@@ -110,6 +111,8 @@ def _python_codec(
             raise MessageError(str(located(descriptor, fields) or error)) from None
 
     def decode_plain(data: bytes) -> Any:
+        # `read_plain` replaces `last_mark` whenever it marks a field. If `last_mark` is the same object afterwards, the
+        # data has no marks, and need not be searched.
         mark = converter.last_mark
         try:
             plain = read_plain(parse(data))
@@ -117,7 +120,6 @@ def _python_codec(
             raise _decoding_error(descriptor, error) from None
         if plain is ABSENT:
             return plain
-        # The reader replaces `last_mark` whenever it marks a field, which saves a search of the data.
         is_unmarked = converter.last_mark is mark
         # A recursive alias is sent untyped, so it can have marks where the receiver declares no model. Remove those.
         if is_recursive and not is_unmarked:

@@ -243,8 +243,8 @@ def _chain(first: Convert | None, second: Convert | None) -> Convert | None:
 class _Builder:
     """Creates the layouts of one message and of those nested in it. Its methods raise `_UnsupportedError`.
 
-    A `Shape` argument holds the validators for a value inside a model. It is empty outside models, and if the layout
-    is only used for encoding.
+    A `Shape` argument names the class to create, which is `tuple` for arguments, wrappers and map entries. When a model
+    is decoded, the shape also holds the validators of its values.
     """
 
     def __init__(self, descriptor: Any, declared: Node, direction: Direction, *, decodes: bool) -> None:
@@ -252,6 +252,7 @@ class _Builder:
         self._declared = declared
         self._direction = direction
         self._decodes = decodes
+        # The numbers of the three hidden fields that list a model's set, unset and zero fields.
         self._lists = (model_fields.SET.number, direction.unset.number, model_fields.ZERO.number)
         self._known: dict[tuple[Form, object], object] = {}
         self._depth = 0
@@ -318,6 +319,7 @@ class _Builder:
         return self._compile(kind, [member.name for member in members], fields, shape)
 
     def _compile(self, kind: int, names: Sequence[str], fields: Sequence[_Field], shape: Shape) -> object:
+        # The validators are already in `fields`, so the layout only needs the class, its field names and its state.
         outline = Shape(cls=shape.cls, fields=tuple((name, Shape()) for name in names), state=shape.state)
         in_order = tuple(sorted(fields, key=lambda field: field.number))
         is_described = self._direction.is_described and kind == _MODEL
@@ -379,6 +381,8 @@ class _Builder:
         # member before validation.
         _require(member.form.kind != "number")
         info = model.model_fields[member.name]
+        # Protobuf omits a zero in a field without presence, so the field is listed to distinguish zero from a missing
+        # value. An enum needs no entry, because its number 0 is UNSPECIFIED, which has no Python value.
         if not field.flags & (_PRESENCE | _REPEATED) and field.type != FieldDescriptor.TYPE_ENUM:
             field = field.with_flags(_LISTED_IF_ZERO)
         if info.is_required():
@@ -394,8 +398,10 @@ class _Builder:
             return field.with_flags(_KNOWN_DEFAULT)
         if type(default) is member.form.cls and isinstance(default, _CONSTANTS):
             return self._with_constant(field, default, shape.validate)
+        # The default is not a constant, as for a new UUID, so an unset field is sent and listed whatever its value.
+        # That requires a field that is always present. A nullable field is absent if it is None, and
+        # `model_fields.writer` then decides from the default whether to list it.
         if not member.is_nullable and not self._direction.omits(member):
-            # The default is not a constant, as for a new UUID, so the value is always sent.
             return field.with_flags(_ANY_DEFAULT | _LISTED_IF_UNSET)
         # Without a flag for the default, the compiled encoder leaves the message to Python if this field is unset.
         return field

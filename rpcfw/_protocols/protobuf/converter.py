@@ -89,8 +89,9 @@ class Direction:
     Attributes:
         is_request: Whether the client sends them. Only requests contain the values of secrets.
         is_described: Whether the messages of models say which of their fields are set.
-        omits_defaults: Whether unset fields with a built-in default are absent. Other programs do not know the default,
-            so this is limited to the messages in which version 0.3.0 omitted them.
+        omits_defaults: Whether an unset field is omitted if its default is built-in data, such as 5 or "a". A receiver
+            without the model would read zero instead of the default, so this is only enabled for the messages that
+            must stay compatible with version 0.3.0.
     """
 
     is_request: bool = False
@@ -173,7 +174,8 @@ class Converter:
         # The extra fields are a google.protobuf.Struct, which maps each name to a Value.
         entry = last.message_type.fields_by_name["fields"].message_type
         value = entry.fields_by_name["value"].message_type
-        # `is_recursive` selects `model_fields.with_flags`, which preserves whole floats and the marks of unset fields.
+        # Extra values are not recursive, but need the same encoding as a recursive alias. `is_recursive` selects that
+        # encoding, `model_fields.with_flags`, which preserves floats such as 1.0 and the marks of unset fields.
         extra = _extra(last, *self.message(Form("any", is_recursive=True), value))
         # The reader rejects an extra field that the receiver declares with a message class; see `with_extra`.
         has_classes = {
@@ -270,6 +272,7 @@ class Converter:
         write, (read, absent) = _checked(member, pair[0]), self.reader(member, field, pair)
         if absent is None:
             get = operator.attrgetter(name)
+            # The writer puts the value in the field. The reader gets the field, and applies `read` if there is one.
             return lambda value: {name: write(value)}, (lambda message: read(get(message))) if read else get
         read_all = fields_reader([field], [(read, absent)])
         return lambda value: {name: write(value)}, lambda message: read_all(message)[0]
@@ -413,6 +416,9 @@ def _plain_writer(form: Form) -> Convert | None:
     """Return the writer of a scalar's built-in data. It accepts the same data as the receiver's validation."""
     if form.kind == "bytes":
         return functools.partial(_as_bytes, form.text_encoding)
+    # For any kind of scalar, `text_encoding` is None if the value comes from a serializer whose format is unknown. If
+    # `is_lax` is also false, a validator receives that value as raw input. Converting 1 to "1" or 1.0 would change the
+    # validator's input, so the next two writers report the mismatch.
     if form.kind == "text" and form.text_encoding is None and not form.is_lax:
         return _only_text
     if form.kind == "float" and form.text_encoding is None and not form.is_lax:
@@ -547,13 +553,16 @@ def _model_field(member: RecordField, field: Any, pair: Pair, direction: Directi
         except Exception:
             return ABSENT
 
+    # `empty` creates the value that is sent as an absent field: None, {} or [].
     empty: Callable[[], Any] | None = None
     if member.is_nullable and member.default:
         empty = type(None)
     elif has_empty_default(member):
         empty = dict if member.form.kind == "map" else list
+    # A union sends None as an empty message. `ModelField` calls this flag `wraps_none`.
     accepts_none = member.form.kind == "union" and member.form.accepts_none
     is_scalar = not (field.is_repeated or field.message_type or field.enum_type)
+    # `zero` returns the Python value for protobuf's own default, such as 0 or "".
     zero = functools.partial(read or same, field.default_value) if is_scalar else None
     return ModelField(
         member.name,

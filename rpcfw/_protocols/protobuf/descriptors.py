@@ -35,8 +35,8 @@ BUILT_IN: Final = {f"google/protobuf/{name}.proto": f"google.protobuf.{name}_pb2
 def describe(method: MethodSpec, *, extends_models: bool = False) -> tuple[Any, dict[type[Exception], str]]:
     """Return the `MethodDescriptor` of a method, and the message names of its service's declared errors.
 
-    If `extends_models` is true, the messages of pydantic models include the hidden fields of `model_fields`. Codecs
-    need those fields, but .proto files and reflection omit them.
+    If `extends_models` is true, the messages of pydantic models get additional fields, which carry `model_fields_set`
+    and extra values (see `protobuf/model_fields.py`). Codecs need these fields; .proto files and reflection omit them.
     """
     if marker := method.marker(ProtoDescriptors):
         try:

@@ -72,9 +72,11 @@ class Form:
         part_names: The name of each part of an untagged union, which its built-in data contains too.
         choices: The values of an enum, by name.
         needs_validation: Whether the values are converted through built-in data, which msgspec or pydantic validates.
-        is_lax: Whether a serializer may produce another type that the receiver would accept, such as text for a number.
-        text_encoding: How the receiver reads text in place of bytes, as in pydantic's `val_json_bytes`. It is empty
-            outside models, and None if the text comes from a serializer whose format is unknown.
+        is_lax: Whether the sender converts data of another type to the declared type, such as "1" to an int. A
+            serializer may produce that data, but a protobuf field can only hold the declared type.
+        text_encoding: How the sender converts text for a bytes field. In a model, this is pydantic's `val_json_bytes`,
+            such as "base64". Outside models it is "", which means UTF-8. None means that the text is rejected, because
+            it comes from a serializer whose format is unknown.
         is_in_model: Whether a scalar is part of a pydantic model.
         is_table: Whether a record is a SQLModel table, whose columns may all be None or absent.
         is_recursive: Whether the values have a declared type, but are sent untyped because it is a recursive alias.
@@ -147,7 +149,7 @@ class RecordField:
 
     @property
     def is_required(self) -> bool:
-        """Whether the sender's data must contain the field."""
+        """Whether the sender's built-in data must contain the field, even if the protobuf message then omits a None."""
         return self.default is None and (self.is_nullable or not self.needs_presence)
 
 
@@ -170,7 +172,8 @@ class _Context:
             return self
         has_serializer = bool(serializers_of(node))
         # A serializer's text has a known encoding only if a model's `val_json_bytes` decodes it. That is not the case
-        # outside models, or if a validator receives the raw input (`takes_input`).
+        # outside models (""), if the encoding is already unknown (None), or if a validator receives the raw input
+        # (`takes_input`). That validator also disables `is_lax`, as explained in `in_field`.
         is_format_unknown = has_serializer and (not self.text_encoding or takes_input(node))
         return _Context(
             aliases=(*self.aliases, node) if _may_recur(node) else self.aliases,
@@ -183,6 +186,8 @@ class _Context:
         """Return the context of a field of a class."""
         if not isinstance(record, PydanticClass):
             return dataclasses.replace(self, aliases=())
+        # The receiving model would convert "1" to an int, so the sender may do the same for any field. The exception is
+        # a field whose validator reads the raw input: the validator would receive 1 instead of the serializer's "1".
         return _Context(
             is_lax=not reads_input(record.cls, field.name),
             text_encoding=_text_encoding(record, field),
@@ -327,7 +332,9 @@ class Forms:
         # `SecretBytes` and `SecretStr` have no type argument, unlike `Secret[T]`.
         implied = bytes if "Bytes" in node.cls.__name__ else str
         content = self.of(node.children[0] if node.children else node_of(implied), context)
-        # A secret is sent as its content, and validation wraps that in the secret's class again.
+        # A secret is sent as its content, and validation wraps the content in the secret's class again. The mask of
+        # `SecretBytes` is the text "**********" even in a model that uses base64, so the model's encoding must not
+        # apply.
         return dataclasses.replace(content, needs_validation=True, text_encoding="")
 
     def _record(self, record: Record, context: _Context) -> Form:

@@ -16,14 +16,14 @@ from rpcfw._core.custom_types.messages import JSON_TYPES
 from rpcfw._protocols.protobuf.converter import located
 
 _MAX_SEARCHED_BYTES: Final = 1 << 16
-"""The size up to which slow steps are acceptable, such as the search for the field that caused an error."""
+"""The largest document for two slow steps: locating an invalid field, and using `json_format` for a well-known type."""
 
 
 def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
     """Return the message in a JSON document. Unknown fields are ignored, as are unknown enum names by default."""
     document = json.loads(data.decode(), object_pairs_hook=_unique)
-    # A well-known type has its own JSON form, such as a string for a Timestamp. `reader_of` converts these too, but is
-    # only needed if the document is large enough for `json_format` to be slow.
+    # A well-known type has its own JSON form, such as a string for a Timestamp. `json_format` is fast enough for a
+    # small document. A large document, such as a Struct with many entries, uses `reader_of` below.
     if descriptor.full_name in JSON_TYPES and len(data) <= _MAX_SEARCHED_BYTES:
         return parsed(descriptor, document, is_strict)
     try:

@@ -58,7 +58,8 @@ def imported_messages(methods: Iterable[MethodSpec]) -> list[Any]:
 class ProtoFileBuilder:
     """Collects the services of one package, and their messages, in a file descriptor.
 
-    If `extends_models` is true, the messages of pydantic models end with the fields of `model_fields`.
+    If `extends_models` is true, the message of a pydantic model ends with additional fields, such as the list of its
+    unset fields. The module `protobuf/model_fields.py` defines them.
 
     Attributes:
         file: The descriptor.
@@ -205,7 +206,8 @@ class ProtoFileBuilder:
             message.oneof_decl.add(name="kind")
             members = _alternatives(form)
             for member in members:
-                # `use` ignores an empty name. A ``_pb2`` class has no numbers in the lock file to keep after a rename.
+                # Record each member's class, so that `rpcfw gen` can detect a rename. A ``_pb2`` class (kind "message")
+                # has no numbers in the lock file, so skip it by passing an empty name, which `use` ignores.
                 self._lock.use(key, "" if member.form.kind == "message" else member.form.name)
         entries = []
         for member in members:

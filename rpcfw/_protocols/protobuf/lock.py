@@ -32,7 +32,8 @@ class Lock:
 
     Attributes:
         table: The number of each entry, by message or enum.
-        uses: The names that the file lists for each place, such as a field or a response. They reveal renames.
+        uses: The names of the classes and methods in the file, by the place that uses them, such as a field or a
+            response. A different name at the same place in `current_uses` reveals a rename.
         current_entries: The entries of each message and enum in the current interfaces.
         current_uses: The names at each place in the current interfaces.
 

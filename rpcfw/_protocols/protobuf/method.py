@@ -39,6 +39,8 @@ _LENGTH_DELIMITED: Final = 2
 NO_ITEM: Final = ABSENT
 """Returned by `ProtoMethod.decode_item` for a message that only carries the arguments of a client stream."""
 
+# A "described" message also says which fields of its pydantic models are set. The term is unrelated to protobuf's
+# descriptors.
 _REQUESTS: Final = Direction(is_request=True, is_described=True)
 _ARGUMENTS: Final = dataclasses.replace(_REQUESTS, omits_defaults=True)
 _REPLIES: Final = Direction()
@@ -248,7 +250,7 @@ def _own_descriptor(types: Sequence[object]) -> Any:
 
 
 def _has_unset_fields(spec: MethodSpec) -> bool:
-    """Return whether a method's result or errors can contain a pydantic model."""
+    """Return whether a method's result or errors can contain a pydantic model, whose fields may be unset."""
     result = node_of(spec.result)
     # A shortcut for the common case of an ordinary model, which avoids building the forms at startup.
     if isinstance(result, Model) and not (result.notes or result.shape.is_wrapper):
@@ -312,8 +314,9 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> C
 
 def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction) -> Codec:
     """Return the codec of a declared error."""
-    # `native` exchanges the values of the error's fields, not an instance. `needs_validation` turns off the direct
-    # conversion in `message_codec`, which would expect and create instances.
+    # `message_codec` can convert directly between messages and instances, but `native` works with the values of the
+    # error's fields. The direct conversion is skipped for a form that needs validation, so set that flag even if the
+    # error has nothing to validate.
     plain = dataclasses.replace(form, needs_validation=True)
     plan = native.plan or plan_of(ERROR_ARGS)
     encode, decode = (_whole if native.plan else _wrapped)(descriptor, plain, plan, direction)

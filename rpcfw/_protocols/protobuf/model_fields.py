@@ -33,9 +33,16 @@ HEADER: Final = "rpcfw-model-fields"
 SET: Final = HiddenField("rpcfw_set", 18_001)
 """The numbers of the fields that are set although they are absent, because they are None or empty."""
 UNSET: Final = HiddenField("rpcfw_unset", 18_002)
-"""The numbers of the fields in a request that are unset although they are present, or omit a non-zero default."""
+"""The numbers of the unset fields in a request that the receiver could misread.
+
+A present field would count as set. An omitted field with a non-zero default could be read as zero.
+"""
 REPLY_UNSET: Final = HiddenField("rpcfw_reply_unset", 18_004)
-"""`UNSET` for replies. A server that modifies and returns a request's message also returns its outdated `UNSET`."""
+"""`UNSET` for replies.
+
+A server may modify and return a request's message, including its outdated `UNSET`. Replies use another number, so that
+the client ignores that list.
+"""
 EXTRA: Final = HiddenField("rpcfw_extra", 18_003)
 """A Struct with the extra fields of a model that has ``extra="allow"``."""
 ZERO: Final = HiddenField("rpcfw_zero", 18_005)
@@ -56,7 +63,8 @@ class ModelField(NamedTuple):
         is_omitted: Whether the field is absent if it is unset and has its default.
         received: Returns the default as it is read from a message.
         empty: Returns the value that is sent as an absent field, such as `[]`. None if the field has no such value.
-        wraps_none: Whether None is sent as an empty message. A caller without the class lists it in `SET` instead.
+        wraps_none: Whether None is sent as an empty message. A client that only has descriptors and no model class
+            (`grpc/client/dynamic.py`) omits the field instead, and lists its number in `SET`.
         zero: Returns protobuf's zero value as it is read from a message. It is None unless the field is a scalar.
         has_presence: Whether protobuf distinguishes an absent field from its zero value.
     """
@@ -97,8 +105,8 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
                         listed.setdefault(unset, []).append(number)
                     continue
                 data[name] = value
-                # An unset field must be listed if it is present in the message. It is only absent if it has the same
-                # kind of empty value as its default: None, or an empty collection.
+                # An unset field must be listed if it is present in the message. An empty value is only absent if it
+                # matches the default. For `tags: list[str] | None = None`, None is absent but `[]` is present.
                 if empty is None or value or (value is None) != (default is None):
                     listed.setdefault(unset, []).append(number)
             elif (
@@ -107,7 +115,7 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
                 and not data[name]
                 and (data[name] is None) == (default is None)
             ):
-                # The field was explicitly set to a value that protobuf sends as an absent field.
+                # The field was explicitly set to the value that is sent as an absent field, such as `tags=None` above.
                 listed.setdefault(SET.name, []).append(number)
         written = write(data)
         if not is_described:
@@ -124,6 +132,8 @@ def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callab
     """Wrap the reader of a model's message. `mark` returns the key for an unset field that must keep its value."""
     by_number = {field.number: field for field in fields}
     has_empty = any(field.empty or field.wraps_none for field in fields)
+    # The sender may declare `count: int`, which has no presence, so protobuf omits 0. If the receiver's version is
+    # `count: int = 5`, which has presence, the absent field would become 5. The `ZERO` list restores the 0.
     zeros = {field.number: field.zero for field in fields if field.zero and field.has_presence}
 
     def read_model(message: Any) -> Any:

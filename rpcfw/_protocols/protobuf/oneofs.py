@@ -1,6 +1,7 @@
 """Converts between the values of a union and a message with a `oneof`, which has a field for each member.
 
-The built-in data of an untagged union names its member. For any other data, the writer selects the best match.
+The built-in data of an untagged union usually names its member. If the data has no name, or several members share the
+name, the writer selects the best match.
 """
 
 from __future__ import annotations
@@ -56,6 +57,8 @@ def writer(options: Sequence[Option], *, is_nullable: bool) -> Convert:
     for option in options:
         if option.name:
             by_name.setdefault(option.name, []).append(option)
+    # Members of an untagged union may differ only in their content, as in `list[int] | list[str]`. If no name
+    # identifies the member, the content must be compared too.
     fit = _deep_fit if by_name else _fit
 
     def write(value: object) -> dict[str, object]:

@@ -74,7 +74,8 @@ def _new_codec(cls: Any) -> tuple[str, Codec]:
             f"{cls.__qualname__} is not a protobuf message; use a _pb2 class or a generated dataclass. If an "
             "earlier version generated this class, run `rpcfw gen --from-proto` again"
         )
-    # Like a request, the message keeps the values of secrets. It has none of the additions of `model_fields`.
+    # Like a request, the message keeps the values of secrets. `is_described=False` omits the additional fields in which
+    # rpcfw reports which fields of a pydantic model are set.
     direction = Direction(is_request=True, is_described=False)
     return descriptor.full_name, _whole(descriptor, Forms().of(node_of(cls)), plan_of(cls), direction)
 

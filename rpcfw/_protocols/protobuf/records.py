@@ -137,7 +137,8 @@ def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, A
     list_fields = GetMessageClass(fields[0].containing_type).ListFields
     places = {field: place for place, field in enumerate(fields)}
     unset = [_unset_value(field) for field in fields]
-    # `type(None)` is the function that returns None. Such a field needs no step, because `unset` already has None.
+    # If an absent field becomes None, its `absent` function is `type(None)`, because `type(None)()` returns None.
+    # `unset` already has None for that field, so the field only needs a step if it has a `read` function.
     steps = [
         (place, name, read, absent)
         for place, name, read, absent in converted
@@ -147,7 +148,7 @@ def _sparse_reader(fields: Sequence[Any], converted: list[tuple[int, str, Any, A
     def read_fields(message: Any) -> list[Any]:
         values = unset.copy()
         for field, value in list_fields(message):
-            # The message may have other fields than the record's, such as those of `model_fields`.
+            # Skip the fields that the record lacks, such as the lists that `protobuf/model_fields.py` adds.
             if field in places:
                 values[places[field]] = value
         for place, name, read, absent in steps:
@@ -217,6 +218,8 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
     """Return the writer of a record whose data is a dict."""
     oneofs = oneofs_of(fields)
     is_dataclass = form.shape.class_kind == "dataclass"
+    # Each step has the dict key, the protobuf field name, the class that needs no conversion, the writer, the value for
+    # a missing key, and whether a missing value is an error.
     steps = [
         (
             member.name,
@@ -227,7 +230,8 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
             write,
             # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
             default_data(member, reveal=reveal) if is_dataclass else ABSENT,
-            # A model's serializer may drop the fields that are None, and `tables` checks the columns of a table.
+            # A model's serializer may drop a required field that is None, so that field may be missing. The columns of
+            # a SQLModel table may be missing too, and `protobuf/tables.py` checks them.
             member.is_required
             and not (member.is_nullable and form.shape.class_kind == "model")
             and not form.is_table,

@@ -1,7 +1,7 @@
 """Carries the rows of SQLModel tables, in which any column may be None or have no value until the row is saved.
 
 A table has the same message as any other model, so most of its fields cannot express that. The message therefore lists
-these blank columns in two additional fields, like those of `model_fields`.
+these blank columns in two additional fields, `rpcfw_null` and `rpcfw_absent`, which `model_fields.py` defines.
 """
 
 from __future__ import annotations
@@ -21,10 +21,13 @@ FieldReader = tuple[Convert | None, Callable[[], object] | None]
 def column_reader(field: Any, reader: FieldReader) -> FieldReader:
     """Return a reader that returns `ABSENT` instead of rejecting a missing value, which may be a blank column."""
     read, absent = reader
+    # For a required field, the fallback is the function `missing`, which raises an error. Return the sentinel `ABSENT`
+    # instead. `read_row` raises the error later, unless the message lists the column as blank.
     if absent is missing:
         return read, lambda: ABSENT
     if read is not None and field.enum_type and not (field.has_presence or field.is_repeated):
-        # Zero is the enum's UNSPECIFIED value, which an absent field reads as.
+        # An omitted enum field reads as zero (UNSPECIFIED). The pair's reader therefore converts zero to `ABSENT`, and
+        # its fallback is None.
         return lambda number: read(number) if number else ABSENT, None
     return reader
 

@@ -57,6 +57,7 @@ class _DigestPickler(pickle.Pickler):
         if not is_set and len(value) < _MIN_TABLE_ITEMS:
             return None
         if id(value) not in self.substitutes:
+            # First sort a set into `items`. Other collections keep their order, and `items` is None.
             is_simple = is_set and {str, int}.issuperset(map(type, value))
             sort_key: Callable[[Any], str] = repr if is_simple else _sort_key
             items = sorted(value, key=sort_key) if is_set else None
@@ -66,7 +67,8 @@ class _DigestPickler(pickle.Pickler):
             if table := table_digest(items or value):
                 self.table_bytes += table.size
             parts = [table.sha256] if table else items
-            # If `parts` is None, the collection is pickled as usual.
+            # `parts` holds the hash of a table, or else the sorted members of a set. For any other collection, `parts`
+            # and the substitute are None, so the collection is pickled as usual.
             self.substitutes[id(value)] = value, parts and [kind.__name__, *parts]
         return self.substitutes[id(value)][1]
 
@@ -77,7 +79,8 @@ class _DigestPickler(pickle.Pickler):
         if value is str:
             return NotImplemented
         if isinstance(value, type):
-            # A class is identified by its name alone.
+            # The attributes of a class are ignored. At depth 0, the outline only adds the name of the metaclass, so the
+            # text for an ordinary class `shop.Order` is "shop.Ordertype()".
             return str, (full_name(value) + outline_of(value, depth=0),), None
         if isinstance(value, types.FunctionType):
             is_local = "<locals>" in value.__qualname__
@@ -88,6 +91,8 @@ class _DigestPickler(pickle.Pickler):
             self.is_mapped |= _is_mapped(value)
         # In these modes, all processes see the same file, so the position of the array in it identifies the content.
         if type(value).__name__ == "memmap" and value.mode in ("r", "r+", "w+"):
+            # A slice such as `array[10:]` keeps the `offset` of its base array, so add the distance between their
+            # addresses. The base of a whole array is an `mmap`, which has no `ctypes`, so the distance is 0.
             start = value.offset + value.ctypes.data - getattr(value.base, "ctypes", value.ctypes).data
             return str, (f"{value.filename} {start} {value.strides} {value.shape} {value.dtype}",)
         if type(value) is types.MappingProxyType:

@@ -1,6 +1,9 @@
 """Copies a service instance to the worker processes that run its ``offload="process"`` methods.
 
 Attributes are pickled one by one, because a service often holds a lock or a connection next to its configuration.
+
+A process may create a *default instance* by calling the class without arguments, and keep some of its attributes.
+*Large* attributes are only sent if a process requests them by raising `MissingAttributes`. See `recreated_attributes`.
 """
 
 from __future__ import annotations

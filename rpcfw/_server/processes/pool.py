@@ -49,6 +49,8 @@ class ProcessPool(Executor):
 
     def __init__(self, size: int, deadlines: Sequence[float] = ()) -> None:
         self._max_workers = size
+        # To initialize all processes, the server submits one startup job per process. Each job waits at the barrier
+        # (`worker.wait_for_pool`), so that no process can take two of the jobs.
         self._shared = SharedPoolObjects(multiprocessing.get_context("spawn").Barrier(size), deadlines)
         self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()  # `close` adds None
         self._lock = threading.RLock()  # the garbage collector may call `close` at any time
@@ -170,7 +172,8 @@ class ProcessPool(Executor):
 
 def in_new_process(function: Callable[..., T], *arguments: object) -> T | None:
     """Return the result of a function in a temporary process, or None if it fails or this is not a pool process."""
-    if not is_pool_process():  # a simulation must not start processes
+    # A simulation runs pool calls without a real pool process, and must not start a process here either.
+    if not is_pool_process():
         return None
     with contextlib.closing(ProcessPool(1)) as pool, contextlib.suppress(Exception):
         return pool.submit(function, *arguments).result()
@@ -198,7 +201,8 @@ def is_exiting() -> bool:
 @functools.cache
 def _register_exit_hooks(pid: int) -> None:
     """End the pools before Python waits for threads or child processes. `atexit` is too late for both."""
-    # Before Python 3.13, a child of multiprocessing waits for its own children first.
+    # Two hooks are needed. Before Python 3.13, a process that multiprocessing started waits for its children before it
+    # runs the `threading` hook below. `Finalize` ends the pools before that wait.
     multiprocessing.util.Finalize(None, _end_pools, exitpriority=_EXIT_PRIORITY)
     try:
         threading._register_atexit(_end_pools)  # type: ignore[attr-defined]  # as concurrent.futures does

@@ -132,7 +132,8 @@ async def start_pool(executors: Executors) -> None:
         ) from error
     for key, outcome in filter(None, outcomes):
         if outcome.needs:
-            # Add the large attributes that a process has requested to the snapshot, and try again.
+            # `needs` names large attributes that the snapshot omitted and the process could not recreate. Calling
+            # `copy` adds them to all later copies too, so the next attempt sends them.
             snapshots[key].copy(outcome.needs)
             await start_pool(executors)
             return
@@ -227,7 +228,7 @@ class _RemoteTraceback(Exception):
 _restored: dict[int, Any] = {}
 """The service instances that have been recreated in this worker process, by key."""
 _incomplete: dict[int, tuple[tuple[str, ...], object]] = {}
-"""The missing attributes and the default instance of each partly restored service.
+"""For each partly restored service, the names of its missing attributes and the instance that its constructor created.
 
 They are kept for the next call, because the call that started to load the service may be cancelled.
 """
@@ -308,7 +309,8 @@ def _run_in_process(
         if codec is not None:
             sent = translated(error, codec.spec.raises)
             if isinstance(sent, RpcError) or declared_as(codec, sent) is not None:
-                # With `dev=False`, the error hides the addresses of other servers, even in development mode.
+                # The server's `dev` setting is not passed to workers. If the method fails to connect to another server,
+                # the caller therefore sees "a downstream call failed" without the address, even in development mode.
                 return _Outcome(error=pack_failure(codec, sent, dev=False), public_view=public_view(sent))
         trace = "".join(traceback.format_exception(error))
         return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)

@@ -31,7 +31,11 @@ DIFFERS = "may differ between the server and a worker process, because"
 
 
 class MissingAttributes(Exception):
-    """The arguments name large attributes that must be copied, because the constructor creates other values."""
+    """Raised in a pool process to request large attributes for which the constructor creates different values.
+
+    `args` holds the attribute names. The server adds their pickles with `CapturedAttributes.including`, and the process
+    then tries again to restore the service.
+    """
 
     def __init__(self, *names: str, default: object) -> None:
         super().__init__(*names)
@@ -43,7 +47,7 @@ class CapturedAttributes(NamedTuple):
 
     Attributes:
         attributes: The pickled attributes; None for those that are large or cannot be pickled.
-        outlines: A description of each attribute that cannot be pickled.
+        outlines: A description of each attribute that cannot be pickled. Empty if the constructor has no parameters.
         digests: The digest of each value that a process may create itself.
         large: The attributes that were left out because of their size.
         loaded: The attributes that the lifespan has changed, or may have changed if they cannot be pickled.
@@ -62,6 +66,8 @@ class CapturedAttributes(NamedTuple):
         """Capture the current attributes of an object."""
         values = attributes_of(served)
         attributes = _pickled_attributes(served)
+        # Outlines reveal whether a constructor argument, as in `Model("large")`, has affected an attribute that cannot
+        # be pickled. A constructor without parameters has no arguments to detect.
         outlines = _outlines(served, attributes) if _has_parameters(type(served)) else {}
         digests = digests_of(served)
         # A missing pickle means that the value is too large or cannot be pickled. `large` only keeps the first kind. A
@@ -159,7 +165,8 @@ class _DefaultComparison:
             name for name in missing - self.same if name not in self._own or self._pickled[name] is not None
         }
         if _has_parameters(type(self._default)) and (self.configured | unavailable) & self._own.keys():
-            # With other arguments, the constructor might have built the missing attributes differently.
+            # The served instance may have been created with arguments, as in `Model("large")`, so the attributes of
+            # `Model()` are no substitute. Use every copied value, and report every missing attribute as unavailable.
             return self._values, missing
         copied = self._select_copies()
         for name in sorted(self._possibly_different(missing, copied) - copied - unavailable):
@@ -174,7 +181,10 @@ class _DefaultComparison:
         return name in self._own and _equal(self._own[name], self._values[name])
 
     def _needs_second_instance(self) -> bool:
-        """Return whether the constructor may have caused a difference that no earlier attempt has examined."""
+        """Return whether a second default instance is needed, to test if the constructor's own results vary.
+
+        The attributes in `requested` need no test. A process examined them before it raised `MissingAttributes`.
+        """
         copyable = self._values.keys() | self._served.large
         unexplained = (self.differing & copyable) - self._served.loaded
         suspects = (self.configured | unexplained) & self._own.keys()
@@ -223,10 +233,12 @@ class _DefaultComparison:
         copied = set(self.configured)
         if _has_parameters(type(self._default)):
             copied |= self._values.keys() - _generators(self._values)
-        # Here, `large` has the configured attributes whose default has no pickle. `_ignore_variation_between_instances`
-        # could not compare those, so a generator in one may be the constructor's own, and still needs the warning.
+        # A copy of a generator that the program has configured needs no warning. However, if an attribute's default is
+        # too large or cannot be pickled, the pickles of two default instances could not be compared. The attribute may
+        # then only appear to be configured, so `large` (not `served.large`) keeps it subject to the warning.
         large = {name for name in self.configured & self._own.keys() if self._pickled[name] is None}
         copied_silently = copied - large
+        # Also copy attributes whose difference is not normal variation, and attributes that the lifespan has changed.
         modified = self._values.keys() & ((self.differing - self.varying) | (served.loaded - self.same))
         for name in modified - copied_silently:
             if served.digests[name].has_generator and served.attributes[name] != self._pickled.get(name):

@@ -42,7 +42,8 @@ def changed_module(sources: tuple[ModuleDigest, ...]) -> str:
     """Return the name of the first module that differs in this process, or an empty string."""
     for source in sources:
         found = _imported.get(source) or _digest(source.path)
-        # Once a module is imported, or is about to be, later changes to its file do not affect this process.
+        # Later changes to a file do not affect an imported module, so remember its digest. A module whose digest
+        # matches counts as imported, because the process is about to import it.
         if found == source.digest or source.module in sys.modules:
             _imported[source] = found
         if found != source.digest:

@@ -1,7 +1,7 @@
 """Decides which server or client runs the cleanup hooks of an object that several of them have exported.
 
 An object is "exported" while a peer holds a reference to it. Its `@rpcfw.on_release` hooks must run once, after the
-last use, although each server and client of the process only counts its own uses.
+last use, although each server and client of the process only counts its own uses. `claim` describes one exception.
 """
 
 from __future__ import annotations
@@ -49,10 +49,13 @@ class Cleanup:
     def claim(self, export: Export) -> bool:
         """Return whether an export must run the hooks now.
 
-        A server does not wait for clients, because the hooks may end the subscriptions that hold the object.
+        A server ignores the uses by this process's clients. For example, an object may subscribe to another service
+        by passing itself through a client, and unsubscribe in its hook. If the server waited for that use to end, the
+        hook would never run.
         """
         with _lock:
-            # The stored flag is `is_client`. A client waits for all other exports.
+            # A client's export waits for servers and clients, and a server's export only waits for servers. The
+            # export's own `is_client` flag therefore says whether it waits for clients.
             _, waits_for_clients = self._exports[export]
             for other, (loop, is_client) in self._exports.items():
                 runs = getattr(loop, "runs", None)  # simulated loops know which hosts have crashed

@@ -56,7 +56,7 @@ _HOOKS_PER_ITERATION: Final = 64
 _ID_BYTES: Final = len(pack_metadata({REFERENCE_KEY: bytes(8)}))
 """The size of packed metadata that holds only the 64-bit ID of a reference."""
 _FORWARD: Final = "__rpcfw_forward__"
-"""The method of a blocking proxy that handles the calls of a third party."""
+"""If a proxy from `rpcfw.blocking` is passed to another peer, this method forwards that peer's calls to the owner."""
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -69,7 +69,8 @@ class Exported:
         uses: The number of references to the object, plus the number of calls that use it.
         closing: Held while its cleanup hooks run. None if it has no hooks.
         is_due: Whether its cleanup hooks are waiting to start.
-        is_passed_by_hook: Whether its running hooks have passed it to a peer, so that calls must not wait for them.
+        is_passed_by_hook: Whether a running cleanup hook has passed the object to a peer. Calls then do not wait for
+            the hooks to finish, because a hook that is waiting for that peer would deadlock.
         cleanup: Shared with the other servers and clients that have exported it. None if it has no hooks.
         on_forget: Called after its last use. They release the objects that a middleware has replaced with this one.
     """
@@ -187,6 +188,8 @@ class ExportedObjects:
         replacement has cleanup hooks, it is responsible for the cleanup, and the hooks of the originals do not run.
         """
         wrappers = [self._objects[key] for key in ids if key in self._objects]
+        # The originals are released at once in two cases. If no replacement is exported, their hooks run as usual. If a
+        # replacement has its own hooks, the hooks of the originals are skipped.
         if not wrappers or any(each.closing for each in wrappers):
             for exported in originals:
                 self.release(exported, runs_hooks=not wrappers)

@@ -46,7 +46,10 @@ class Holder(Protocol):
     timeout_s: float | None
 
     def handler_for(self, kind: int) -> Handler:
-        """Return the handler that sends calls through the middleware and the tunnel with the given number."""
+        """Return the handler that sends calls through the middleware and a tunnel.
+
+        `kind` is the number of the tunnel. It is unrelated to a method's `CallKind`.
+        """
         ...
 
     def forwarded_key(self, key: int) -> int:
@@ -136,8 +139,9 @@ class Handle:
         holder = self.holder
         runs = getattr(holder.loop, "runs", None)  # simulated loops know which hosts have crashed
         if not (self.is_released or holder.lost or (runs is not None and not runs(holder.context))):
-            # The table only releases a handle that is gone or marked. The loop's thread may check that before Python
-            # has cleared the table's weak reference to this handle.
+            # `holder.release` does nothing unless its weak reference to this handle is dead or `is_released` is set. If
+            # `__del__` runs in another thread, the loop may call `release` before Python has cleared the weak
+            # reference. Setting the flag ensures that the release is not lost.
             self.is_released = True
             with contextlib.suppress(RuntimeError):  # the loop has closed
                 holder.loop.call_soon_threadsafe(holder.release, self.number, context=holder.context)
@@ -169,8 +173,9 @@ async def call_owner(holder: Holder, connection: ClientConnection, call: Call) -
     """Send a call through a tunnel. This is the innermost handler for calls on references."""
     try:
         if connection.hello is None:  # the tunnel's handshake has not finished
-            # Wait in a task with a neutral context. A cancelled timer keeps its context until it is due, and the
-            # context of a handler refers to its proxies, whose release would be delayed.
+            # The wait uses a timer, which keeps its `contextvars` context until it is due, even if it is cancelled. If
+            # the caller is a handler, that context refers to the handler's proxies and would delay their release. The
+            # wait therefore runs in a task with a copy of the connection's context.
             context = holder.context.copy()
             if not await holder.loop.create_task(_opened(connection, call.deadline), context=context):
                 raise deadline_passed(call)

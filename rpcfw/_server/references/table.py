@@ -109,8 +109,8 @@ class ConnectionReferences:
         self.exports: dict[int, tuple[Exported, ObjectKind]] = {}
         self.held: dict[int, weakref.ref[Handle]] = {}
         self.returned: list[int] = []
-        # The number of delays from `keep` that have not ended. Each belongs to a call that can still pass references,
-        # so the connection counts as in use even if it has no references yet.
+        # Counts the uses of `keep` by calls in progress. These calls can still pass references, so the connection
+        # counts as in use even if it has no references yet.
         self._calls = 0
         self._unsettled: set[int] = set()  # the received references whose SETTLE frame has not arrived
         self._released: list[int] = []  # the releases that have not been sent
@@ -132,6 +132,8 @@ class ConnectionReferences:
     @property
     def is_in_use(self) -> bool:
         """Whether the connection must stay open for its references, or for their calls during a shutdown."""
+        # After the server has sent ENDING, only the calls in tunnels keep the connection open. That rule no longer
+        # applies once the connection is lost, because `close` has removed the tunnels.
         if self.lost or not self._is_ending:
             return bool(self.exports or self.held or self._calls)
         return any(each.pending for each in self._callers) or any(each.running for each in self._callees)
@@ -191,10 +193,11 @@ class ConnectionReferences:
     def keep_returned(self, kept: dict[int, Callable[[float], None]]) -> None:
         """Delay the cleanup of this end's own objects that the peer has passed back in the message just decoded.
 
-        The peer may release such an object while the handler still uses it. `keep_received` in `native/references.py`
-        therefore creates one `kept` dict for each incoming call, and passes it here after the arguments and after each
-        batch of stream items. This method adds the result of `keep` under each object's key, once per object. When the
-        call ends, `keep_received` runs those functions. Objects without cleanup hooks need no delay.
+        The peer may release an object while the handler still uses it, which would run its cleanup hooks too early.
+
+        Args:
+            kept: The functions that end the delays of one incoming call, by object key. This method adds to the dict,
+                and `keep_received` in `native/references.py` runs the functions when the call ends.
         """
         for number in self.returned:
             exported = self.exports[number][0]

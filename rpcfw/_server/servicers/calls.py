@@ -56,6 +56,7 @@ class ServicerMethod:
         self._spans = spans
         kind = _kind(spec.kind.streams_in, spec.kind.streams_out)
         create = getattr(self._grpc, f"{kind}_rpc_method_handler")
+        # `written` is the servicer's method, as the user has defined it.
         self._handler = create(written, spec.parameters[0].type.FromString, spec.result.SerializeToString)
         self._is_blocking = _is_blocking(written)
 
@@ -168,7 +169,9 @@ class ServicerMethod:
         handler = self._handler
         has_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
         is_own = context._call.method.path == self._spec.path  # another method may call this one directly
-        # The idempotency cache and MCP, whose calls have `in_guards`, must know if an interceptor rejects the call.
+        # The idempotency cache and MCP must know if an interceptor rejects the call. Only the context of an MCP call
+        # has `in_guards`. For these calls, `_has_entered` changes from None (not tracked) to False, and to True once
+        # the method starts. `_report_entry` reads the flag afterwards.
         if is_own and (has_key or hasattr(context_of(context._call), "in_guards")):
             kind = _kind(handler.request_streaming, handler.response_streaming)
             handler = handler._replace(**{kind: _reporting_entry(getattr(handler, kind), context)})

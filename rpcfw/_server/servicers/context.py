@@ -136,7 +136,9 @@ class ServicerContext:
         self._callbacks: list[Callable[[], object]] = []
         self._waiting: set[Any] = set()
         self._is_done = self._is_cancelled = self._is_blocking = False
-        # Whether the interceptors have let the call pass. This is only tracked over MCP or with an idempotency key.
+        # Whether the interceptors have let the call reach its method. The idempotency cache must not store an
+        # interceptor's rejection, and MCP only asks its client to sign in if the method has not started. `calls` sets
+        # this for those two cases, and otherwise leaves it None.
         self._has_entered: bool | None = None
         # Keep this call's context variables, because a servicer may use this object while it handles another call.
         self._variables = contextvars.copy_context()
@@ -350,7 +352,7 @@ class ServicerContext:
             self._waiting.discard(future)
 
     def _end(self, *, is_cancelled: bool) -> None:
-        """Wake the threads that wait for the caller, and run the callbacks."""
+        """Wake the threads that are blocked in `_wait`, and run the callbacks."""
         self._is_done = True
         self._is_cancelled = is_cancelled
         for future in [*self._waiting]:

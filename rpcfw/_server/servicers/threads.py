@@ -116,6 +116,7 @@ def _release_threads() -> None:
         thread.shutdown()
 
 
-# These hooks run in reverse order, so a `BlockingServer` still has its threads while it closes.
+# Exit hooks run in reverse order of registration. `_server/blocking.py` registers its hook later, so a `BlockingServer`
+# closes before this hook releases the threads of its streams.
 with contextlib.suppress(RuntimeError):  # the interpreter is already exiting
     threading._register_atexit(_release_threads)  # type: ignore[attr-defined]  # as concurrent.futures does

@@ -29,7 +29,7 @@ _CHECK_S = 2.0
 """The interval at which a client looks for rules that match nothing."""
 _NO_RULES = TargetRules()
 _NOT_ROUTING: dict[str, None] = dict.fromkeys(METHOD_RULES)
-"""An update that clears the rules that do not affect the choice of a node."""
+"""The `update` argument for `model_copy` that clears all rules except those that affect the choice of a node."""
 
 
 class _CompiledRouting(NamedTuple):
@@ -249,8 +249,8 @@ def _inherited_deadline() -> float:
 async def _wait_for_rules(follower: Follower, call: Call) -> Call:
     """Wait for the first version of the rules, and return the call to send.
 
-    `async with client` normally does this before any call. Unless there are earlier rules to fall back to, the wait
-    therefore does not count toward the call's timeout. An inherited deadline still applies.
+    `async with client` normally waits before any call, so the wait does not count toward the call's timeout here
+    either. An inherited deadline still applies. If there are earlier rules to fall back to, the wait does count.
     """
     loop = asyncio.get_running_loop()
     if follower.has_earlier_rules:
@@ -269,11 +269,12 @@ async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, ca
     """Enforce the routing rules for a client with a single server, which has no cluster to apply them."""
     # Routing rules do not apply to a broadcast, or to a call that is pinned to one address.
     if call.route.pinned is None and not call.route.every:
-        # If there is no connection yet, connect first, because the server reports its version in the handshake.
+        # A *forced* rule (`force = true`) never falls back to a server that does not match. If a forced rule selects by
+        # version, connect first, because the server reports its version in the handshake.
         if routing.forces_versions and getattr(view.sole, "connections", None) == ():
             await view.sole._connected_in_time(call)
         servers = [view.sole_registration(call.method.service)]
-        # If the server's version is unknown, rules that select by version are only checked if a rule is forced.
+        # Skip the check if rules select by version, the server's version is unknown, and no rule is forced.
         if servers[0].version or routing.is_forced or not routing.uses_versions:
             routing.check_sole(servers, call)
     return await handler(call)

@@ -100,7 +100,8 @@ async def undo_change(source: Source, id: int, *, author: str = "") -> Rule:
             raise StaleRule(
                 source.name, "", f"{later.author} has changed this rule since, in change {later.id}"
             )
-    # An amendment is only valid together with another source, so it cannot be checked here.
+    # An amendment, such as {"percent": 10}, changes a canary that another source defines. The amendment is incomplete
+    # without that source, so it cannot be validated here.
     if change.previous is not None and not _is_amendment(change.kind, change.previous):
         normalized(change.rule, change.previous, source)  # raises if the rule is invalid
     rule = Rule(*change.rule, change.previous)
@@ -153,9 +154,13 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
         services.setdefault(stored_target, {})  # unlike other keys, a target is case-sensitive
         path = ["services", stored_target] if key is None else ["services", stored_target, kind]
         table = _table(section, path, source)
+        # `names` lists the spellings that the table has, and ends with the standard spelling. The first name is
+        # therefore only missing from the table if the rule does not exist.
         names = _stored_names(table, kind, key)
         existed = names[0] in table
         before = stored_rules(document, source, stored_target)
+        # Identify the rule as `before` does. A rule with a key keeps its stored spelling of that key. `existing` is
+        # empty for a new rule, and for a rule without a key.
         existing = [name for name in names if (stored_target, kind, name) in before]
         if existing:
             stored = stored_target, kind, existing[0]
@@ -168,11 +173,13 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
             raise StaleRule(
                 source.name, "", f"{kind} of {target} has changed and is now {now}; check it first"
             )
-        # There is nothing to remove if the rule is absent. Without a key, a whole table of rules is not removed.
+        # A removal changes nothing in two cases: the rule is absent, or the key was omitted for a kind such as "route",
+        # which would remove all routes.
         if value is None and (
             not existed or (key is None and kind in KEYED and isinstance(table[names[0]], dict))
         ):
-            # Report a misspelled kind or a missing key. An earlier check would prevent the removal of invalid rules.
+            # Raise if the cause is a misspelled kind or a missing key. Checking earlier would prevent the removal of
+            # invalid rules.
             _check_kind(kind, key, source)
             return document, stored
         _replace(table, names, rule)
@@ -193,7 +200,8 @@ def _replace(table: dict[str, Any], spellings: list[str], rule: Rule) -> None:
     """Store a rule under its first spelling, and remove the others."""
     obsolete = set(spellings)
     if rule.value is not None:
-        # Store a full URL, because processes that still run rpcfw 0.4 reject host:port.
+        # Store a full URL, because processes that still run rpcfw 0.4 reject host:port. A rule without a key is stored
+        # under its kind, such as "canary", which `as_url` returns unchanged.
         name = spellings[0] if rule.kind == "route" else as_url(spellings[0])
         table[name] = rule.value
         obsolete.discard(name)

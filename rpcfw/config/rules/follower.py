@@ -45,8 +45,8 @@ class Follower:
 
     Args:
         given: The paths, URLs or sources.
-        initial: Each source of `open_all` with its `first_document`. This follower stores its own sources and each good
-            version here, for the next one.
+        initial: Each source of `open_all` with its `first_document`. The follower updates this list in place with its
+            sources and their last valid documents, so that a later follower can start from the same rules.
         on_change: Called with each new version of the rules.
         on_end: Called when this follower accepts no more users. It may be called more than once.
 

@@ -3,8 +3,9 @@
 A writer announces its change here, writes the rule, and confirms the change. The announcement makes other writers wait,
 and names the author after a crash. Any other difference from the last known rules is a change made by hand.
 
-To a writer, a source that was lost together with its history looks new. Only the processes that retain its rules know
-better, so they record those rules here.
+A source is *lost* if its file or key disappears, for example when Redis restarts without its data. Running processes
+then *retain* the last rules that they read, and keep applying them. If the history is lost too, a writer would mistake
+the source for a new one, so these processes record their retained rules here.
 """
 
 from __future__ import annotations
@@ -92,7 +93,7 @@ class _History(msgspec.Struct):
     retained: Retained | msgspec.UnsetType = msgspec.UNSET
 
     def record_differences(self, rules: dict[RuleKey, Any]) -> None:
-        """Record the differences from the last known rules."""
+        """Record the differences from the last known rules, and clear `retained`, because the source is intact."""
         # A new history starts from the current rules, without recording them as changes.
         known = rules if self.rules is None else dict(self.rules)
         for rule in known | rules:
@@ -153,6 +154,7 @@ async def reconcile_history(source: Source) -> _History:
             document = await source.read()
             if not await _damage(source, history_source, document):
                 history.record_differences(stored_rules(document, source))
+            # `record_differences` has cleared `retained` if a lost source is intact again.
             is_back = "retained" in stored and not history.retained
             has_changed = is_back or history.last_id != stored.get("last_id")
             if has_changed and not await _compare_and_swap(history_source, stored, history):
@@ -266,7 +268,9 @@ async def peek(source: Source) -> dict[str, Any]:
 async def _damage(source: Source, history_source: Source, document: dict[str, Any]) -> str:
     """Describe the damage if a source is known to be lost, emptied or cut. Its readers ignore such a version.
 
-    `document` is the result of reading the source. It is not empty if this process has retained a lost version.
+    `document` comes from `peek` or `read`, and is normally empty for a lost source. However, if this process read a
+    file before it was deleted or emptied, `peek` returns the earlier contents. An edit then writes those contents back,
+    so no damage is reported.
     """
     if isinstance(source, StoreSource):
         if not document and await _is_retained(source, history_source):
@@ -292,7 +296,8 @@ async def _is_retained(source: StoreSource, history_source: Source) -> bool:
         if Copy(source, "rules").restore(copy.copy(source)):
             return True
         history = _parse(await peek(history_source), history_source)
-        # Redis can evict the key and keep its history. In other stores, a surviving history suggests a deletion.
+        # Redis can evict the key and keep its history, and readers then retain the rules. Other stores cannot lose a
+        # single key, so a surviving history suggests a deliberate deletion, after which readers drop the rules.
         return bool(history.retained or (source._can_evict and history.rules))
     return False
 

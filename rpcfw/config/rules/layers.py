@@ -102,8 +102,11 @@ class _Combiner:
 
     def add_layer(self, name: str, document: dict[str, Any], last_good: dict[str, Any] | None) -> _Accepted:
         """Apply a layer, and return its accepted rules, which are the `last_good` of its next version."""
+        # `before` has the rules of the source's last good version, and `written` has its new, unvalidated rules.
+        # `accepted` has the valid new rules, and the previous versions of the invalid ones.
         before = {} if last_good is None else split(name, last_good)
-        # Only an `_Accepted` has owners. A document from a local copy is a plain dict.
+        # `owners` maps each rule to its file in a folder. If `last_good` was restored from a copy on disk, it is a
+        # plain dict without owners.
         owners = getattr(last_good, "owners", {}) if before else {}
         files = _valid_files(document)
         try:
@@ -156,9 +159,12 @@ class _Combiner:
         self._values[rule] = _checked(name, rule, value, earlier)
         self.origins[rule] = name
         if rejected and not _is_valid(name, rule, value):
-            # Two incomplete values have formed a valid rule, so the first is no longer an error.
+            # Two incomplete values have formed a valid rule, so the first is no longer an error. Remember the merged
+            # rule, because the rejected half is missing from the accepted rules of the earlier layer.
             self.problems.remove(rejected.problem)
             return self._values[rule]
+        # Remember the value as written. An amendment, such as only a canary's percentage, then applies to the earlier
+        # layer's current rule whenever it is reused.
         return value
 
 
@@ -180,6 +186,8 @@ def _possibly_misplaced(
     kept: dict[RuleKey, Any] = {}
     for rule, value in before.items():
         target, _, _ = rule
+        # A misplaced table has no known structure, so search its text. For example, a rule for shop.Orders is kept if
+        # both "shop" and "Orders" appear.
         is_mentioned = all(part in stray for part in target.split("."))
         if is_mentioned or (isinstance(document, Folder) and owners.get(rule) not in valid_files):
             kept[rule] = value

@@ -21,7 +21,7 @@ from rpcfw.config.source import ConfigError, Source
 from rpcfw.config.stores.store import StoreSource
 
 _RECORD_S = 5.0
-"""The interval between checks of the record, which the store may lose as well."""
+"""The interval between checks that the history still has the retained rules, because the store may lose them too."""
 
 
 class LossRecorder:

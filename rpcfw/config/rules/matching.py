@@ -52,11 +52,13 @@ def unmatched(
                 problems = _problems(target, table, instances[target], methods.get(target))
                 found |= {(target, kind, key): reason for kind, key, reason in problems if reason}
             continue
+        # The target is not a known service. `reason` applies to all of its rules, and is empty if the target may be a
+        # method. `problem` applies to one kind of rule.
         reason = _target_problem(target, instances, methods, is_complete)
         for kind, value in table.model_dump(exclude_defaults=True).items():
-            # Without a `reason`, the target may be a method, which only supports the kinds in `METHOD_RULES`.
             problem = reason
-            # If `instances` is incomplete, shop.Orders.place only counts as a method if shop.Orders is known.
+            # A method only supports the kinds in `METHOD_RULES`. But if `instances` is incomplete, shop.Orders.place
+            # could be an unlisted service, so only report the rule if the methods of shop.Orders are known.
             if (
                 kind not in METHOD_RULES
                 and not reason
@@ -78,6 +80,7 @@ def _target_problem(
     owners = [
         each for each in services if name.startswith((f"{each}/", f"{each}.", f"{each.replace('.', '_')}_"))
     ]
+    # The target may be valid if an owner's methods are unknown, or if the target names one of an owner's methods.
     if any(
         each not in methods or any(target in selectors(each, one) for one in methods[each]) for each in owners
     ):
@@ -87,7 +90,8 @@ def _target_problem(
     if owners and (is_complete or re.sub(r"[./]\w+$", "", name) in owners):
         return f"{max(owners)} has no such method; it has {_listed(methods[max(owners)])}"
 
-    # Remove the method from the name. After a dot, only the letter case distinguishes a method from a service.
+    # Remove the method from the name, to look for a similar service. In shop.Orders.place, the lowercase last part is
+    # the method. A name without capitals, such as shop.orders, may be a service, so only cut that name at a slash.
     has_capitals = name != name.lower()
     name = re.sub(r"/\w+$|\.[a-z]\w*$", "", name) if has_capitals else name.partition("/")[0]
     by_lowercase = {each.lower(): each for each in services}
@@ -135,7 +139,8 @@ def _selector_problem(selector: Selector, instances: Sequence[Any], addresses: s
             "the gRPC instances have no version in this registry; select them by labels or addresses"
         )
     elif selector.version and not any(map(version_of, instances)):
-        pass  # a native client reads the version in the handshake
+        # No version is known yet, but the rule may still match, because a native client reads it in the handshake.
+        pass
     elif not any(selects(selector, each) for each in instances):
         reasons.append(
             _missing("version", selector.version, {*map(version_of, instances)} - {""})

@@ -109,6 +109,8 @@ class TargetRules(_Table):
     disabled: dict[Address, bool] = {}
     canary: Canary | None = None
     route: dict[Annotated[str, Field(min_length=1)], Route] = {}
+    # The name of both a metadata key and a label. With `by_tag = "lane"`, a call with the metadata `lane=blue` goes to
+    # the instances with the label `lane=blue`. See `rpcfw.router.ByTag`.
     by_tag: MetadataName | None = None
     # Forces all routing rules of the service: if one leaves no instance, the call fails instead of ignoring it.
     force: bool | None = None

@@ -113,7 +113,8 @@ class Routing:
             )
         self._rolled_back = self._stable if canary and not canary.percent else []
         self._exclusions = self._enabled + self._rolled_back
-        # The filter name and the tag of each route or tag that has selected a stable node, and so is not a preview.
+        # A route or tag is "mixed" once it has selected a stable node, and then it is not a preview.
+        # An entry is (filter name, "") for a route, and (filter name, the call's tag) for `by_tag`.
         self._mixed: set[tuple[str, str]] = self._inherited_mixed(earlier)
 
         selectors = [each for each in (canary, *rules.route.values()) if each]
@@ -171,7 +172,9 @@ class Routing:
     def permitted(
         self, nodes: Sequence[Node], known: Sequence[Node], call: RuledCall
     ) -> tuple[Sequence[Node], int, bool]:
-        """Return the permitted nodes, a penalty for the rules that leave none, and whether one of those is forced.
+        """Return the permitted nodes, a penalty for the skipped rules, and whether a skipped rule is forced.
+
+        A rule is skipped if it would leave no node.
 
         `_client/cluster/pool.py` compares penalties to decide whether connecting to more nodes would satisfy more
         rules. `known` has all servers of the service, including those without a connection.
@@ -198,8 +201,8 @@ class Routing:
     def excludes(self, node: Node, *, always: bool = False) -> bool:
         """Return whether a node is disabled, has weight 0 from a rule, or belongs to a rolled-back canary.
 
-        With `always`, a rolled-back canary does not count if a route or tag may still send calls to it. The pool uses
-        that to end the ejection of nodes that receive no calls anyway.
+        `always=True` asks whether the node is excluded for every call. If there are routes or tags, a rolled-back
+        canary may still get previews, so it does not count. The pool uses this to end the ejection of unused nodes.
         """
         rules, address = self._rules, node.endpoint.address
         is_rolled_back = rules.canary and not rules.canary.percent and selects(rules.canary, node)
@@ -280,7 +283,8 @@ class Routing:
     ) -> _Plan:
         """Apply the exclusions, and then the first route, tag or share of the canary that leaves a usable node."""
         plan = _Plan(nodes)
-        # The filter of a rolled-back canary is postponed, because it does not apply to a preview.
+        # `pending` holds the filter that excludes a rolled-back canary, until that filter is applied. A preview must
+        # still reach the canary, so the filter waits for a route or tag that is not a preview, or for the last step.
         pending = [*self._rolled_back]
 
         def apply(rule: _Filter) -> bool:
@@ -294,7 +298,8 @@ class Routing:
         for rule in self._enabled:
             apply(rule)
         for rule, route, tag in self._matching(call):
-            # Check at any percentage, so that a rollback knows which routes have selected stable nodes.
+            # Call `_is_preview` even if nothing is pending, because it records the routes that select stable nodes in
+            # `_mixed`. A later rollback needs that record.
             if self._canary and not self._is_preview(rule, route, tag, known, call) and pending:
                 apply(pending.pop())
             if apply(rule):
@@ -335,7 +340,8 @@ class Routing:
             return False
         if canary.version and not all(map(version_of, rule.apply(known, call))):
             return False  # a node that has not connected yet may be stable
-        # If the rollback is forced, a route must name the canary explicitly: by address, label or version.
+        # From here on, the rule selects no stable node. That is enough for a tag, for a route that lists addresses, or
+        # if the rollback is not forced. Any other route must share a label or the version with the canary's selector.
         if route is None or route.addresses or not self._stable[0].is_forced:
             return True
         return bool(

@@ -97,7 +97,8 @@ class TrafficRules:
 
     def _report(self, rules: Rules) -> None:
         """Log each rate limit that matches none of the served methods, once."""
-        # A server knows no instances. With empty lists, `unmatched` only checks the targets of the rules.
+        # `unmatched` takes the nodes of each service, which only clients know. Given no nodes, it only checks the
+        # service and method names in the rules. Each key of its result is `(target, kind of rule, key)`.
         found = unmatched(rules, dict.fromkeys(self._methods, ()), self._methods, is_complete=False)
         log_unmatched(
             {key: found[key] for key in found if key[1] == "rate_limit" and key not in self._unmatched}

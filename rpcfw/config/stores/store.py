@@ -96,9 +96,11 @@ class StoreSource(abc.ABC):
             self._stale_reads += 1
             self._had_outage = True
             raise ConfigError(self.name, "", str(error)) from error
-        # Depending on the store, `_version` returns either the whole `StoredValue` or only its version.
+        # Suppose that `changes` saw version A, this read returns B, and the key then goes back to A. `changes` would
+        # see no difference, and the reader would keep B, so count this read as stale. Depending on the store,
+        # `_checked` is either a whole `StoredValue` or only its version.
         if self._checked not in (stored, stored and stored.version):
-            self._stale_reads += 1  # otherwise, a rollback to the checked version would go unnoticed
+            self._stale_reads += 1
         if self._was_lost and stored and self._last and stored.data != self._last.data:
             log.warning(
                 "%s: the key is back with other contents, which replace all retained settings", self.name
@@ -161,6 +163,7 @@ class StoreSource(abc.ABC):
                     state = "unavailable"
                     wait_s = POLL_S
                     self._had_outage = True
+                # The consumer calls `read` during the `yield`. If that read is stale, check again after `POLL_S`.
                 stale_reads = self._stale_reads
                 if state != seen and not self._is_closed:
                     seen = state

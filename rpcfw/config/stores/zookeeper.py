@@ -31,9 +31,9 @@ class ZooKeeperSource(StoreSource):
             return cls(url, path, Ensemble(hosts, lease_s, timeout_s, tls, login))
 
     def _on_state(self) -> None:
-        """Treat any change of the session's state as an outage, and make the followers read the key again."""
+        """Treat any change of the session's state as an outage, and make the consumers of `changes` read again."""
         self._had_outage = True
-        self._stale_reads += 1
+        self._stale_reads += 1  # makes `changes` yield even if the node's version is the same
         self._notify()
 
     async def _get(self) -> StoredValue | None:

@@ -52,7 +52,11 @@ _pack = msgspec.msgpack.Encoder().encode
 
 
 class _Column(tuple[Any, ...]):
-    """The values of one field in a list of messages. It is not split again, because that would miss cycles."""
+    """The values of one field in a list of messages.
+
+    A column is never passed to `_table`. Cycles are detected by object ID, and each column is a new object, so rows
+    that refer to each other would be split into columns forever.
+    """
 
     __slots__ = ()
 
@@ -60,7 +64,8 @@ class _Column(tuple[Any, ...]):
 def given_arguments(method: MethodSpec, values: Iterable[Any]) -> dict[str, Any]:
     """Return the arguments by name, without defaults, so that a retry matches after a deploy has added a parameter."""
     pairs = zip(method.parameters, values, strict=False)
-    # `or ...` prevents a match if neither the value nor the default is comparable, in which case both are None.
+    # `_comparable` returns None for a value that it cannot compare, such as a non-empty list. The argument [1] would
+    # then match the default [2], so `or ...` replaces the default's None with a value that matches no argument.
     given = {
         each.name: value for each, value in pairs if _comparable(value) != (_comparable(each.default) or ...)
     }
@@ -164,6 +169,7 @@ def _table(rows: Any, generated: bool) -> tuple[str, Iterable[Any]] | None:
             if any(_comparable(value) != defaults[name] for value in column)
         )
     elif len(classes) == 1 and class_kind_of(cls) == "model":
+        # `read` returns a model's set fields and its extra fields, so there are always these two columns.
         columns = enumerate(zip(*map(read, rows), strict=True))
     else:
         return None
@@ -229,6 +235,8 @@ def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[An
             lambda value: [custom.encode(value)],
         ),
         (class_kind == "model", name, lambda value: _set_fields(value, filled)),
+        # A dataclass or struct with fields that a validator looks up. Collect its non-default fields in a dict, and
+        # replace the looked-up objects with their IDs.
         (
             defaults and _lookups(cls),
             name,
@@ -309,6 +317,7 @@ def _may_be_placeholder(default: Any) -> bool:
         isinstance(default, bool | enum.Enum) and default is not msgspec.UNSET
     ):
         return False
+    # Positive numbers and non-empty strings are real defaults. Every remaining object may be a placeholder.
     return default <= 0 if isinstance(default, int | float) else not (isinstance(default, str) and default)
 
 
@@ -372,7 +381,11 @@ def _lookups(owner: Any) -> dict[str, Any]:
         if not isinstance(declared, type) or declared in (Any, object, *_SCALARS):
             return False
         if class_kind_of(declared) in ("dataclass", "struct", "model"):
+            # A message that a validator creates is hashed through its serializer. A message with secrets, such as a
+            # `SecretStr` field, is hashed by its fields instead, so different secrets give different digests even if
+            # the serializer masks them.
             return is_plain and not holds_secrets(node_of(declared))
+        # A class without `__eq__` that `_reader` does not recognize, such as an ORM row, is assumed to be looked up.
         has_equality = any("__eq__" in vars(base) for base in declared.__mro__[:-1])
         return not has_equality and _reader(declared, True)[1] is _state
 

@@ -65,6 +65,7 @@ def digest_of_call(call: Call) -> bytes:
 
 def is_reused(call: Call, digest: bytes, stored: bytes) -> bool:
     """Return whether a stored digest belongs to other arguments than those of a call, which have `digest`."""
+    # An empty stored digest matches any arguments. A digest in the current format is compared directly.
     if not stored or stored[: len(FORMAT)] == FORMAT:
         return stored not in (b"", digest)
     try:

@@ -123,9 +123,10 @@ class RedisIdempotencyStore:
         loop = asyncio.get_running_loop()
         seen_at = ""  # Redis's time when the call was last seen running
         while True:
-            # The script reads an empty string as "not set". A first attempt has no age. The timeout is added because
-            # the script may run that much later. `since` can be -inf, and all ages from `keep_s` on have the same
-            # effect.
+            # If a retry finds no record, the Lua script `BEGIN` must decide whether Redis could have lost one.
+            # `age_ms` says how long ago an earlier attempt could have arrived, and is empty for a first attempt.
+            # Add the timeout, because the script may run that much later.
+            # `since` can be -inf, so cap the age at `keep_s`, from which on a missing record always counts as lost.
             age_ms = "" if since is None else _ms(min(loop.time() - since + self._timeout_s, self._keep_s))
             try:
                 state, value = await self._run(records.BEGIN, key, token, age_ms, seen_at)

@@ -17,8 +17,9 @@ from rpcfw._core.method_codec import codec_of
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.middleware.idempotency.outcome import Outcome
 
-# The first key holds the time since which no record can have been lost. A restart, a failover or an eviction changes
-# the state that is stored with it, and a flush deletes it.
+# KEYS[1] is a hash whose `since` is the time since which no record can have been lost. Its `state` combines Redis's run
+# ID, replication ID and eviction count. A restart, a failover or an eviction changes one of those values, and a flush
+# deletes the hash. In each case, `complete_since` resets `since` to the current time.
 _EPOCH = """
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -67,6 +68,7 @@ return {{'reserved', now}}
 RENEW = _RECORD + "if not owner or owner == token then reserve() end"
 FINISH = _RECORD + "if not owner or owner == token then write(keep_ms, 'outcome', ARGV[4]) end"
 # Frees the key, and marks the token as released, so that a delayed BEGIN or RENEW cannot reserve the key again.
+# `not format and keep_ms` sets an expiry only if this script creates the record. An existing record keeps its expiry.
 RELEASE = f"""{_RECORD}
 if owner == token then redis.call('HDEL', key, 'owner', 'lease') end
 write(not format and keep_ms, 'released:' .. token, 1)
@@ -88,8 +90,11 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
         elif error is not None:
             cls = next(cls for cls in type(error).__mro__ if cls in method.raises)
             codec = codec_of(method, stored=True).errors[cls.__name__]
+            # The `args` of an undeclared subclass may hold data that the interface does not expose. For example, a
+            # UnicodeDecodeError, declared as ValueError, holds its entire input. If `args` has more than text, numbers
+            # and None, the first reply only sends the error's message, so store the same for retries.
             if codec.plan is None and type(error) is not cls and codec.values(error) != error.args:
-                error = cls(str(error))  # as in the first reply, which omits the objects in a subclass
+                error = cls(str(error))
             fields["declared"] = cls.__name__, codec.encode(error)
         return msgspec.msgpack.encode(fields)
     except Exception:  # the server logs the cause when it replies to the first caller

@@ -116,7 +116,8 @@ class Run:
             await self._abandon(call)
             if commit is None or not commit.returned.done():
                 raise
-            # A retry can only receive the result if the exit code commits it, instead of seeing the cancellation.
+            # The handler has returned, but this request must still run the exit code. If the cancellation propagated,
+            # the exit code would not commit, and a retry could not receive the result. So suppress the cancellation.
             task = asyncio.current_task()
             while task is not None and task.uncancel():
                 pass
@@ -128,7 +129,10 @@ class Run:
         await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
     async def _abandon(self, call: Call) -> None:
-        """Cancel the handler if no caller is left, unless it runs exit code, and wait until it ends."""
+        """Handle a cancelled request: cancel the handler if it is no longer needed, and wait until it ends.
+
+        If other requests still wait for the handler, return at once, unless the handler depends on this request.
+        """
         state, owner = self.state, self._owner
         if self.task.done():
             return None
@@ -136,7 +140,8 @@ class Run:
         if is_first and owner is not None:
             # The request is ending, but the handler may still succeed. The cache then starts its `after_reply` work.
             owner.pending_work().is_held = True
-        # The first call owns the remote objects that the handler uses, and the exit code that commits it.
+        # `is_needed` means that this request must stay until the handler ends. The first request owns the remote
+        # objects that the handler uses, and runs the exit code that commits the result.
         is_needed = is_first and (state.commit is not None or codec_of(call.method).has_references)
         if state.waiting and not is_needed:
             return None

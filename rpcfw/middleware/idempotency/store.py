@@ -95,6 +95,7 @@ class MemoryIdempotencyStore:
                 f"max_entries must be at least 2 and max_bytes must be at least {2 * _ENTRY_BYTES}, "
                 f"got {max_entries=} and {max_bytes=}"
             )
+        # `memory` is the store's ID. Each instance starts empty, so it needs a new one.
         self.memory = f"{(rng or new_rng()).getrandbits(64):016x}"
         self._keep_s = keep_s
         # Key -> (start time, whether the call is a retry).

@@ -1,4 +1,4 @@
-"""The log commands of a replicated registry. Each command is one timestamped change.
+"""The log commands of a replicated registry. Each command is one change.
 
 Members that run an older rpcfw version also read these commands, so a new field needs a default value. If older members
 must not ignore a change, increase `FORMAT`. Every leader records the format in its first command.

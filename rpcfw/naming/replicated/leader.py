@@ -110,6 +110,7 @@ class Leader(RegistryLeader):
         return await asyncio.gather(*(self._renew(one.lease, one.number) for one in renewals))
 
     async def _renew(self, lease: str, number: int) -> Granted | None:
+        # `refused` lists the names that the lease has lost. None means that the lease or its number is unknown.
         refused: list[Refusal] | None = self._machine.table.taken_from(lease, number)
         if refused is None:
             return None
@@ -228,7 +229,9 @@ class Leader(RegistryLeader):
         try:
             await self._propose(Expire(ended))
         except RpcError:
-            # Track these leases again, so that a later check expires them. One that was renewed keeps its new time.
+            # Track these leases again, so that a later check expires them. A lease that was renewed keeps its new time.
+            # The others go to the end of `_ends`, out of order. `_ended` only reaches them once all earlier leases have
+            # been renewed or have expired, which can take up to `lease_s`.
             for lease in ended:
                 self._ends.setdefault(lease, now)
             raise

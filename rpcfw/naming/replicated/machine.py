@@ -74,6 +74,7 @@ class RegistryMachine:
                     granted = change.lease
                     return self._register(change)
                 case Renew():
+                    # `kept` is None if the lease was not renewed. Otherwise it has a refusal for each lost name.
                     kept = self.table.renew(self._advance_clock(change.at), change.lease, change.number)
                     granted = change.lease if kept is not None else ""
                     return kept

@@ -138,6 +138,8 @@ class RegistryMember(NameService):
         if not self._is_current:
             return self._alone()
         now = self._clock.now()  # time since the first leader started and servers began to register
+        # The second value, `settling_s`, is how much longer the data may be incomplete. Servers get one lease duration
+        # to register with a new registry. `_alone` always reports a full lease duration.
         return RegistryStatus(now, max(0.0, self._machine.table.lease_s - now))
 
     def _alone(self) -> RegistryStatus:
@@ -192,8 +194,8 @@ class RegistryMember(NameService):
                     self._is_current = await self._is_up_to_date()
             elif now - last_contact_at > _ALONE_S:
                 self._is_current = False
-            # Clients treat a list as incomplete for one lease duration, so an isolated member repeats its status
-            # sooner.
+            # Clients treat the list of an isolated member as incomplete for only one lease duration. The member
+            # therefore resends its status every `lasts_s`, before clients would consider the list complete.
             lasts_s = self._machine.table.lease_s / 2
             if self._is_current != was_current or (not self._is_current and now - notified_at > lasts_s):
                 notified_at = now

@@ -31,7 +31,8 @@ _FORMAT = 1
 # `RegistryMember` waits for a leader.
 _OPTIONS = ConnectionOptions(attempt_s=0.3, first_backoff_s=0.05, max_backoff_s=0.2, busy_poll_turns=0)
 _MEMBER_OPTIONS = MemberOptions(
-    # Only registrations wait for an election, so use a long timeout (1 to 2 s) that a busy leader will not exceed.
+    # Members keep serving server lists during an election, so a slow election does little harm. Use a long timeout (1
+    # to 2 s), so that a busy leader is not mistaken for a failed one.
     protocol=Options(election_ticks=100, heartbeat_ticks=20),
     # The largest allowed value, because one command holds all registrations and names of a lease.
     max_command_bytes=8 * 1024 * 1024,

@@ -82,12 +82,12 @@ class ReplicatedTable(LeaseTable):
                 self._end(lease_id)
 
     def unbind_from(self, name: str, lease_id: str, number: int) -> None:
-        """Remove a name binding, but only if its lease ID and sequence number match the given values."""
+        """Remove a name binding, but only if its lease ID and `Claim.number` match the given values."""
         if self.holder(name) == (lease_id, number):
             self.unbind(name)
 
     def holder(self, name: str) -> tuple[str, int] | None:
-        """Return the lease ID and sequence number of a name binding, or None if the name is not bound."""
+        """Return the lease ID and `Claim.number` of a name binding, or None if the name is not bound."""
         binding = self._names.get(name)
         if binding is None:
             return None
@@ -100,7 +100,8 @@ class ReplicatedTable(LeaseTable):
     ) -> bool:
         """Return whether the table already contains exactly these registrations and names for the lease.
 
-        If so, `Leader` answers the request without writing to the Raft log.
+        If so, `Leader` answers the request without writing to the Raft log. `number` is the lease's sequence number,
+        which increases with each change.
         """
         lease = self._leases.get(lease_id)
         return (

@@ -14,8 +14,8 @@ class Election:
     If `pre_vote` is true, the node only checks whether it would win, without starting a new term.
     """
 
-    # The node's own vote counts only after it is on disk. Otherwise a single voter could crash and win the same term
-    # twice.
+    # In a real election, `Node.advance` calls `count` for the node's own vote once that vote is on disk. If the vote
+    # counted earlier, a single voter could crash and win the same term twice.
 
     def __init__(self, replica: Replica, pre_vote: bool, transfer: bool = False) -> None:
         self.pre_vote = pre_vote
@@ -39,7 +39,7 @@ class Election:
             self.count(replica.id, granted=True, recovery=replica.recovery)
 
     def count(self, voter: str, granted: bool, recovery: int) -> None:
-        """Record a vote from another member."""
+        """Record a vote or a rejection. The voter can be this node itself."""
         # A voter that restarted with empty storage may have forgotten an earlier vote. Its vote therefore counts only
         # if the election is unanimous.
         if granted and recovery:

@@ -22,7 +22,7 @@ class Leadership:
 
     Args:
         recovering: the voters that may have lost their data and whose votes were needed to win the election, mapped to
-            their recovery numbers.
+            their recovery numbers. A member picks this random, non-zero ID when it starts with empty storage.
 
     Attributes:
         progress: the replication progress of each member, including this node.
@@ -66,6 +66,8 @@ class Leadership:
         if self._now % options.heartbeat_ticks:
             return True
         self.progress[self._replica.id].heard_at = self._now
+        # Find the latest tick by which a majority was still responsive. A follower that has announced a pause counts as
+        # responsive for `pause_ticks` after its last reply.
         heard_at = self._replica.log.configuration.reached(
             {peer: progress.heard_at + progress.pause_ticks for peer, progress in self.progress.items()}
         )
@@ -105,6 +107,7 @@ class Leadership:
 
     def _send_heartbeat(self, peer: str) -> None:
         replica, recovery = self._replica, self._recoveries.pending.get(peer)
+        # Sending a member's recovery number notifies the member that its recovery is complete.
         recovered = recovery.number if recovery is not None and recovery.is_notified else 0
         # Beyond `match`, the follower may hold conflicting entries, which it must not commit.
         commit = min(replica.commit, self.progress[peer].match)
@@ -168,7 +171,8 @@ class Leadership:
             return None
         recoveries = self._recoveries
         if recoveries.is_new(reply.sender, reply.recovery):
-            # Append an empty entry. The member has recovered once that entry is safe and it has stored it too.
+            # The member may have lost its data, so append an empty entry. The member has recovered once it has stored
+            # that entry, and the entry is either committed or stored by all voters.
             recoveries.begin(reply.sender, reply.recovery, self._append().index, self._round)
             progress.match = 0
             progress.probe(progress.next)

@@ -40,7 +40,8 @@ class Log:
             self.last_index, self.last_term = self.start_index, self.start_term
             entries = entries[1:]
         self.extend(entries)
-        # The entries may predate a snapshot received from the leader.
+        # After a snapshot was received from the leader, the disk may still hold the old log. Discard that log if it
+        # ends before the snapshot's index, or has another term at that index.
         if self.term_at(snapshot.index) != snapshot.term:
             self._begin(snapshot)
         self.synced = self._written = self.last_index

@@ -157,6 +157,8 @@ class Heartbeat:
         report: a summary of the sender's state machine.
     """
 
+    # A follower that may have lost its data sends a nonzero `recovery` number in its replies. The leader returns the
+    # same number in `recovered` once the recovery is complete, and sends 0 until then.
     term: int
     sender: str
     commit: int

@@ -238,13 +238,14 @@ class Node:
         return max(1, self._timeout - self._elapsed)
 
     def skip(self, ticks: int) -> None:
-        """Advance the clock by the ticks that were missed while the process was suspended."""
+        """Account for the ticks that were missed while the process was suspended."""
         # Messages sent during the pause are still unread. A leader therefore does not treat its followers as
-        # unresponsive, although the pause still shortens its lease. A follower does not start an election on the next
-        # tick.
+        # unresponsive, although the pause still shortens its lease.
         if self._leadership is not None:
             self._leadership.skip(ticks)
         else:
+            # A follower ignores the missed ticks, because a heartbeat may be waiting. Its timer also goes back by one
+            # tick, so that the next tick cannot start an election.
             self._elapsed -= 1
 
     def expect_pause(self, ticks: int) -> None:

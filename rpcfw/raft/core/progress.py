@@ -32,7 +32,7 @@ class Progress:
         match: the last index that matches the leader's log and is synced.
         next: the index of the next entry to send.
         heard_at: the leader's tick count when the follower last replied.
-        pause_ticks: the pause that the follower announced in its latest heartbeat reply.
+        pause_ticks: how long the follower may be unresponsive, according to its latest heartbeat reply.
         round: the latest heartbeat round that the follower has acknowledged.
     """
 

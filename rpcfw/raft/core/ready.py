@@ -56,7 +56,8 @@ class Ready:
         messages_after_sync: messages to send after these writes and all earlier ones are synced.
         committed: entries to apply, in order. Entries without data are internal to the protocol.
         reads: the results of `Node.read` requests.
-        written: the log position that these writes reach. Used internally by `Node.advance`.
+        written: the last index of the log, and its number of truncations so far. `Node.advance` uses the number to
+            detect that the log was truncated while these writes were in progress.
     """
 
     hard_state: HardState | None

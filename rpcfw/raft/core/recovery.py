@@ -9,16 +9,17 @@ does not count towards a majority until it has caught up with the leader. The sa
 # recovery number and counts as recovering, even across restarts, until a leader ends the recovery. Three rules apply:
 # - Its acknowledgements do not count towards a majority for commits, reads or leases. Otherwise an old leader that it
 #   helped to replace could commit entries that the new leader does not have.
-# - Its vote does not count towards a majority, even for itself. The exception is a unanimous election, which proves
-#   that no log is more recent than the winner's. Up to half of the voters may be recovering in that case, because
-#   committed entries are stored on more than half. If the log has no commands, all voters may be recovering. This is
-#   how a new cluster starts once all of its voters are online.
+# - Its vote does not count towards a majority, even for itself. However, a candidate also wins if every voter votes
+#   for it, which proves that no log is more recent than the candidate's. One of two conditions must then hold:
+#   - At most half of the voters are recovering. Committed entries are stored on more than half, so a copy survives.
+#   - The log has no commands. This is how a new cluster, whose voters are all recovering, starts once all are online.
 # - Its recovery ends with an entry that the leader appends after learning of the recovery. The voter must sync the log
-#   up to that entry, and so must either a majority that excludes it, or all voters. A node without that entry can then
-#   no longer be elected, even with a delayed vote from before the disk was lost, because another voter would have to
-#   vote for an older log than its own. An outdated leader cannot commit the entry, because the voters of the next
-#   leader reject it. Every later leader therefore has all committed entries (section 5.4.3 of the Raft paper), and so
-#   does the recovered voter.
+#   up to that entry, and so must either a majority that excludes it, or all voters. This prevents two failures:
+#   - A vote from before the disk was lost may still reach a candidate that lacks the entry. That candidate cannot win,
+#     because it also needs the vote of a node that has the entry, and no node votes for an older log than its own.
+#   - An outdated leader may try to end the recovery. It cannot commit the entry, which the next leader's voters reject.
+#   Every later leader therefore has all committed entries (section 5.4.3 of the Raft paper), and so does the recovered
+#   voter.
 # No committed entry is lost as long as at most half of the voters are recovering. A leader can be elected whenever a
 # majority is online and not recovering. Commands and membership changes wait for such a majority (see `leadership`).
 
@@ -79,14 +80,16 @@ class Recoveries:
 
         Return False if the reply is outdated, because it was sent before the member lost its data.
         """
-        # `number` is the recovery number in the reply, or 0 if the member is not recovering. If the member sends 0 in
-        # reply to a heartbeat sent after its recovery was recorded, the record is outdated because the disk has been
-        # replaced again.
+        # `number` is the recovery number in the reply, or 0 if the member is not recovering.
         recovery = self.pending.get(member)
         if number:
             if recovery is None:  # the member missed the notification that its recovery is complete
                 self.pending[member] = self._over.pop(member)
         elif recovery is not None:
+            # Before the member is notified, a 0 normally predates the data loss, and is ignored. But a 0 that answers a
+            # heartbeat sent after `heard_in` is newer than the record. The record then came from a delayed reply, for
+            # example from an earlier disk, and the member has recovered since. End the recorded recovery, because the
+            # leader would otherwise wait for it forever.
             if not recovery.is_notified and to_round <= recovery.heard_in:
                 return False
             self._over[member] = self.pending.pop(member)

@@ -35,6 +35,7 @@ class Replica:
         self.log = Log(stored.snapshot, stored.entries)
         self.commit = self.handed_out = stored.snapshot.index
         is_blank = not (self.term or self.log.last_index)
+        # A node without data cannot distinguish its first start from the loss of its disk, so it starts in recovery.
         # The number is never 0, which means "not recovering", and fits in a signed 64-bit integer.
         self.recovery = rng.getrandbits(62) + 1 if is_blank else stored.hard_state.recovery
         self.pause_ticks = 0

@@ -31,6 +31,7 @@ _PARTNER_S = 0.1
 _DISPUTE_S = 0.2
 """The interval between comparisons while the monitor reports a problem, or after `_LEADERLESS_S` without progress."""
 _PASS_S = 120.0
+"""The timeout in `verify_follower` for a pass over the state, and again for the follower's answer."""
 _STALLED_S, _LEADERLESS_S = 5.0, 1.0
 """How long replies are held without progress, with and without a leader."""
 
@@ -83,7 +84,8 @@ class OutcomeAgreement:
         generation = self._generation
         end = self._loop.time() + _STALLED_S
         commands = machine.commands_run
-        # Do not wait if comparisons are disabled, the service has no attributes, or the leader runs rpcfw 0.3.
+        # `is_compared` is true while a comparison is worth waiting for. None will happen if comparisons are disabled,
+        # the service has no attributes, or the leader runs rpcfw 0.3.
         is_compared = self.compares_state and bool(machine.attributes.types)
         while (
             is_compared
@@ -140,8 +142,8 @@ class OutcomeAgreement:
     def disputes(self, index: int, other: RecordChecksums) -> bool:
         """Return whether another member's state contradicts this member's log or earlier votes.
 
-        `Repair` checks this before it adopts that state, which was saved after entry `index`. `other` has the state's
-        checksums that were not in the log by then, so the majority's checksums must be searched for after `index`.
+        `Repair` checks this before it adopts a state that was saved at log index `index`. `other` has that state's
+        latest checksums. The leader had not logged checksums for these entries yet, so the search starts after `index`.
         """
         log = self._driver.node.log
         end = other.start + len(other.checksums) // SIZE
@@ -171,12 +173,16 @@ class OutcomeAgreement:
 
     async def vote(self, term: int, index: int, start: int, theirs: bytes) -> bytes:
         """Return this member's checksums for the entries that another member asks about, if it has them."""
+        # `index` and `application.applied` are Raft log indexes. `start`, `end` and `machine.applied` only count the
+        # entries that reach the service's state machine.
         application = self._driver.application
         end = start + len(theirs) // SIZE
         self._driver.learn_commit(term, index)
         if self._machine.applied < end:
             await application.reads.wait_for(index, application.applied)
-        # Abstain if an error has paused this member, if it is still behind, or if it no longer has these checksums.
+        # Abstain if an error has paused this member, or if it is still behind. Also abstain if it has discarded the
+        # first checksum and the log already records that checksum. A discarded checksum that the log lacks is reported
+        # as `UNKNOWN`, which matches any checksum.
         if (
             application.obstacle
             or self._machine.applied < end
@@ -311,7 +317,7 @@ class OutcomeAgreement:
         """Return a voter's checksums of the same entries, or b"" if it cannot provide them."""
         driver = self._driver
         peer = self._roster.urgent(address, timeout_s)
-        applied = self._machine.applied
+        applied = self._machine.applied  # not a Raft log index, unlike `application.applied`
         token = self._roster.token(address)
         failures = self._machine.failures_until(applied)
         try:

@@ -17,8 +17,9 @@ Command = tuple[str, bytes, bytes, float, list[str]]
 """A command in the log: `(name, arguments, key, age_s, defaulted)`.
 
 `key` is the idempotency key, and `age_s` is the time since an earlier attempt, or 0. `defaulted` names the parameters
-that have their default values, which a member may lack during a rolling upgrade. Earlier releases ignore unknown names
-in that list, so it also carries notes that start with a colon, such as the caller.
+that have their default values. During a rolling upgrade, a member whose version lacks one of these parameters can still
+apply the command. Earlier releases ignore unknown names in `defaulted`, so the list also carries notes that start with
+a colon, such as the caller.
 """
 DIGEST = ":digest="
 """The prefix of the note with a digest of the arguments, which detects a key that is reused for another call.

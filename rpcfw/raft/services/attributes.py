@@ -70,7 +70,8 @@ class Attributes:
         types: the declared type of each attribute.
         origins: the origin of each column, by its path.
         kept: the attributes that this version lacks.
-        stale: the last entry that each attribute reflects, if the last loaded snapshot added or removed it.
+        stale: the attributes for which another member may have a newer value, because only this version or only the
+            last loaded snapshot's version declares them. Each maps to the last log entry that its value reflects, or 0.
         is_outdated: whether the last loaded snapshot has other attributes or types.
         is_lenient: whether a snapshot may differ from the state.
     """
@@ -106,6 +107,7 @@ class Attributes:
 
     def check_pieces(self) -> Iterator[tuple[str, bool]]:
         """Yield the path of each piece of the state, and whether it can be stored. Commands may run in between."""
+        # A class attribute without an annotation is not part of a snapshot, so a change to it cannot be stored.
         for name in changed_constants(self._cls):
             yield name, False
         for name, layout in self.layouts.items():
@@ -166,7 +168,7 @@ class Attributes:
         return encoded, corrections
 
     def decode(self, entries: dict[str, msgspec.Raw]) -> Decoded:
-        """Decode the entries of a snapshot. This does not change the state, so it can run in a thread."""
+        """Decode a snapshot's attributes and notes. This does not change the state, so it can run in a thread."""
         notes = msgspec.msgpack.decode(entries.get(_NOTES, values.EMPTY_MAP), type=_Notes)
         known = dict[str, Any]()
         unknown = dict[str, msgspec.Raw]()

@@ -25,7 +25,7 @@ _MAX_PARTS = 256
 _CONFIRM_TICKS = 3
 """How long a member waits for the log to confirm its checksums before it asks the other voters."""
 _ROLLBACK_S = 3600.0
-"""How long the log is kept for a version with an attribute that this version lacks."""
+"""How long a member that was rolled back postpones snapshots, in case the newer version returns; see `_keeps_log`."""
 
 
 class _Events(NamedTuple):
@@ -85,12 +85,13 @@ class Checkpoints:
             node, applied = driver.node, driver.application.applied
             # Once a leader has applied an entry of its own term, it has applied those of all earlier leaders.
             is_leading = node.takes_commands and node.log.term_at(applied) == node.term
-            # A control entry borrows the name of a command, so the service must have one. The last condition waits
-            # until this leader's previous control entry has been applied.
+            # `_lead` logs control entries: `RecordChecksums` and `CompareState`. They are encoded as expired retries of
+            # a command, so that rpcfw 0.3 skips them. The service must therefore have at least one command. The last
+            # condition waits until this leader's previous control entry has been applied.
             if (
                 is_leading
-                # A control entry ends `Log.is_new`, which lets voters with empty disks elect a leader. A new cluster
-                # must therefore not log one before all members have caught up.
+                # Voters with empty disks can elect a leader while `Log.is_new` is true. A control entry makes it false,
+                # so a new cluster must not log one before all members have caught up.
                 and (machine.applied or self._is_founded)
                 and machine.commands
                 and (node.term, applied) >= self._posted
@@ -106,8 +107,9 @@ class Checkpoints:
     def _keeps_log(self) -> bool:
         """Whether a snapshot would lose recent changes of an attribute that this version lacks.
 
-        That happens if a member crashes and is rolled back to an older version. The older code replays the log
-        without updating the attribute, so the newer version needs the log when it is deployed again.
+        Suppose that version 2 adds an attribute, and a member crashes and is rolled back to version 1. Version 1
+        replays the log without updating the attribute, so version 2 needs that log when it is deployed again. The log
+        is kept if the last affected command predates this process, and is less than `_ROLLBACK_S` old.
         """
         machine = self._machine
         return machine.attributes.clock() - _ROLLBACK_S < machine.unmaintained_at < self._started_at
@@ -129,7 +131,8 @@ class Checkpoints:
             self._agreement.request()
         share = IDLE_SHARE if machine.commands_run == self._commands else BUSY_SHARE
         events = _Events(machine.commands_run, self._driver.node.term, self._roster.starts)
-        # A new leader starts a new pass, and does not count the time that the previous leader's passes took.
+        # A new leader does not count the time that the previous leader's passes took. It also marks any pass in
+        # progress as finished, by setting `_part` to `_parts`, so that a new pass starts below.
         if self._covered is None or self._covered.term != events.term:
             self._spent_s, self._part = machine.comparing_s, self._parts
         self._commands = machine.commands_run
@@ -148,7 +151,7 @@ class Checkpoints:
             self._covered = events
             self._part = 0
             self._parts = min(int(parts) + 1, _MAX_PARTS)
-        # A single part covers the whole state, including the recently changed items.
+        # Each part also compares the recently changed items. That is unnecessary if the pass has only one part.
         keys = machine.recent_keys() if self._parts > 1 else []
         for at, name in enumerate(machine.attributes.types):
             columns = [*machine.attributes.columns(name)]
@@ -194,6 +197,7 @@ class Checkpoints:
             # The state cannot be stored, so another attempt would fail too. After any other failure, `run` retries.
             if saved is None and error.code is Code.FAILED_PRECONDITION:
                 return None
+        # Make `run` retry. It starts a snapshot if `is_outdated` is set, even if the attributes have not changed.
         self._has_tried = False
         attributes.is_outdated = True
         return None

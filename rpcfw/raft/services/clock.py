@@ -20,7 +20,11 @@ from rpcfw._core.text.logs import get_logger
 logger = get_logger("rpcfw_raft")
 
 STEP_S = 2e-6
-"""The least time between two commands."""
+"""The minimum time between two commands.
+
+The gap lets the state machine date the first attempt of a retry strictly between two entries, at `STEP_S / 2` after the
+earlier one. Half a step is one microsecond, which a Unix time in a float can still resolve.
+"""
 _MIN_SPEED = 0.9
 _REPORTED_LEAD_S = 5.0
 
@@ -113,8 +117,8 @@ def _system_time() -> float:
 class LogClock:
     """Chooses the time of new log entries: the system's time, unless the log is ahead of it.
 
-    The log's time cannot go back after a wrong clock, and leases would not expire if it stood still. It therefore
-    runs on, a little slowly, until the system's clock has caught up.
+    A leader whose clock is ahead writes future times to the log. The log's time must never decrease, and leases would
+    not expire if it stood still. It therefore advances at `_MIN_SPEED` until the system's clock has caught up.
 
     Args:
         system: returns the Unix time.

@@ -114,6 +114,8 @@ class _Column:
         """Whether the values refer back to their containers, as an excluded `parent` field can."""
         above = self._parent
         while above is not None:
+            # There is a cycle if an object with fields also appears in an ancestor column. `_holds` compares the IDs of
+            # the restored objects. The two cheaper tests of the classes run first.
             if above.classes & self.classes and any(map(field_names, self.classes)) and above._holds(self):
                 return True
             above = above._parent
@@ -198,7 +200,11 @@ class _Column:
         yield from self._key_corrections()
 
     def _key_corrections(self) -> Iterator[Correction]:
-        """Yield the corrections for the order and the types of dict keys, which are compared like a list attribute."""
+        """Yield the corrections for the order and the types of dict keys.
+
+        A `Place` cannot refer to a key itself. The keys are therefore passed to `corrections_for` as a list, in a
+        temporary state whose only attribute is "keys".
+        """
         dicts = (
             [*map(isinstance, self.live, repeat(dict))]
             if any(issubclass(cls, dict) for cls in self.classes)
@@ -219,6 +225,7 @@ class _Column:
             changes, losses = corrections_for({"keys": [*live]}, {"keys": order})
             if changes or order != [*held]:
                 keys = [*map(_key, order)], changes
+                # Correct `restored` in place, so that its values line up with the live ones in the child column.
                 _recreate("keys", keys, restored)
                 yield "keys", keys, [self.place(at)]
             if losses or [*live] != [*restored]:
@@ -374,7 +381,8 @@ def argument_corrections(
     """Return the text for a log entry that undoes the second validation of its arguments, if that changes them.
 
     The server validated the arguments when it received the call, and validators run again when each member decodes the
-    entry. The result is a list with one note for the command's `defaulted` list, or an empty list.
+    entry. The result has at most one string, which starts with `CORRECTIONS`. The log entry stores that string among
+    the names of the command's defaulted parameters, where older releases ignore it.
     """
     try:
         if given == decoded:
@@ -402,7 +410,8 @@ class Corrector:
     """Applies corrections to decoded attributes. It skips places that another version of the types lacks.
 
     Args:
-        outdated: the attributes that the version which wrote the snapshot lacked, and so stored without updating.
+        outdated: the attributes that the snapshot's writer did not declare. The writer copied their data from an
+            earlier snapshot, so they miss later changes.
     """
 
     def __init__(self, attributes: dict[str, Any], outdated: Container[str]) -> None:
@@ -423,9 +432,9 @@ class Corrector:
                 if kind != _SHARED:
                     self._put(place, _recreate(kind, data, value))
                 elif shared is not value and type(shared) is type(value):
-                    # While an attribute was kept unchanged, its objects may have changed in the other attributes.
-                    # Share the current object again, unless its path has a list index, which may now refer to another
-                    # item.
+                    # Sharing is safe if no attribute is outdated, or if the values are equal. An outdated attribute may
+                    # also hold an old copy of the object, which the current object replaces. The exception is a path
+                    # with an index, such as `orders[0]`, which may now lead to a different object.
                     is_outdated = place[0] in self._outdated
                     if not self._outdated or shared == value or (is_outdated and not self._has_index(first)):
                         self._put(place, shared)
@@ -536,7 +545,9 @@ def _with_keys(mapping: Any, order: list[Any], changes: list[Correction]) -> Any
         mapping.update(dict(zip(keys, values, strict=True)))
     for key in keys:
         if isinstance(mapping, collections.OrderedDict):
-            # Encoders read the underlying dict, whose order `move_to_end` leaves alone, as it did in the live state.
+            # An OrderedDict has an iteration order, but msgspec encodes it in insertion order. Only the iteration order
+            # needs correcting. Reinserting the keys would change both, so this member would encode the state
+            # differently from a member that kept running.
             mapping.move_to_end(key)
         else:
             mapping[key] = mapping.pop(key)

@@ -114,6 +114,8 @@ class _Members:
             caller = caller_text(call.principal)
             given = call.metadata.get(KEY)
             key = repr((given, name, caller)).encode() if isinstance(given, str) else b""
+            # This is an `arguments.Command`. Its `age_s` is 0, as for a first attempt, and its last field has the
+            # caller.
             command = name, codec.encode_arguments(values), key, 0.0, [caller]
             # The command's number serves as its random seed.
             entry = HEADER.pack(FORMAT, time.time(), number) + msgspec.msgpack.encode(command)
@@ -145,6 +147,7 @@ class _Members:
     def _apply(self, label: str, entry: bytes) -> Outcome:
         outcome = self.running.apply(entry)
         other = self._restarted.apply(entry)
+        # `_restart` also returns a member's state. `running` must never restart, so its restarted copy is discarded.
         _, self._state = _restart(label, self.running)
         self._restarted, state = _restart(label, self._restarted)
         expected = self._state | _result(outcome)

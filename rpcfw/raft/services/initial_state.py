@@ -21,6 +21,7 @@ class _Difference(Exception):
     """A problem with a value. The path is built while the exception propagates, so a passing check builds none."""
 
     path = ""
+    # A prefix for the message if two paths lead to the same object: the first path, followed by " and ".
     other = ""
 
 

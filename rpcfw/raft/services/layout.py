@@ -79,6 +79,7 @@ def _labels_outside_classes(declared: object, seen: list[object]) -> Iterator[st
 
 def _label(declared: object) -> str:
     kind = class_of(declared)
+    # Without the suffix, `int | None` (a `UnionType`) and `Optional[int]` (a `Union`) have the same label.
     return class_kind_of(kind) or getattr(kind, "__name__", "").removesuffix("Type")
 
 
@@ -116,11 +117,14 @@ class Column:
         self._by_class: dict[Any, Column] = {}
         self._children: list[Column] = []
         self.kind = ""
+        # All columns of one tree share `seen`, so a type's uses in sibling fields also count toward the limit.
         seen = [] if seen is None else seen
         is_repeated = seen.count(self._type) >= _MAX_REPEATS
         if not (is_repeated or isinstance(node, Custom)):
             is_wrapped = class_of(declared) is not class_of(self._type)
-            if isinstance(node, Record) or (is_wrapped and node.arguments):  # an alias can recur too
+            # Count the types that can contain themselves: records, and aliases such as `Tree = list[Tree]`. Any wrapper
+            # around a type with arguments is treated as a possible alias.
+            if isinstance(node, Record) or (is_wrapped and node.arguments):
                 seen.append(self._type)
             self.kind, self._children = self._split(node, seen)
         self.kind = self.kind or _description_of_column(node)
@@ -151,7 +155,10 @@ class Column:
         return chain([self], *self._children)
 
     def _inside(self, value: Any) -> Column | None:
-        """Return a layout that splits a value by its class, if the declared type does not, as for `Any` or a union."""
+        """Return a tree of columns for a value's actual class, or None if that class cannot be split.
+
+        This divides a value whose declared type has no child columns, such as a large dict in an `Any` field.
+        """
         cls = value.__class__
         if isinstance(value, dict):
             cls = dict
@@ -159,7 +166,8 @@ class Column:
             cls = list
         if cls not in self._by_class:
             self._by_class[cls] = Column(self.path, cls if cls in (dict, list) or class_kind_of(cls) else Any)
-            # The declared type has no such columns, so they all count as this one, and share its cache.
+            # `checksum` selects columns by the paths of the declared type, and would skip any new path. The new columns
+            # therefore use this column's path, and share its cache.
             for column in self._by_class[cls]:
                 column.path, column._by_class = self.path, self._by_class
         return self._by_class[cls] if self._by_class[cls]._children else None
@@ -263,9 +271,11 @@ class Column:
     def checksum(
         self, value: Any, paths: Container[str], part: int, parts: int, keys: Sequence[Any] = ()
     ) -> int:
-        """Return the CRC of some columns, for one of several parts that together cover a value.
+        """Return the CRC of the columns at `paths`, for share number `part` of a value that is divided into `parts`.
 
-        Each part also covers the items that are likely to have just changed: the last ones, and those with `keys`.
+        `_part` selects the share, independently of the method `pieces`. Each share also covers the items that are
+        likely to have just changed: the last items of each collection, and the items at `keys`, which are possible
+        dict keys and list indexes from the arguments of recent commands.
         """
         pieces: dict[Column, list[Any]] = {}
         with contextlib.suppress(Exception):  # a value does not match its annotation
@@ -293,7 +303,9 @@ class Column:
         is_collection = self.kind in ("dict", "list")
         if parts == 1 or value is None:
             yield self, value
-        elif is_collection and 0 < (size := len(value)) < parts:  # several parts share each item
+        elif is_collection and 0 < (size := len(value)) < parts:
+            # There are more parts than items, so each item is divided further. With 2 items and 5 parts, parts 0, 2
+            # and 4 each cover a third of item 0, and parts 1 and 3 each cover half of item 1.
             key = at = part % size
             if self.kind == "dict":
                 key = next(islice(value, at, None))

@@ -21,7 +21,10 @@ UNKNOWN = bytes(SIZE)
 MAX_RANGE = 32_768
 """The maximum number of checksums in a message or log entry."""
 DECLARED, NOT_RUN = 254, 255
-"""The kinds of outcome of a declared error and a duplicate. A result is 0, and an `RpcError` is its code plus 1."""
+"""Values of a checksum's outcome byte: `DECLARED` for a declared error, and `NOT_RUN` for a duplicate command.
+
+The byte is 0 for a result, and the error code plus 1 for an `RpcError`.
+"""
 pack = struct.Struct(">II").pack
 _FILE = "acknowledged"
 _FILE_HEADER = struct.Struct(">BQQII")
@@ -105,7 +108,10 @@ class Ledger:
         return max(self.start, self.recorded)
 
     def record(self, start: int, checksums: bytes, *, verifies: bool) -> None:
-        """Apply the majority's checksums from the log. Raises `Diverged` if this member has others."""
+        """Apply the majority's checksums from the log. With `verifies`, raise `Diverged` if this member's differ.
+
+        `verifies` is False for `rpcfw raft salvage --force`, which accepts the results of the replay.
+        """
         end = start + len(checksums) // SIZE
         agreed = start + matching(self.between(start, end), checksums)
         if agreed < end and verifies:
@@ -129,7 +135,8 @@ class Votes:
     After a crash, the member votes with these instead of the checksums of its replay, which may run other code.
 
     Attributes:
-        index: a committed log index that the previous process had synced, which reveals a truncated journal.
+        index: a Raft log index, not a ledger entry number, that the previous process had committed and synced. If the
+            journal ends before this index, the journal has been truncated.
     """
 
     def __init__(self, ledger: Ledger, storage: Storage) -> None:
@@ -177,7 +184,7 @@ class Votes:
         return conflict(start, checksums, self._start, self._earlier)
 
     async def keep(self, end: int, index: int) -> None:
-        """Write the votes up to entry `end`. The next process reads the log index `index` as `Votes.index`."""
+        """Write the votes up to entry `end`, and a committed and synced log index that `load` restores as `index`."""
         start = self._ledger.unrecorded
         if end <= max(self._end, start):
             return

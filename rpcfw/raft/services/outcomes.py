@@ -22,7 +22,8 @@ _GENERATED_BYTES, _CHOSEN_BYTES = 256 * _KEY_BYTES, 1024 * _KEY_BYTES
 class StoredOutcomes:
     """The outcomes of recent commands, by idempotency key.
 
-    Members can know different digests and evicted keys, so these may affect a reply or a proposal, but never the state.
+    `digests` and `evicted` can differ between members. They must never affect the replicated state, or the members
+    would diverge. Only use them to choose a reply, or to decide whether to propose a command.
 
     Attributes:
         digests: the digest of each command's arguments, if the caller chose or retried its key.

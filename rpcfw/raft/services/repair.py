@@ -1,7 +1,8 @@
 """Copies the state from another member if this member cannot derive it from its own log.
 
 That is the case if a replay has other outcomes, if the log has a command that this version lacks, or if a deployment
-added an attribute, which each member would otherwise start to maintain at another point in the log.
+added an attribute. Members are upgraded at different points in the log, so without a copy, a new attribute such as a
+counter would have a different value on each member.
 
 Members describe their code and state to each other in a `Profile`. Its `origins` say since when each field of the
 state has had its type, so members with equal origins have comparable states. A member is settled once it has decided
@@ -112,6 +113,8 @@ class Repair:
                     return
             if application.obstacle and (loop.time() >= end or not self._roster.others):
                 raise application.obstacle
+            # No copy has succeeded in time, but the current state is usable. Skip these sources for a few seconds, so
+            # that the next iteration returns and the member applies entries again.
             if loop.time() >= end:
                 self._unusable |= dict.fromkeys(sources, loop.time() + _GIVE_UP_S)
             await asyncio.sleep(_RETRY_S)
@@ -129,8 +132,9 @@ class Repair:
         if self._application.obstacle:
             return ranked
         ranked = [at for at in ranked if peers[at].has_snapshot and at not in self._declined]
-        # This member would replay the log on top of the defaults in its own code, which may have changed since the
-        # log began. Without state comparisons nothing would detect that, so any snapshot is safer.
+        # A starting member that has applied nothing would replay the log on top of the defaults in its own code, which
+        # may have changed since the log began. If state comparisons are off, nothing would detect the difference, so
+        # any snapshot is safer.
         if not (self._agreement.compares_state or own.is_settled or self._machine.applied):
             return ranked
         if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
@@ -215,6 +219,7 @@ class Repair:
         loop = asyncio.get_running_loop()
         end = loop.time() + wait_s
         while not isinstance(application.obstacle, Diverged):
+            # The replay is complete once this member has applied an entry from the current leader's term.
             if loop.time() >= end or (node.leader and node.log.term_at(application.applied) == node.term):
                 return
             await asyncio.sleep(TICK_S)
@@ -225,6 +230,8 @@ class Repair:
         async with self._snapshots.pause(application.state_bytes):
             if self._agreement.may_save and application.applied < index <= self._driver.node.log.last_index:
                 with contextlib.suppress(TimeoutError):  # a follower applies an entry after the leader
+                    # `is_saving` means that this member is saving a large state. No entries are applied during a save,
+                    # so allow more time to reach `index`.
                     async with asyncio.timeout(_CATCH_UP_S if self._roster.is_saving else _REFRESH_S):
                         await application.reads.wait_for(index, application.applied)
             if application.applied < index or not self._agreement.may_save:

@@ -84,8 +84,9 @@ class Replica:
 
     async def propose(self, command: bytes, token: str = "") -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
+        # `legacy` is set if a member is known to run rpcfw 0.3, which sends no token. A call without a token may come
+        # from a member that was just rolled back to 0.3, so refresh the versions before rejecting the call.
         if self._member._secret and not (token or self._roster.legacy):
-            # rpcfw 0.3 sends no token, and a member may just have been rolled back.
             await self._roster.refresh()
         # `sender_of` raises for an invalid token. With a secret, a token is required unless a member runs rpcfw 0.3.
         if token or (self._member._secret and not self._roster.legacy):
@@ -94,6 +95,8 @@ class Replica:
 
     async def complete(self, command: bytes, adds_parameters: bool = False) -> bytes:
         """Return a command with the defaults that it lacks. A leader on rpcfw 0.4 only accepts those of fields."""
+        # Defaults are always added for missing fields inside the arguments. A leader on rpcfw 0.4 does not accept
+        # additional parameters, so missing parameters are only added if the caller passes `adds_parameters`.
         decoded = self._machine.check(command)
         return _encode(
             completed(self._machine.commands[decoded[0]], decoded, adds_parameters=adds_parameters)
@@ -101,6 +104,8 @@ class Replica:
 
     async def compare(self, token: str, term: int, index: int, start: int, checksums: bytes) -> bytes:
         """Return this member's checksums of the same entries. The caller has applied the log up to `index`."""
+        # `checksums` has the caller's checksums of consecutive entries, beginning at position `start`. `term` and
+        # `index` tell this member how far the Raft log is committed, so that it can apply those entries first.
         self._member._admission.sender_of(token)
         return await self._agreement.vote(term, index, start, checksums)
 
@@ -112,6 +117,8 @@ class Replica:
 
     async def copy_state(self, token: str, index: int, stored: bool = False) -> AsyncIterator[bytes]:
         """Stream a log index of at least `index`, and the state after that entry. `stored` prefers a snapshot."""
+        # The first item is the log index at which the state was saved, which is `index` or later. The other items are
+        # the pieces of that state. With `stored`, the latest snapshot is sent if it is recent enough.
         self._member._admission.sender_of(token)
         async for piece in self._repair.send(index, stored):
             yield piece
@@ -141,7 +148,8 @@ class Replica:
             metadata = _decode_metadata(call.metadata_bytes or EMPTY_MAP)
             values = (*args, *kwargs.values()) if kwargs else args
             principal = call.principal
-            # `ServiceMachine` finds notes by position: the caller is first, corrections second, and a digest last.
+            # Besides the names of parameters that have their defaults, `defaulted` carries notes for `ServiceMachine`.
+            # Their positions matter: the caller is first, any corrections are second, and a digest is last.
             defaulted = [caller_text(principal)]
             try:
                 arguments = _encode(record(*values)) if [*map(type, values)] == exact else b""
@@ -155,10 +163,11 @@ class Replica:
                 hasher = _KEY_HASHER.copy()  # much cheaper than creating one
                 hasher.update(_encode((metadata.key, name, principal.name)))
                 key = hasher.digest()
-                # A caller may reuse its own key with other arguments, which a digest of them detects. The random keys
-                # that stubs generate need no digest.
+                # A caller that chooses its own key, such as "order-7", may reuse it with other arguments. Log a digest
+                # of the arguments to detect that. A stub never reuses its random keys, so they need no digest.
                 if metadata.chosen or type(metadata.key) is str or len(metadata.key) != _GENERATED_KEY_BYTES:
-                    # Users of different token issuers may have the same name.
+                    # Users of different token issuers may have the same name and choose the same key, so add the
+                    # issuer. Random keys do not collide, and with a single issuer, the name identifies the user.
                     if self._has_issuers:
                         key = blake2b(
                             key + ascii(principal.claims.get("iss")).encode(), digest_size=16
@@ -206,7 +215,11 @@ class Replica:
 
     @rpcfw.local
     async def backup(self) -> bytes:
-        """Return the state, even if no majority agrees on it, but not if it contradicts acknowledged results."""
+        """Return the encoded state for a backup, without waiting for a majority to confirm it.
+
+        Raises RpcError if the state is being replaced, or if replaying the log gave other results than this member
+        had acknowledged before its restart.
+        """
         await self._catch_up()
         if not self._agreement.keeps_history:
             message = "the leader's state is being replaced, or its replay had other results; see its log"
@@ -227,10 +240,13 @@ class Replica:
         machine = self._machine
         roster = self._roster
         loop = asyncio.get_running_loop()
+        # This Unix time decides when the kept data of removed attributes expires. A test can set `wall_clock`.
         machine.attributes.clock = getattr(loop, "wall_clock", time.time)
+        # This clock chooses the timestamps of new log entries, which must never decrease.
         machine.clock = LogClock.of(loop)
         votes = Votes(machine.ledger, member._storage)
         await votes.load()
+        # The member uses this index to detect a truncated journal when it starts.
         member._acknowledged = votes.index
         try:
             async with member, asyncio.TaskGroup() as tasks:
@@ -239,9 +255,13 @@ class Replica:
                 self._saver = saver = Saver(member, machine, roster, agreement)
                 self._repair = repair = Repair(member, machine, roster, agreement, saver)
                 checkpoints = Checkpoints(member, machine, roster, agreement, saver)
+                # `hold` delays each reply until a majority has the same outcome. `timer` is a monotonic clock that
+                # measures how long comparisons of the state take.
                 application.proposals.hold, machine.timer = agreement.hold, application.clock
+                # The machine looks ahead in the unapplied entries to skip redundant comparisons.
                 machine.upcoming = application.backlog
                 _, snapshots, _ = member._running
+                # This hook lets the machine decode a received snapshot in a thread.
                 snapshots.prepared = machine.prepared
                 work = [tasks.create_task(each.run()) for each in (agreement, repair, checkpoints, saver)]
                 yield
@@ -292,7 +312,8 @@ class Replica:
         if not self._roster.is_uniform(driver.node.log.configuration):
             command = completed(machine.commands[command[0]], command)
             self._roster.check(command)
-            # A follower must redirect before `submit`, which may call `propose` on the other members in turn.
+            # `submit` may validate the command by calling `propose` on the followers, which then reach this line too.
+            # `lead` raises Redirect on a follower, so that the followers do not call `submit` as well.
             await driver.lead()
             command = await self._roster.submit(command)
         while True:
@@ -300,7 +321,9 @@ class Replica:
             outcome: Outcome = await driver.propose(entry)
             if outcome is not TOO_LATE:
                 return outcome
-            # An eviction while the entry was in flight also makes it too late. It has not run, so propose it again.
+            # The outcome is final if the command has run, or is a retry so old that its stored outcome may be evicted.
+            # Otherwise, the entry was only skipped because stored outcomes were evicted while it was being replicated,
+            # so the loop proposes the command again.
             _, _, key, age_s, _ = command
             if machine.is_duplicate(key, age_s):
                 return outcome

@@ -160,11 +160,15 @@ class Roster:
     def own(self) -> Profile:
         """This member's profile."""
         driver, attributes = self._member._driver, self._machine.attributes
+        # For each attribute, find the entry up to which its value is current. An attribute that this version lacks is
+        # still stored, but later entries do not update it.
         reflects = dict.fromkeys(attributes.types, self._machine.applied)
         reflects |= {name: kept.last_entry for name, kept in attributes.kept.items()} | attributes.stale
+        # Without a snapshot, the state starts from the defaults in this member's code, which differ between versions.
         has_snapshot = driver.node.log.snapshot.index > 0
         is_settled = not driver.application.is_paused
-        # The extra bit gives the number the same encoded size in every process.
+        # msgpack encodes smaller numbers in fewer bytes. With bit 16 set, the number always takes five bytes, so the
+        # size of a profile does not depend on the hash seed. The bit has no effect on comparisons.
         string_hash = hash("rpcfw") & 0xFFFF | 0x10000
         return Profile(
             rpcfw.spec_of(type(self._machine.instance)).name,
@@ -250,8 +254,9 @@ class Roster:
                 raise _too_early(address, name, "it has no such command")
             if profile and profile.fields[name] != self._fields[name]:
                 known = {path.replace("?", "") for path in profile.fields[name]}
-                # A field only counts as unknown if the member lists other fields of its parent. That excludes a
-                # parent that is a union there, whose fields are not listed. "" is the parent of the parameters.
+                # A profile does not list the fields of a union, so a missing path is not always unknown to the member.
+                # `order.note` only counts as unknown if the member lists another field of `order`. `records` has the
+                # paths with listed fields, and "" as the parent of the parameters.
                 records = {path.rpartition(".")[0] for path in known} | {""}
                 values = self._machine.commands[name].arguments.decode_stored(arguments)
                 for layout, value in zip(self._layouts[name], values, strict=True):

@@ -147,7 +147,8 @@ class Saver:
         # This member can only take a snapshot at an entry that it has applied.
         if index > application.applied:
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "it is ahead of this member")
-        # A diverged follower and a leader with its snapshot could outvote a correct member.
+        # If the follower has diverged and this leader later loads the follower's snapshot, both have the same wrong
+        # state. Their checksums could then outvote a correct member, so verify the follower first.
         with outside_call():
             await self._agreement.verify_follower(follower)
         return self._saved(index, state)
@@ -189,8 +190,8 @@ class Saver:
             suspects = await self._find_suspects()
             may_be_corrected = application.snapshot_error and not suspects
             if suspects != known or may_be_corrected:
-                # The last save failed although every piece passes. Only another save can show a fix, so limit their
-                # rate.
+                # If the suspects are unchanged, this branch was entered because the last save failed although every
+                # piece passes. Only a full save can show a fix in that case, so try at most once per `_RETRY_S`.
                 if suspects == known and self._loop.time() < retry_at:
                     continue
                 try:

@@ -106,8 +106,8 @@ def serve(  # noqa: PLR0913  # independent options
 class _Served(Replicated, middleware=""):
     """Replaces the `Replicated` marker on the methods that are served.
 
-    A server rejects that marker at startup unless a middleware handles it, which prevents serving the class without
-    Raft. Adding such a middleware here would slow every call.
+    A server rejects `Replicated` at startup unless a middleware handles it, which prevents serving the class without
+    Raft. A middleware would slow every call, so this subclass removes the requirement with ``middleware=""``.
     """
 
     _is_enforced = True  # this marker changes how a method is served, instead of only holding data
@@ -117,6 +117,9 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
     """Return the object to serve: it has the service's methods and markers, but passes calls to `replica`."""
     spec = rpcfw.spec_of(service)
     served = dict(spec.methods)
+    # Each handler gets the qualified name of the method that it wraps, such as `Base.get`. Unless the handler's class
+    # is also named `Base`, the server needs a slow search for the original method at startup. So group the handlers by
+    # that class name.
     by_owner: dict[str, dict[str, Any]] = {}
     for name, method in spec.methods.items():
         # If `@reads` is on the implementation but not on the interface, `machine.commands` still has the method,
@@ -129,8 +132,7 @@ def _front(service: type, machine: ServiceMachine, replica: Replica) -> object:
         markers = tuple(_Served() if isinstance(each, Replicated) else each for each in method.markers)
         served[name] = dataclasses.replace(method, markers=markers)
     front = service
-    # Each handler has the qualified name of the method that it wraps. Put it in a class with the matching name,
-    # because the server otherwise needs a slow search for the original method at startup.
+    # Create one subclass for each class name. The subclasses form a chain, so the last one has all handlers.
     for owner, handlers in by_owner.items():
         front = type(service.__name__, (front,), {**handlers, "__qualname__": owner})
     attributes: dict[str, Any] = {name: _outside_state(name) for name in machine.attributes.types}

@@ -59,7 +59,11 @@ MAX_OUTCOME_BYTES = 16 * 1024 * 1024
 """The memory limit for stored outcomes. Changing it requires a new format, because members must evict alike."""
 RESULT, RPC_ERROR = "", "."
 RETRIED = "-"
-"""Stands in for the digest of the arguments when a stub retries with a generated key, so the key is kept longer."""
+"""The placeholder digest of a command that a stub has retried with a generated key.
+
+After evicting an outcome, `StoredOutcomes` remembers its key in a larger bucket if the key has a digest. Generated keys
+normally have none, so the placeholder lets further retries be recognized for longer.
+"""
 _HISTORY = ":history"
 _CONTROL = b"\xc1"
 """The first byte of a control entry's request, in place of the arguments. Valid msgpack never starts with it."""
@@ -91,6 +95,9 @@ class RecordChecksums(msgspec.Struct, tag=1, array_like=True):
 class CompareState(msgspec.Struct, tag=2, array_like=True):
     """A log entry whose checksum covers a part of an attribute. `is_first` starts a pass over the whole state."""
 
+    # The attribute is divided into `parts` parts, and this entry covers the one with the index `part`. `columns` has
+    # the IDs of the paths to compare, such as `orders[].price` (see `layout`). The items with `keys` are compared too,
+    # because recent commands may have changed them.
     attribute: str
     part: int
     parts: int
@@ -237,15 +244,15 @@ class ServiceMachine:
         time = self.clock.next(self.time)
         if checks_rules:
             defaulted = with_defaulted(defaulted, CHECKS_RULES)
-        # Members may remember different evicted keys, so the leader decides for all whether this is a duplicate. It
-        # expresses that through `age_s`, which rpcfw 0.3 also obeys: `apply` skips a command whose first attempt is
-        # older than the last evicted outcome.
+        # Members may remember different evicted keys, so the leader decides for all whether this is a duplicate.
+        # `apply`, also in rpcfw 0.3, skips a command if `time - age_s - _CLOCK_SKEW_S <= evicted_until`. The leader
+        # therefore replaces the real age with one that gives the intended result. An infinite age always skips.
         if self.is_duplicate(key, age_s):
             age_s = math.inf
         elif key:
-            # No applied entry has this key, but one in flight might. Date the first attempt just after the last
-            # applied entry, so that the command is only skipped if a later outcome is evicted before it runs.
-            # `apply` subtracts `_CLOCK_SKEW_S` too, which cancels out and leaves `self.time + STEP_S / 2`.
+            # No applied entry has this key, but one in flight might. This age makes the left side of the test
+            # `self.time + STEP_S / 2`, just after the last applied entry. The command is then only too old if the
+            # outcome of a later entry, which could be its first attempt, has been evicted.
             age_s = time - self.time - _CLOCK_SKEW_S - STEP_S / 2
         return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
 
@@ -306,6 +313,7 @@ class ServiceMachine:
         token = replicating.set(self)
         try:
             values = decode_arguments(codec, arguments, defaulted)
+            # `Replica` puts the caller's note first in `defaulted`, and the corrections, if any, second.
             if len(defaulted) > 1 and CORRECTIONS in defaulted[1]:
                 values = corrected_arguments(codec.arguments.names, values, defaulted[1])
             self._call = codec.spec, values, defaulted
@@ -347,7 +355,8 @@ class ServiceMachine:
 
     def _compared(self, codec: MethodCodec, result: Any, encoded: bytes, key: bytes, age_s: float) -> bytes:
         """Return the form of a result that members compare, and note its size if a leader on rpcfw 0.3 stores it."""
-        # Only such a leader logs a key without an age. It expects all members to evict the same outcomes.
+        # A key without an age comes from a leader on rpcfw 0.3, which expects all members to evict the same outcomes.
+        # Eviction depends on their sizes, so record the size that the result has in the encoding of 0.3.
         if key and not age_s:
             with contextlib.suppress(Exception):
                 self.outcomes.sizes[key] = len(joined(codec_of(codec.spec).result.encode(result)))
@@ -392,7 +401,8 @@ class ServiceMachine:
             self.unmaintained_at = self.time
         if request.is_first:
             self.passes_begun += 1
-            # If two more passes begin in the backlog, the first of them is complete, so this one is redundant.
+            # If two more passes begin in the backlog, the backlog contains a complete pass, so this one is redundant.
+            # `islice` drops the first start of a pass, so `any(later)` tests for a second.
             later = islice(filter(_begins_pass, self.upcoming), 1, None)
             self.pass_s = 0.0
             self._skips_pass = self.comparing_s > _REPLAY_S and any(later)
@@ -400,7 +410,8 @@ class ServiceMachine:
         is_last_attribute = [name] == list(self._state)[-1:]
         if is_last_attribute and request.part == request.parts - 1:
             self.last_complete_pass = self.passes_begun
-        # Also abstain if the leader has a column that this member lacks, or has with another `Origin`.
+        # Also abstain if the leader has a column ID that this member lacks. IDs differ if the members have different
+        # types for a column, or added the column at different times.
         if self._skips_pass or not {*request.columns} <= columns.keys():
             return UNKNOWN
         paths = {columns[each] for each in request.columns}
@@ -564,8 +575,8 @@ def _outcome_of(codec: MethodCodec, result: Any) -> Outcome:
         encoded = codec.result.encode(result)
         return RESULT, encoded if type(encoded) is bytes else joined(encoded)
     except Exception:
-        # If plain msgpack cannot encode the result either, let that error count as a failure of the command. rpcfw
-        # 0.3 counts exactly those cases, and its count must match this member's.
+        # `_encode` is only called so that it raises if plain msgpack cannot encode the result either. `apply` then
+        # counts a failure. rpcfw 0.3 counts the same cases, and members compare their counts.
         _encode(result)
         logger.exception("the result of the replicated command %s does not match its annotation", codec.path)
         return _rpc_error(

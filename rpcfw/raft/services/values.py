@@ -167,7 +167,9 @@ def items_of(view: memoryview, width: int) -> list[Any]:
 def comparable(declared: Any, values: list[Any]) -> bytes:
     """Encode values of one type so that equal values have equal bytes."""
     try:
-        if declared is float:  # a deployment may replace 0 with 0.0
+        # One version of the service may store 0 in a float field, and the next version 0.0. The values are equal, but
+        # their encodings would differ.
+        if declared is float:
             values = [*map(float, values)]
         return joined(_plan("values", list[declared]).encode((values,)))
     except Exception:  # such as an integer beyond 64 bits

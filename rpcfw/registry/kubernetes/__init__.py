@@ -38,6 +38,7 @@ __all__ = ["KubernetesOptions", "KubernetesRegistry"]
 SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 _STABLE_WATCH_S = 10
 """A watch that lasted longer than this was working, so the retry delay starts again from its minimum."""
+# The URL options that are copied to each pod's `Endpoint.labels`. They are unrelated to Kubernetes labels.
 _LABELS = (*TLS_OPTIONS, "hostname")
 _OPTIONS = frozenset({"scheme", "family", "api_server", "service_account", "timeout_s", "watch_s", *_LABELS})
 

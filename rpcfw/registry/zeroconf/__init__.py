@@ -79,7 +79,7 @@ class ZeroconfRegistry:
         interface = checked(interface)
         if not 1 <= ttl_s <= LONGEST_TTL_S:
             raise ValueError(f"ttl_s must be between 1 and {LONGEST_TTL_S:g} seconds, got {ttl_s:g}")
-        # 63 bytes is the length limit of a DNS label. The group is only sent in the TXT record, which would allow more.
+        # This limit is rpcfw's own. The group is sent as the TXT entry `group=...`, for which DNS allows 255 bytes.
         if len(group.encode()) > 63:
             raise ValueError(f"group must be at most 63 bytes long, got {len(group.encode())} bytes")
         self.problem = ""
@@ -323,7 +323,9 @@ class ZeroconfRegistry:
     # ------------------------------------------------------------------------------------ watched services
 
     def _first_watcher(self, service: str) -> None:
-        self._cache.expire(asyncio.get_running_loop().time())  # nothing expires before the queries start
+        # The query task removes expired entries, but may not have started yet. Remove them now, so that the watcher
+        # does not receive outdated registrations.
+        self._cache.expire(asyncio.get_running_loop().time())
         self._start_queries()
         self._publish({service})
 

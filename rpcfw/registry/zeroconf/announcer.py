@@ -58,7 +58,10 @@ class Announcer:
         self._infos: dict[str, ServiceInfo] = {}
         self._updated = asyncio.Event()
         self.overrun = False
-        """Whether packets were dropped since the last renewal. If so, a missing announcement is not an error."""
+        """Set by `ZeroconfRegistry` when its rate limit drops incoming packets, and cleared at each renewal.
+
+        Our own announcement may be among the dropped packets, so failing to receive it is then not an error.
+        """
 
     def listen(self) -> None:
         """Wake `_announce`, which waits for this process to receive its own announcement.

@@ -121,8 +121,8 @@ class MulticastNetwork:
             self._querier.close()
             opened, self._zeroconf = self._zeroconf, None
             if opened is not None:
-                # Empty the library's registry first, or `async_close` would send goodbye packets for its entries. The
-                # sockets are also closed to recover from errors, which must not withdraw any registrations.
+                # This method is also called to recover from errors, which must not withdraw any registrations.
+                # `async_close` would send goodbye packets for the entries of the library's registry, so empty it first.
                 opened.zeroconf.registry.async_remove(opened.zeroconf.registry.async_get_service_infos())
                 await opened.async_close()
 

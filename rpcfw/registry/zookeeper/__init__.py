@@ -100,7 +100,8 @@ class ZooKeeperRegistry:
             timeout_s=timeout_s,
             report=functools.partial(self._problems.report, "registrations"),
             rng=new_rng(),
-            # `name` raises ValueError if the layout cannot hold the registration. The token does not affect that.
+            # `name` raises ValueError if the layout cannot hold the registration. Its second argument, a token that
+            # makes the node's name unique, does not affect that check.
             check=lambda registration: paths.name(registration, ""),
         )
 

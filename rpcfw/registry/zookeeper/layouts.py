@@ -78,7 +78,10 @@ class NativeLayout:
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class _Provider(Registration):
-    """A registration with Dubbo's token. The token is not a label, because labels are printed and stored."""
+    """A registration with the credential that Dubbo calls a token, which is unrelated to the token in `name`.
+
+    The credential is not a label, because labels are printed and stored.
+    """
 
     dubbo_token: str = ""  # `_client/cluster/node.py` reads this, because calls must include it
 
@@ -175,7 +178,8 @@ def _split(name: str) -> tuple[str, str, dict[str, str]]:
         url = urlsplit(unquote_plus(name))
     except ValueError:
         return "", "", {}
-    # Only rpcfw escapes values. Older providers prefix the settings that all their services share with "default.".
+    # Only rpcfw escapes values. Escape any other query first, so that `parse_qsl` preserves a literal "%" or "+".
     own = dict(parse_qsl(url.query if "rpcfw.id=" in url.query else quote(url.query, safe="&=")))
+    # Older providers prefix the settings that all their services share with "default.".
     # Merge `own` last, so that a parameter such as "weight" overrides "default.weight".
     return url.scheme, url.netloc, {key.removeprefix("default."): value for key, value in own.items()} | own

@@ -285,7 +285,8 @@ class ZooKeeperSession:
 
 async def _stop(client: Any) -> None:
     """End a client's session if ZooKeeper responds in time, and join its threads."""
-    # `client.stop` blocks. Unlike a thread of the default executor, this one starts at once and ends with the block.
+    # `client.stop` blocks, so it needs a thread. The default executor may be busy, and keeps its threads alive. A
+    # separate executor starts at once, and its thread exits at the end of the `with` statement.
     with ThreadPoolExecutor(1, "rpcfw ZooKeeper") as thread:
         stopped = asyncio.wrap_future(thread.submit(client.stop))
         try:

@@ -256,6 +256,7 @@ class _Check:
     def _depend(self, key: Key, record: _KeyRecord) -> None:
         """Add edges to the dependency graph between the transactions that read or appended to a key."""
         place = {element: at for at, element in enumerate(record.order)}
+        # Report appends that were read out of order, or that their own transaction read in advance.
         self._check_parts(key, record, place)
         chain = [(e, record.writer[e]) for e in record.order if e in record.writer]
         for (one, first), (other, second) in itertools.pairwise(chain):
@@ -276,8 +277,12 @@ class _Check:
             length = len(read.version)
             last = read.version[-1] if read.version else None
             if read.version and last in record.writer:
+                # Report a read that saw only some of a transaction's appends.
                 self._check_whole(key, record, read, place)
                 self._add(record.writer[last], read.reader, WR, (key, last, None))
+            # The reader precedes the writer of the first element that it missed. `following[length]` is the index of
+            # that element, skipping those without a known writer. If there is none, the reader precedes the appends
+            # that were never read, of which at most `_UNREAD_LINKED` get an edge.
             if following[length] < len(record.order):
                 element = record.order[following[length]]
                 self._add(read.reader, record.writer[element], RW, (key, last, element))

@@ -62,7 +62,8 @@ class Search:
     """A depth-first search for a sequential order of concurrent operations that explains their results."""
 
     # Three optimizations reduce the search space:
-    # - A state is skipped if it was already reached with a subset of its operations that have an unknown outcome.
+    # - Operations with an unknown outcome are optional. If a state was reached by using only A, reaching it again by
+    #   using A and B allows no new order, so the second visit is skipped.
     # - A read-only operation is placed as early as possible.
     # - An operation with an unknown outcome is omitted if the next operation overwrites its effect.
 
@@ -112,7 +113,8 @@ class Search:
             taken = configuration.taken
             # `seen` maps a configuration, ignoring `taken`, to the values of `taken` with which it was reached.
             tried = seen.setdefault(configuration._replace(taken=0), [])
-            # Skip this state if it was already reached with a subset of these operations with unknown outcomes.
+            # Skip this state if an earlier visit used a subset of `taken`, and so had at least the same choices left.
+            # `fewer & ~taken` is 0 if every bit of `fewer` is also set in `taken`.
             if any(not fewer & ~taken for fewer in tried):
                 continue
             if remembered >= self.max_configurations or self.steps_left <= 0:

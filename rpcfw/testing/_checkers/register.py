@@ -48,7 +48,7 @@ class Register:
         """Return the state after the operation, or None if its result is impossible.
 
         Raises:
-            ValueError: if the result of a successful cas is not a bool.
+            ValueError: if a cas has the status "ok", but its result is not a bool.
         """
         held = cast("Held", state)
         op, args = operation.op, operation.args
@@ -58,6 +58,7 @@ class Register:
         if op == "write":
             return Held(freeze(args[0]))
         if op == "cas":
+            # A "successful" cas is one with the status "ok", even if its comparison failed and it returned False.
             if known and not isinstance(operation.result, bool):
                 raise ValueError(f"{operation}: the result of a successful cas must be True or False")
             matches = held.value == freeze(args[0])

@@ -216,7 +216,9 @@ class _Database(_File, apsw.VFSFile):
         sharing.files.add(self)
         self._sharing = sharing
         apsw.VFSFile.__init__(self, _LOCKS_OF, sharing.path, [flags, 0])
-        # "unix-excl" takes its process-wide lock here, keeps it after `xUnlock`, and tracks further locks in memory.
+        # On the first `xLock`, "unix-excl" locks the real file against other processes, and `xUnlock` keeps that lock.
+        # After these two calls, the connection holds no SQLite lock, and later locks (as for BEGIN IMMEDIATE) are only
+        # tracked in this process's memory.
         apsw.VFSFile.xLock(self, apsw.SQLITE_LOCK_SHARED)
         apsw.VFSFile.xUnlock(self, apsw.SQLITE_LOCK_NONE)
 
@@ -253,8 +255,8 @@ class _Sharing:
 
     def power_lost(self) -> None:
         """Handle a simulated host crash by setting the database's connections aside, to be closed later."""
-        # The connections cannot be closed while the host's objects are being destroyed, so they are stored in
-        # `_crashed_connections` and released later.
+        # A connection closes when its last reference is dropped, which must not happen while the host's objects are
+        # being destroyed. `_crashed_connections` keeps the connections alive until the next `DiskVFS` clears the list.
         _crashed_connections.extend(self._connections())
 
     def close(self) -> None:

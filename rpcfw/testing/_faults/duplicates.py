@@ -50,8 +50,9 @@ class Duplicates:
 
     def around_attempts(self, handler: Handler, client: Client) -> Handler:
         """Wrap the function that sends a client's requests, so that some requests are sent twice."""
-        # Two handlers are not a `RetryableHandler`, so their calls are not duplicated: a `DatagramChannel` (use
-        # `Conditions.duplicate` for UDP), and that of a transaction's stub with one server (`Client._with_node_hook`).
+        # Only the calls of a `RetryableHandler` are duplicated. This excludes UDP calls, for which you can use
+        # `Conditions.duplicate`. It also excludes a transaction's calls through a client with a single server, because
+        # `Client._with_node_hook` returns an ordinary callable in that case.
         if self._is_sender or not isinstance(handler, RetryableHandler):
             return handler
         return _DuplicatingHandler(handler, client, self)

@@ -217,6 +217,12 @@ class _Injection:
             self._update_pause(host)
 
     async def _update_power(self, host: str) -> None:
+        """Crash or restart a host to match its active crash faults.
+
+        A fault without a crash point crashes the host at once, and adds it to `_down`. A host with a crash point is in
+        `_waiting`, and only the cluster knows whether it has crashed. After the last fault, `pass_points` therefore
+        restarts a host in `_waiting` if necessary, and `restart` handles a host that is still in `_down`.
+        """
         crashes = [fault for fault in self._active if fault.kind == "crash" and host in fault.hosts]
         if host not in self._down and any(not fault.point for fault in crashes):
             self._down.add(host)

@@ -94,7 +94,8 @@ class Fault:
             raise ValueError(
                 f"invalid {self.kind} fault: lasts_s must be a finite, positive number, got {self.lasts_s!r}"
             )
-        # The name "value" stands for a kind of fault that takes none, so only 0 is valid.
+        # A kind that takes no value, such as "crash", is not in `_VALUES`. It gets the placeholder name "value" and a
+        # range that only allows 0.
         word, low, high = _VALUES.get(self.kind, ("value", 0.0, 0.0))
         if not low <= self.value <= high or (word != "value" and not 0.0 < self.value < math.inf):
             allowed = (

@@ -26,7 +26,9 @@ def discard(running: Sequence[Step], kept: list[Any]) -> None:
     profile = sys.getprofile()
     hook = sys.unraisablehook
     sys.settrace(None)  # a debugger's trace functions could not run either, and Python would remove them
-    if callable(profile):  # cProfile's profiler is written in C and could not be restored
+    # Remove a profile function for the same reason. cProfile's profiler stays in place: it is a C object that is not
+    # callable, so `sys.setprofile` could not restore it.
+    if callable(profile):
         sys.setprofile(None)
     sys.unraisablehook = id  # a C function that silently swallows each RecursionError
     try:

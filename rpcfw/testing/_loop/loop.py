@@ -60,7 +60,8 @@ class SimLoop(SimSockets, VirtualLoop):
 
     def __init__(self, seed: int = 0, *, permute: bool = False, limit_s: float | None = None) -> None:
         super().__init__(seed, permute=permute, limit_s=limit_s)
-        # rpcfw does not use this attribute. The events of a simulation are in `Simulation.trace`.
+        # This public attribute stays None unless a program sets it, and setting it does not record any events.
+        # The events of a simulation are in `Simulation.trace`.
         self.trace: Trace | None = None
         # Replace asyncio's `WeakSet`, whose order would make `shutdown_asyncgens` differ between runs.
         self._asyncgens = GeneratorsInOrder()

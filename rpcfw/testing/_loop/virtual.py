@@ -367,7 +367,9 @@ def _permute(ready: deque[asyncio.Handle], rng: random.Random) -> None:
 
 def _may_move(handle: asyncio.Handle) -> bool:
     if type(handle) is SimTimer:
-        return handle.clock is not None  # network timers keep their order, to keep TCP segments in order
+        # Timers from `call_at_global` have no host clock. The network uses them, so moving one could reorder TCP
+        # segments.
+        return handle.clock is not None
     # A callback that is bound to a task starts or resumes that task.
     return isinstance(getattr(handle._callback, "__self__", None), asyncio.Task)  # type: ignore[attr-defined]
 

@@ -212,7 +212,9 @@ class Network:
         /,
         **options: Any,
     ) -> tuple[SimLink, P]:
-        """Open a connection from `host_name`, like `loop.create_connection`. Irrelevant options are ignored.
+        """Connect the local host `host_name` to the remote `host`, like `loop.create_connection`.
+
+        Irrelevant options are ignored.
 
         Raises:
             OSError: if the connection is refused or times out, or the host does not exist.

@@ -44,8 +44,8 @@ class Segment:
 
     Attributes:
         number: the sequence number of the first byte. SYN and FIN each use one number.
-        ack: the next sequence number that the sender expects.
-        window: how many sequence numbers the receiver may send, starting at `ack`.
+        ack: the next sequence number that this segment's sender expects to receive.
+        window: how many bytes this segment's sender can accept, starting at `ack`.
         probe: whether this is an empty segment that requests an acknowledgement.
     """
 

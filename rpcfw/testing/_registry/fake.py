@@ -20,6 +20,7 @@ class FakeRegistry:
 
     Example:
         ```python
+        # The pytest fixture `rpcfw_registry` is a FakeRegistry.
         registry = rpcfw_registry()
         async with rpcfw.connect(registry) as client:
             ...

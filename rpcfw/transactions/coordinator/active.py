@@ -29,7 +29,10 @@ _RECOVERY_S = 1.0
 _logger = get_logger("rpcfw.transactions")
 
 Tell = Callable[[Message, Any], Coroutine[Any, Any, None]]
-"""A function that sends a message to a branch and retries until the branch replies."""
+"""A function that sends a message to a branch and retries until the branch replies.
+
+Its second argument is the `ActiveTransactions` that produced the message.
+"""
 
 
 class Posted(NamedTuple):
@@ -173,8 +176,9 @@ class ActiveTransactions:
             before = self.states.get(state.gid)
             self._enter(state)
             scheme = self._scheme(state.gid)
-            # An action without an outcome is a vote, such as "prepare" in two-phase commit. The last condition exempts
-            # a phase in which the scheme no longer allows a timeout.
+            # `state.action` is the last request to the branches, such as "prepare" in two-phase commit. If the outcome
+            # is still open after a request, the coordinator was collecting votes. The last condition exempts a phase in
+            # which the scheme ignores a timeout.
             is_voting = state.action and state.outcome == "open" and scheme.step(state, Expire()) != state
             # The previous coordinator stopped while it collected votes. Without a logged decision, the transaction
             # aborts ("presumed abort").

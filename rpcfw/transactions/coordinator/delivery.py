@@ -31,7 +31,7 @@ async def deliver(
     retry_s: float,
     report: Callable[[str], Awaitable[None]] | None = None,
 ) -> None:
-    """Send a message until the branch's reply has been logged or the message is obsolete.
+    """Send a message until the branch's reply is in the transaction log, or the message is obsolete.
 
     Args:
         message: The message.
@@ -46,9 +46,11 @@ async def deliver(
     rng = new_rng()
     start = now()
     backoff = Backoff(FIRST_PAUSE_S, rng=rng, jitter=(0.5, 1.5))
+    # The error text of the latest warning, so that the same warning is not repeated.
     logged = ""
     while True:
-        # None means retry, "" means success, and any other text is the reason why the branch is stuck.
+        # `error` describes what went wrong in this attempt. `reason` is the decision: None means retry, "" means
+        # success, and any other text says why the branch is stuck.
         reason: str | None
         try:
             error = reason = await send(timeout_s)

@@ -2,7 +2,9 @@
 
 This module performs no I/O and reads no clock. `advance` takes a state and an event, and returns the next state and the
 resulting messages. The coordinator logs the state before it sends the messages, and retries each until it gets a reply.
-A scheme's `step` makes the decisions, and `follow` handles the events that all schemes treat alike.
+
+A *scheme* is a transaction protocol, such as saga or TCC. Its `step` makes the decisions, and `follow` handles the
+events that all schemes treat alike.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ class Branch(msgspec.Struct, frozen=True):
     is_pending: bool = False
     trouble: str = ""
     note: str = ""
+    # Saga steps reuse this field for data other than locks, so that the stored format needs no migration.
     rows: tuple[str, ...] = ()
 
 

@@ -30,6 +30,7 @@ def hint_of(server: Server) -> str:
     credentials. If the server serves HTTP or gRPC, further lines show how to use them.
     """
     specs = _without_steps(server.specs)
+    # Keep all methods. `_only` still drops the services that cannot be called from a shell.
     spec = next(iter(_only(specs, lambda method: True)), None)
     if spec is None:
         return ""
@@ -115,6 +116,7 @@ def _login_options(middleware: Iterable[Any]) -> str:
         return _TOKEN_OPTION
     if logins or all(map(is_built_in, middleware)):
         return ""
+    # Custom middleware may require credentials too. Instead of an option, add a line of advice below the command.
     return "\nif the middleware requires authentication, add --token-file FILE or -m KEY=VALUE"
 
 

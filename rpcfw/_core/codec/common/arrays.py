@@ -27,7 +27,7 @@ _DATA_KEY: Final = b"\xa4data"
 _BIN8: Final = b"\xc4"
 _BIN32: Final = b"\xc6"
 _BYTES_PER_STEP: Final = 256
-"""The search for arrays visits one value for this many bytes of a message. The remaining arrays are copied."""
+"""Limits the search for arrays to the first `len(message) // _BYTES_PER_STEP` values. Later arrays are copied."""
 
 _PREFIX: Final = secrets.token_bytes(16)
 """The start of every token. It is random, so that no other value is mistaken for a token."""
@@ -84,7 +84,9 @@ def sending_arrays(encode: Convert, *, borrow: bool = False) -> Convert:
             return encoded
         if not borrow:
             held = {token: _copied(data) for token, data in held.items()}
-        first, *rest = [encoded] if isinstance(encoded, bytes) else encoded  # the rest are `bytes` arguments
+        # An encoder may return large `bytes` arguments as additional buffers, to avoid copying them. Only the first
+        # buffer contains tokens.
+        first, *rest = [encoded] if isinstance(encoded, bytes) else encoded
         return _with_data(bytes(first), held) + rest
 
     return encode_in_parts
@@ -141,8 +143,8 @@ def _short_binary(value: bytes) -> bytes:
 def _with_data(message: bytes, held: dict[bytes, Buffer]) -> list[Buffer]:
     """Split a message at its tokens, and insert the data that they represent."""
     token_bytes = len(next(iter(held)))
-    # The separator reaches from the empty value of "_pad" to the token's prefix, so each piece starts with the number
-    # of its token.
+    # Each array was encoded as `"_pad": b"", "data": <prefix><number>`. Splitting removes everything from `b""` through
+    # the prefix, so each piece starts with a number. The loop writes the real padding and data in each gap.
     before, *pieces = message.split(_short_binary(b"") + _DATA_KEY + _BIN8 + bytes([token_bytes]) + _PREFIX)
     parts: list[Buffer] = []
     size = 0
@@ -150,6 +152,7 @@ def _with_data(message: bytes, held: dict[bytes, Buffer]) -> list[Buffer]:
     for piece in pieces:
         data = held[_PREFIX + piece[:number_bytes]]
         head = _DATA_KEY + _BIN32 + len(data).to_bytes(4, "big")
+        # The sum is the data's offset without padding. Pad it to the next multiple of `_ALIGNMENT`.
         padding = -(size + len(before) + len(_short_binary(b"") + head)) % _ALIGNMENT
         before += _short_binary(bytes(padding)) + head
         parts += before, data

@@ -49,7 +49,10 @@ def schema_of(node: Node) -> Schema:
 
 @per_node
 def is_known_to_pydantic(node: Node) -> bool:
-    """Return whether pydantic has a schema for a type. In models, it then uses its own JSON format for the type."""
+    """Return whether pydantic has a schema for a type.
+
+    If so, a model's field of that type uses pydantic's JSON format instead of rpcfw's.
+    """
     try:
         adapter_of(node)
     except TypeError:
@@ -58,9 +61,10 @@ def is_known_to_pydantic(node: Node) -> bool:
 
 
 def serializing_type(node: Node, *, is_json: bool) -> Node:
-    """Return a type with which pydantic applies the serializers in a node's own metadata."""
+    """Return the node's type annotated with only its serializers, so that a `TypeAdapter` can run them."""
     inner = node.inner if is_known_to_pydantic(node.bare) else Any
-    # `serializers_of` only returns the serializers for this format, so they must run in either mode of pydantic.
+    # pydantic skips a serializer with `when_used="json"` in Python mode, but rpcfw may use that mode to prepare JSON.
+    # `serializers_of` has already selected the serializers for the format, so remove their restriction to JSON mode.
     always = {"json": "always", "json-unless-none": "unless-none"}
     notes = [
         dataclasses.replace(note, when_used=always.get(note.when_used, note.when_used))

@@ -102,8 +102,9 @@ def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object
     # Nested objects are only compared if the top-level fields cannot prove that the order is unchanged.
     if not _identifies(columns, originals) or not _is_in_order(columns):
         columns = list(_unchanged_columns(originals, dumped, is_deep=True))
-    # If a field counts up from 0 or 1 in the output, a serializer may have renumbered the items without moving them. So
-    # such a field is only used for matching if the others are not enough.
+    # A serializer may renumber items without moving them, so that the ranks [2, 1] become [1, 2]. Matching by rank
+    # would then swap the items. A field whose output counts up from 0 or 1 is therefore only used if the other fields
+    # do not identify the items.
     numberings = [[str(number) for number in range(first, first + len(dumped))] for first in (0, 1)]
     others = [(before, after) for before, after in columns if after not in numberings]
     if _identifies(others, originals):

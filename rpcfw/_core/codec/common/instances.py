@@ -35,8 +35,8 @@ def construct(node: Record, values: Mapping[str, object]) -> object:
                 value = values[field.name]
             else:
                 value = field.factory() if field.factory else field.default
-            # `REQUIRED` means that the field has no default, so `__post_init__` must set it. Without a factory,
-            # `UNKNOWN` stands for the default `msgspec.UNSET`.
+            # A field without a default (`REQUIRED`) is left for `__post_init__` to set.
+            # A default of `msgspec.UNSET` is recorded in `field.default` as `UNKNOWN`, so convert it back.
             if value is not REQUIRED:
                 object.__setattr__(instance, field.name, msgspec.UNSET if value is UNKNOWN else value)
         if hasattr(node.cls, "__post_init__"):

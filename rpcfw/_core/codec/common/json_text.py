@@ -86,8 +86,11 @@ def _has_default(model: object, field: TypedField, data: object) -> bool:
         return False
     decorators = decorators_of(type(model))
     has_serializer = any(applies_to(each, field.name) for each in decorators.field_serializers.values())
+    # The JSON of an encoded type, such as `Base64Bytes`, differs from the plain JSON of its value even without a
+    # serializer. The comparison below cannot detect a replacement there, so the test of the value above decides.
     if is_encoded(field.node) or not (has_serializer or decorators.model_serializers):
         return True
-    with contextlib.suppress(ValueError):  # the model has its own settings for bytes
+    # `to_jsonable_python` lacks the model's settings for bytes, so it raises ValueError for bytes that are not UTF-8.
+    with contextlib.suppress(ValueError):
         return bool(data == to_jsonable_python(value, by_alias=False, fallback=str))
     return False

@@ -36,6 +36,7 @@ class _MarkedName(enum.Enum):
 
     # The keys are enum members because msgspec encodes an enum as its value, and `msgspec.Raw` is not hashable.
 
+    # Hash by identity, in C. `Enum.__hash__` is a Python function, and would run for every key.
     __hash__ = object.__hash__
 
 
@@ -48,7 +49,11 @@ def marked_name(name: str) -> object:
 
 
 class _SetName(str):
-    """A key that must not be marked, in a dict that is passed to a user's serializer."""
+    """A key that was unmarked when a wrap serializer received it, and must stay unmarked.
+
+    `dumping.restore` marks the serializer's output by comparing it with the original models. If the serializer has
+    moved a dict, that comparison can use another model, in which the field is unset. So `with_marks` skips these keys.
+    """
 
     __slots__ = ()
 
@@ -63,7 +68,7 @@ class _UnsetName(str):
 
 
 def as_text_key(key: object) -> object:
-    """Return a key as a string from which `as_marked_key` restores it, if it is a string or from `marked_name`."""
+    """Convert a marked name to `_UnsetName`, and a plain string to `_SetName`. Other keys are unchanged."""
     if isinstance(key, _MarkedName):
         return _UnsetName(_name_in(bytes(key.value)))
     return _SetName(key) if type(key) is str else key

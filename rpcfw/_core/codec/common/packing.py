@@ -1,6 +1,6 @@
 """The msgspec encoders, and their hooks for the objects that msgspec does not know, such as pydantic models.
 
-These encoders write every field of an object's own class. `send` decides what may be passed to them.
+These encoders include every field of an object's own class. `send` decides what may be passed to them.
 
 A *packer* converts one such object to data that msgspec can encode. Most fields of a model are read directly. The
 *written* fields are those that pydantic must serialize; see `tree.model_fields`. Fields that are not in
@@ -96,6 +96,8 @@ class _Packer:
             for field in model.fields
             if serializer_mode(model, field) or is_conditional(model, field)
         }
+        # These fields contain models that pydantic serializes as JSON text. `pack` removes the unset fields of those
+        # models from the text.
         self._texts = {
             field.name: UnsetRemover(field.node)
             for field in model.fields
@@ -113,8 +115,9 @@ class _Packer:
             if field is not _MISSING:
                 packed[name] = field
         for mode, names in self._by_mode.items():
-            # pydantic does not validate defaults, so an unset field may not have its declared type. A default of None
-            # therefore bypasses the serializer, and other defaults must not cause a warning.
+            # pydantic does not validate defaults, so an unset field may have the wrong type, as in `url: AnyUrl =
+            # None`. Unset fields that are None (`empty`) therefore bypass the serializer. Other defaults are
+            # serialized, so pydantic's type warnings are disabled if any field is unset.
             unset = names - getattr(value, "__pydantic_fields_set__", names) - self._customized
             empty = {name: None for name in unset if state.get(name, _MISSING) is None}
             packed |= empty | self._serialize(
@@ -122,7 +125,9 @@ class _Packer:
             )
         for name in self._texts.keys() & packed.keys():
             packed[name] = self._texts[name].remove(getattr(value, name), packed[name])
-        if extra and self._converts_extra:  # pydantic removes the fields of subclasses
+        # An extra value may be an instance of a subclass of its declared type. Serialize the extra values with
+        # pydantic, so that only the fields of the declared type are sent.
+        if extra and self._converts_extra:
             extra = self._serialize(value, mode="python", include=set(extra))
         return packed | extra if extra else packed
 
@@ -160,8 +165,8 @@ def _prefixing_packer(model: Model) -> Convert:
     pack = packer_of(model)
     pack_marked = _marking_packer(model)
     mark = PREFIX.__add__  # prepends the prefix to a name
-    # `packer_of` has just added the model to `_direct` if it needs no conversion. The output for any other model may
-    # contain nested marks from `dump`, so all of it is rewritten.
+    # Calling `packer_of` above has added the model to `_direct` if no field needs conversion. For any other model,
+    # `dump` may put msgpack marks on nested fields, so `with_prefixes` converts all marks in the output to prefixes.
     if model.cls not in _direct:
         return lambda value: with_prefixes(pack_marked(value))
     names = _direct[model.cls].names

@@ -91,6 +91,8 @@ class Walker:
         }
 
         def convert_fields(value: object) -> object:
+            # Any value other than a dict, such as an instance of the class, is returned without a call to `unfit`. The
+            # walkers that set `rejects_objects` override `record`, and filter the fields of objects themselves.
             if not isinstance(value, dict):
                 return value
             return value | {key: at(f".{key}", steps[key], value[key]) for key in steps if key in value}

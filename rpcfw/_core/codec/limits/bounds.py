@@ -53,12 +53,12 @@ class _MessageLimits:
 
     @property
     def free_containers(self) -> int:
-        """The number of containers up to which a message neither pays for them nor is rejected."""
+        """The number of containers that cost nothing. If `max_containers` is set, this is also a hard limit."""
         return self.max_containers or _FREE_CONTAINERS
 
     @property
     def free_values(self) -> int:
-        """The number of values up to which a message neither pays for them nor is rejected."""
+        """The number of values that cost nothing. If `_limits_values` is true, this is also a hard limit."""
         return self.max_values or _FREE_VALUES
 
     @property
@@ -90,7 +90,8 @@ def set_message_limits(
 
     Args:
         max_values: the maximum number of values in a message that contains pydantic models. By default, only
-            `max_decoded_bytes` limits them, or 500,000 if pydantic keeps all errors of a model.
+            `max_decoded_bytes` limits them. If a model's validation cannot stop at the first invalid item, the default
+            is 500,000, because pydantic then keeps an error for each invalid value.
         max_containers: the maximum number of lists, maps and objects in a message. By default, only
             `max_decoded_bytes` limits them.
         max_decoded_bytes: the maximum estimated memory for the objects of a message. The default is 256 MiB, and
@@ -216,7 +217,8 @@ def check_price(
         recount: Returns the counts of the result of `decode`.
         is_json: Whether the message is JSON.
     """
-    # The untyped `decode` below needs memory too. pydantic is not involved in it, so its values have a separate price.
+    # The message is decoded twice, and each pass must fit the limit. The first check covers the caller's typed
+    # decoding. The second covers the untyped `decode` below, whose values are cheaper because pydantic is not involved.
     for_containers = price_of_counts(model, counts._replace(values=0))
     for_counts = price_of_counts(model, counts, is_json=is_json)
     check_prices([for_counts])

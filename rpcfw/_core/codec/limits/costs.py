@@ -4,8 +4,8 @@ A small message can need a lot of memory, for example if it is a list of empty m
 defaults. Its price lets a receiver reject it before decoding it. Types are given as the nodes of `rpcfw._core.tree`.
 
 The prices cover what the size of a message does not limit: fields that the sender omits, and scalars that become larger
-objects. Integers, strings and dates are free. They are in bytes, measured on CPython 3.11, and rounded up where
-creating the object is slow. `prices` adds them up for a message.
+objects. Integers, strings and dates are free. Prices are in bytes, measured on CPython 3.11, and rounded up where
+creating the object is slow. The module `prices.py` adds up the prices for a message.
 """
 
 from __future__ import annotations
@@ -83,7 +83,8 @@ class Cost:
         named: The members of an untagged union, by their names on the wire.
         plain: The classes of values that a union accepts as they are.
         branches: How many members of a recursive union pydantic may try on the same value.
-        per_comma: The price of each comma in a string that may be split into a list.
+        per_comma: The price of each comma in a string. `limits/protobuf.py` sets this for a `FieldMask`, whose JSON
+            is a string such as "a,b" that is decoded as a list.
     """
 
     size: int = 0
@@ -108,11 +109,11 @@ class Cost:
         return (*self.members, *self.entries, *filter(None, [self.items]))
 
     def unknown(self, values: Sequence[object]) -> Iterator[int]:
-        """Yield the price of the enum members that some numbers create, in parts."""
+        """Yield the price of the members that `enum` creates for unknown numbers, one chunk of `values` at a time."""
         if self.enum is None:
             return
         known = {0, *self.enum._value2member_map_}
-        paid = 0
+        paid = 0  # the number of Flag members whose price has been yielded
         for start in range(0, len(values), _NUMBERS_PER_STEP):
             new = [n for n in values[start : start + _NUMBERS_PER_STEP] if type(n) is int and n not in known]
             # A Flag keeps its members forever, so those of earlier messages count too.
@@ -133,15 +134,18 @@ class CostModel:
         fails_fast: Whether all those validators stop early.
         per_container: The highest price of a list, map or record that a message can repeat.
         per_value: The highest price of any other value that a message can repeat, except for unknown enum numbers.
-        has_ints: Whether a message can repeat integers.
+        has_ints: Whether a message can repeat integers. Integers have no price, but one byte can become a whole
+            object, so `limits/msgpack.py` checks that enough memory is free.
         enums: The enums that a message can repeat, and that create a member for an unknown number.
         branches: The highest `Cost.branches`.
-        splits_strings: Whether any cost has a `Cost.per_comma`. That price must not exceed `per_value`.
+        splits_strings: Whether any cost has a `Cost.per_comma`. Set by `limits/protobuf.py`. `limits/json.py` then
+            counts each comma in a string as a value, so `per_comma` must not exceed `per_value`.
     """
 
     def __init__(self, node: Node) -> None:
         self.has_models = node.holds(is_validated_whole)
         self.fails_fast = all(map(fails_fast, validated_parts(node)))
+        # The data for a model or a hook is first decoded without a type, so it can hold any number of containers.
         is_untyped = self.has_models or node.holds(_has_hook, Reach.OUTSIDE_MODELS)
         self.per_container = _CONTAINER_BYTES if is_untyped else 0
         self.per_value = 0
@@ -177,8 +181,8 @@ class CostModel:
         """
         is_tagged = isinstance(node, Union) and (is_tagged or _declares_discriminator(node))
         least = _least_price(node)
-        # Variants of a type share a cost unless their metadata changes the price. It may do so by defining a wire type,
-        # so such a node is kept whole.
+        # The key omits metadata that does not change the price, so `int` and `Annotated[int, "note"]` share a cost. A
+        # wire type may come from the metadata, so a node with a wire type keeps its metadata in the key.
         key = (node if _wire_of(node) else node.bare, is_tagged, least)
         repeats = repeats or key in self._open
         if (key, repeats) in self._known:
@@ -369,7 +373,9 @@ def _fill_fields(
         if is_required and keeps_errors:
             absent = _ERROR_BYTES
         cost.defaults += absent
-        # A format accepts either the name or the aliases, so neither proves that the default is unused.
+        # `saved` is subtracted from the price if the field's key is present. A format accepts either the name or the
+        # aliases, so a field with aliases may still get its default, and saves nothing. A required field has no
+        # default, and any of its keys saves the price of the error for a missing field.
         saved = 0 if field.aliases and not is_required else absent
         cost.fields |= dict.fromkeys((field.name, *field.aliases), (inner, saved))
 

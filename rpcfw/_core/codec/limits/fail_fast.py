@@ -1,7 +1,11 @@
 """Private copies of pydantic validators whose errors do not grow with the size of the input.
 
 pydantic normally keeps an error for every invalid item, and tries every member of a union at every level of a recursive
-value. The copies stop at the first invalid item of a collection, and select such members by their Literal field.
+value. The copies stop at the first invalid item of a collection. In a recursive union of models, the copies use a
+Literal field to select one model instead of trying all.
+
+When pydantic validates JSON, the error for each missing field also holds a copy of the enclosing JSON object.
+`json_validator` limits the memory for these errors.
 
 A copy is built from the validator's *core schema*, the nested dict with which pydantic describes a type.
 """
@@ -97,7 +101,8 @@ def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Calla
     dicts. The result is None if the guard cannot be installed.
     """
     copy = _SchemaCopy(adapter_of(node), guard=guard)
-    # pydantic passes a dict to a model's own `__init__`, which calls the original validator.
+    # If a model has its own `__init__`, pydantic passes a dict to that method, which runs the original validator
+    # without the guard. A custom `__init__` makes `is_complete` false, so dict rows require `is_complete`.
     return copy.build().validate_python if (copy.is_complete if reads_dicts else copy.is_possible) else None
 
 
@@ -116,7 +121,8 @@ def json_validator(node: Node) -> Convert:
     small = _copy_of(node)
     validate_small = small.build().validate_json
     small_bytes = min(_SMALL_JSON_BYTES, _MAX_COPIED_BYTES // max(1, small.most_missing))
-    # The error of each member of a union can have a copy too, so in still larger documents they become one error.
+    # Above `small_bytes`, required fields get the `_Missing` default. The error for each member of a union can hold a
+    # copy of the input too, so above `detailed_bytes`, a wide union also reports only one error.
     detailed_bytes = _MAX_COPIED_BYTES // small.most_members if small.most_members else sys.maxsize
     small_bytes = min(small_bytes, detailed_bytes)
 
@@ -263,7 +269,9 @@ class _SchemaCopy:
         elif kind in _RECORDS:
             self._fill_required(copy, config)
         elif kind == "dataclass" and is_pydantic_dataclass(copy["cls"]):
-            copy["strict"] = False  # otherwise, it only accepts instances; its fields remain strict
+            # This change is unrelated to limiting errors. `receive.models` passes decoded dicts to this validator, but
+            # a strict dataclass only accepts instances. So allow dicts for the class; its fields remain strict.
+            copy["strict"] = False
             self._is_changed = True
         elif kind == "union":
             return self._tagged(self._with_one_error(copy))
@@ -298,7 +306,9 @@ class _SchemaCopy:
         self._is_changed = True
         schema = field["schema"]
         if not self._rejects_missing(schema):
-            # Unlike a validator function, a discriminator passes the input on as JSON. It is slower than no check.
+            # A type such as `Any` would accept the `_Missing`, so wrap the type in a union whose discriminator rejects
+            # that default. A validator function would pass Python objects to the inner schema instead of JSON. The
+            # union takes extra time, so only the fields that need it are wrapped.
             schema = {"type": "tagged-union", "choices": {_PRESENT: schema}, "discriminator": _presence}
         field["schema"] = {"type": "default", "schema": schema, "default": missing, "validate_default": True}
         if field.get("type") == "typed-dict-field":
@@ -339,8 +349,8 @@ class _SchemaCopy:
             paths = [[tag.alias], [tag.name]]
             return {"type": "tagged-union", "choices": by_value, "discriminator": paths, **outer}
         titles = [self._resolved(each)["cls"].__name__ for each in models]
-        # Labels appear in the paths of errors, so use the class names if they are unique.
-        # The set is only larger than the list if the names differ from each other and from `_ANY_MEMBER`.
+        # Labels appear in the paths of errors, so prefer the class names. Use numbers if two classes share a name or
+        # one is named like `_ANY_MEMBER`; either duplicate makes the set smaller.
         labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
         members = {**dict(zip(labels, models, strict=True)), _ANY_MEMBER: union}
         return {"type": "tagged-union", "choices": members, "discriminator": tag.reader(labels), **outer}

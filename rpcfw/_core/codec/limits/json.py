@@ -68,6 +68,8 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
     with _reporting_limits():
         # The commas alone are a lower bound on the values, so a document within `max_values` is never rejected here.
         check_counts(model, MessageCounts(containers, commas), "arrays and objects")
+        # Check a cheap estimate from the counts first. Only if the worst case, `at_most`, may exceed the limit does
+        # `check_price` parse the document to price its actual values.
         check_prices([price_of_counts(model, counts, is_json=True)])
         if depth <= MAX_DEPTH and may_exceed(model, at_most, is_json=True):
             # Unlike msgspec, `json.loads` accepts NaN, as pydantic does.
@@ -89,12 +91,14 @@ def _reporting_limits() -> Iterator[None]:
 def checking_copies(node: Node, parse: Convert) -> Convert:
     """Wrap a parser so that it raises MessageTooLarge if the errors for missing fields would copy too much JSON.
 
-    Most models need no such check, because `json_validator` prevents the copies.
+    pydantic copies a JSON object into the error for each field that the object lacks, so 50 missing fields cause 50
+    copies. Most models need no check, because `json_validator` prevents the copies.
     """
     if not any(map(copies_json, validated_parts(node))):
         return parse
     model = cost_model(node)
     fields = [field for part in node.walk() if isinstance(part, Record) for field in part.fields]
+    # The worst case: one copy for each required field, at every level of nesting if the type is recursive.
     copies = sum(field.default is REQUIRED for field in fields) * (
         MAX_DEPTH if model.root.is_recursive else 1
     )

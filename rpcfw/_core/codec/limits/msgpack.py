@@ -40,7 +40,11 @@ decode_untyped: Convert = msgspec.msgpack.Decoder(ext_hook=lambda code, data: No
 
 
 def guarding_small(model: CostModel, decode: Convert) -> Convert:
-    """Wrap a decoder so that it checks the messages of up to `GUARDED_BYTES`. Few types need that."""
+    """Wrap a decoder so that it checks the messages of up to `GUARDED_BYTES`.
+
+    Messages this small can only exceed a limit if their items are expensive, such as models with many defaults. For
+    other types, the decoder is returned unchanged.
+    """
     return _guarded(model, decode, range(unchecked_bytes(model) + 1, GUARDED_BYTES + 1))
 
 
@@ -67,11 +71,14 @@ def _guarded(model: CostModel, decode: Convert, sizes: range) -> Convert:
 def check_msgpack(model: CostModel, data: bytes) -> None:
     """Raise LimitError if a msgpack message exceeds a limit."""
     size = len(data)
+    # Integers have no price, because the size of the message limits their memory. But `_NEW_INTS` expand the most, from
+    # one byte to a whole object, so a 16 MiB list of -10 needs hundreds of MiB. Check that this much memory is free.
     if model.has_ints and size * _INT_BYTES > MIN_DECODED_BYTES:
         new_ints = _occurrences(data, _NEW_INTS) - data.count(_UINT8)
         if new_ints * _INT_BYTES > MIN_DECODED_BYTES:
             check_free_memory(min(new_ints, count_msgpack(data).values) * _INT_BYTES)
-    # Some enums create a new member for each unknown number. This is an upper bound on those numbers.
+    # Some enums create a new member for each unknown number. An unknown number starts with a byte that is not in
+    # `_known_numbers`, so the count of those other bytes is an upper bound on the new members.
     unknown = size - _occurrences(data, _known_numbers(model)) if model.enums else 0
     # Counting the bytes that could start a container is much faster than parsing the message.
     suspects = container_heads(data) if model.per_container else 0

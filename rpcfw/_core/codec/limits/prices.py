@@ -18,7 +18,11 @@ _Level = collections.defaultdict[Cost, list[object]]
 """The values at one depth of a message. Those with the same cost are priced together."""
 _Row = dict[object, object]
 _TAGGED_RETRY_FACTOR = 4
-"""If a validator selects members by their tags, ordinary values need no retry, so retries can have a higher price."""
+"""Multiplies the price of a retry, which is an attempt to validate a value as a further member of a union.
+
+The factor applies if the validator selects members by their tags. Ordinary values then need no retry, so the higher
+price does not count against them.
+"""
 
 
 def prices_of(
@@ -30,7 +34,8 @@ def prices_of(
         model: The costs of the declared type.
         message: The decoded message.
         is_json: Whether the message is JSON, in which the members of untagged unions have no names.
-        copy_price: If given, each missing field also costs the price that this function returns for its object.
+        copy_price: Returns the price of one copy of a JSON object. Pass it if pydantic copies the object into the
+            error for each missing field.
     """
     level = {model.root: [message]}
     while level:
@@ -47,6 +52,7 @@ def prices_of(
                 yield (len(values) - len(unnamed)) * HOOK_BYTES
                 values = unnamed
             if cost.members:
+                # Validators that fail fast also select a member by its tag, so `fails_fast` serves as `reads_tags`.
                 yield _pass_to_members(cost, values, below, model.fails_fast)
             elif cost.items:
                 for each in values:
@@ -86,9 +92,10 @@ def _pass_to_members(union: Cost, values: list[object], below: _Level, reads_tag
 def _by_member(union: Cost, values: list[object], reads_tags: bool) -> Iterator[tuple[Cost, list[object]]]:
     """Yield each member of a union with the values that it may validate."""
     records = [member for member in union.members if member.shape]
-    # pydantic tries every member of an untagged union, and of a recursive one unless `fail_fast` selects it by its tag.
+    # pydantic tries every member of an untagged union. Without `reads_tags`, it also does so for a recursive union.
     tries_all = union.named or (union.branches > 1 and not reads_tags)
-    # The members in `records` only get the values that match them. All other members get every value.
+    # `records` lists the classes that only get their matching values. If pydantic tries all members, or there is no
+    # choice between classes, empty the list so that every member gets every value.
     if tries_all or len(records) < 2:
         records = []
     taken: set[int] = set()
@@ -154,7 +161,7 @@ def _pass_fields(cost: Cost, values: list[object], below: _Level) -> int:
 
 
 def _copies(cost: Cost, values: list[object], copy_price: Callable[[object], int]) -> Iterator[int]:
-    """Yield the price of copying each JSON object once for every required field that it lacks."""
+    """Yield the price of the errors for missing fields. pydantic copies the whole JSON object into each error."""
     for row in values:
         if type(row) is not dict:
             continue

@@ -45,7 +45,7 @@ _COLLECTION_BYTES = 128
 _MIN_MESSAGE_BYTES = 2
 """The size of an empty nested message: one byte for its tag, and one for its length."""
 _SHALLOW_DEPTH = 5
-"""A message without lists of messages cannot hold many of them if its type has fewer levels than this."""
+"""A type with fewer levels than this, and without lists of messages, can only contain a few nested messages."""
 _MAX_DEPTH = 100
 """Protobuf rejects messages that are nested more deeply."""
 _JSON_FIELD_BYTES = 2 * FIELD_BYTES
@@ -106,6 +106,8 @@ def size_guard(descriptor: Descriptor, declared: object = Any) -> SizeGuard:
         except LimitError as error:
             raise MessageTooLarge(str(error)) from None
 
+    # A small message can only need much memory if its type has lists of messages, pydantic models, repeated scalars
+    # that have a price (such as decimals), or enums that create a member for each unknown number.
     can_expand = guard.has_lists or guard.model.has_models or guard.model.per_value or guard.model.enums
     # `sys.maxsize` means that no message of this type needs the check, so `parser_of` omits it.
     return unchecked_bytes(guard.model) if can_expand else sys.maxsize, check
@@ -172,12 +174,16 @@ class _Guard:
     def _prices(self, data: bytes, totals: _Totals) -> Iterator[int]:
         """Yield the price of a message in parts. Raises LimitError if it has too many messages or values."""
         values = 0
+        # `price_of_counts` returns a running total, but the caller adds up the yielded prices. `paid` is the part of
+        # that total that was already yielded, so only the increase is yielded below.
         paid = price_of_counts(self.model, MessageCounts(totals.messages, 0))
         # Messages with the same cost and depth are priced together. Each is validated `tries` times.
         level = {(self._descriptor, self._root(), 1): [data]}
         for _ in range(_MAX_DEPTH):
             below = collections.defaultdict[tuple["Descriptor", Cost, int], list[bytes]](list)
             for (descriptor, cost, tries), group in level.items():
+                # Containers and values have separate limits, and a message that becomes a record counts toward both.
+                # For example, 100 models in a list are 100 values here, and 100 of `totals.messages` below.
                 if cost.shape:
                     values += len(group)
                 yield len(group) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
@@ -269,6 +275,7 @@ def count_message(descriptor: Descriptor, data: Any, *, is_json: bool) -> None:
 
 def json_costs(descriptor: Descriptor, types: Iterable[object] = ()) -> CostModel:
     """Return the costs of a message in protobuf's JSON format, given the types that it is converted to."""
+    # `cost_model` takes one type, so combine the types into `tuple[A, B, ...]`.
     return _json_costs(node_of(GenericAlias(tuple, tuple(types))), descriptor)
 
 
@@ -276,6 +283,7 @@ def json_costs(descriptor: Descriptor, types: Iterable[object] = ()) -> CostMode
 def _json_costs(types: Node, descriptor: Descriptor) -> CostModel:
     fields = _all_nested(descriptor)
     model = _widened(cost_model(types), fields, _JSON_FIELD_BYTES)
+    # `types` is a tuple type, so `root.fields` has the cost of each type that was passed to `json_costs`.
     held = _contents(cost for cost, _ in model.root.fields.values())
     model.root = _UNTYPED.get(descriptor.full_name) or _Rearranger(_JSON_FIELD_BYTES).cost(descriptor, held)
     names = {each.full_name for each in (descriptor, *fields.values())}
@@ -286,7 +294,10 @@ def _json_costs(types: Node, descriptor: Descriptor) -> CostModel:
 
 
 def _widened(model: CostModel, fields: dict[FieldDescriptor, Descriptor], field_bytes: int) -> CostModel:
-    """Return a copy of some costs whose highest price of a container covers the widest of some nested messages."""
+    """Return a copy of `model` whose `per_container` is high enough for any nested message in `fields`.
+
+    That price covers the highest number of fields in one message, and the highest number of repeated fields.
+    """
     widest = max((len(inner.fields) for inner in fields.values()), default=0)
     most_lists = max((sum(each.is_repeated for each in inner.fields) for inner in fields.values()), default=0)
     model = copy.copy(model)
@@ -372,7 +383,11 @@ class _Rearranger:
         self._known: dict[tuple[Descriptor, frozenset[Cost]], Cost] = {}
 
     def cost(self, descriptor: Descriptor, expected: frozenset[Cost]) -> Cost:
-        """Return the cost of a message that is one of the expected records, or wraps them as a map entry does."""
+        """Return the cost of a message, given the costs of the Python types that are `expected` at its position.
+
+        If the message has the fields of one or more expected records, the most expensive record sets the price.
+        Otherwise, the message only wraps the expected types, as a map entry does.
+        """
         if (descriptor, expected) in self._known:
             return self._known[descriptor, expected]
         records = {each: fields for each in expected if (fields := _fields_of(descriptor, each)) is not None}
@@ -383,6 +398,8 @@ class _Rearranger:
         cost.branches = max(each.branches for each in expected) if records else 1
         self._known[descriptor, expected] = cost
         for field in _by_number(descriptor).values():
+            # `own` has a pair for each matching record: this field's cost, and the price of its default, which is saved
+            # if the field is present.
             own = [fields[field.number] for fields in records.values() if field.number in fields]
             # If no record has this field, the message is a wrapper, so the field may hold any other expected type.
             inner = _contents([each for each, _ in own] or expected - records.keys())

@@ -86,7 +86,9 @@ def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) ->
     if (trial := _without_user_code(shape)) == shape:
         return quick
     # If the C decoder gives up halfway, `decode` starts again, and the user's validators would run twice. So a trial
-    # run without them first shows whether the C decoder can handle the message.
+    # run without the validators first shows whether the C decoder can handle the message. Only messages of up to
+    # `GUARDED_BYTES` (64 KiB) are decoded twice in this way. A message of 1 MiB, for example, goes straight to
+    # `decode`.
     fits = choice.records.Decoder(trial, lambda data: None)
     return lambda data: decode(data) if len(data) > GUARDED_BYTES or fits(data) is None else quick(data)
 
@@ -239,9 +241,11 @@ class _ModelReader:
         self._is_strict = is_strict(schema)
         self._definitions = definitions_in(schema)
         shape = self._shape_in(schema, ())
-        # The C decoder treats an unset field like any other value, and does not restore its default. That could run a
-        # validator on a default, or change the items of a default dict. It also skips `models._ModelInput`, which
-        # creates the types that pydantic does not know.
+        # A model with a dict or a user's validator is left to pydantic in two cases:
+        # 1. A default is not plain. An unset field is sent with its default, which the C decoder treats like any other
+        #    value. That could run a validator on the default, or change the items of a default dict.
+        # 2. The model contains a custom type or a Struct. `models._ModelInput` creates the values of these types, and
+        #    the C decoder skips that step.
         if self._has_dicts_or_validators and (
             not self._has_plain_defaults or model.holds(is_unknown_to_pydantic)
         ):
@@ -279,7 +283,9 @@ class _ModelReader:
                 return _union_of([Shape(_SCALARS[type(None)]), self._shape_in(schema["schema"], within)])
             case {"type": "default" | "definitions"}:
                 conversions = self._conversions
-                # `_conversions` grows if the inner type has a part in `_CONVERTED_KINDS`.
+                # `_conversions` counts the parts in `_CONVERTED_KINDS`, so it grows if the inner type has one. A
+                # default that fails `_keeps_default` is never supported. A default that only fails `_has_plain_default`
+                # is supported unless the model has dicts or validators, which `shape_of` checks at the end.
                 inner = self._shape_in(schema["schema"], within)
                 if schema["type"] == "default" and not _has_plain_default(schema, inner):
                     self._has_plain_defaults = False
@@ -391,11 +397,12 @@ def _is_validated(shape: Shape) -> bool:
 
 def _keeps_default(schema: Schema, *, is_converted: bool) -> bool:
     """Return whether a field's default, if any, keeps its type if it is sent and then decoded like any other value."""
-    # An unset field gets its default without validation, so `status: Status = "open"` must remain a string.
     default, factory = schema.get("default"), schema.get("default_factory")
-    # For a field that is declared as a list, such a default would arrive as a list.
+    # If a field is declared as a list, a default that is a tuple or a set would arrive as a list.
     if factory in (tuple, set, frozenset):
         return False
+    # pydantic does not validate defaults, so an unset `status: Status = "open"` must remain a string. The C decoder
+    # would convert the string to a `Status`.
     if is_converted:
         return factory not in (str, int) and (default in (None, [], {}) or isinstance(default, enum.Enum))
     return not isinstance(default, enum.Enum | tuple | set | frozenset)

@@ -123,16 +123,21 @@ class InputValidator:
         self._is_serialized = bool(serializers_of(node, is_json=False))
         # A scalar that only has a serializer needs no validation if the data already has its class.
         self._is_unchecked = not rules and self._plain.declared in (int, str, bool)
-        # The sender's date or UUID is text on the wire, but a validator expects what the sender passed.
+        # Whether `_typed` converts the data before validators see it. For example, a date arrives as text in msgpack,
+        # but a validator expects the date that the sender passed. JSON is only converted if it holds a custom type.
         self._has_typed_form = node.holds(Custom, _OWN) or (self._is_simple and not is_json)
         # JSON must match the type strictly, unless a validator has read it first and may have returned another type.
         is_lax = not is_json or takes_input(node)
+        # Only one library applies lax rules, such as reading "1" as 1. If pydantic can do so, msgspec stays strict and
+        # `_convert_output` passes rejected values on to pydantic. Otherwise, `_is_lax` makes msgspec lax.
         self._pydantic_decides = is_lax and self._is_simple and _pydantic_agrees(self._plain, is_json=is_json)
         self._is_lax = is_lax and not self._pydantic_decides
         self._unset = UnsetFieldsAnywhere()
         self._unmark = same if is_json else self._unset.of(node.bare)
         self._may_keep_marks = not is_json and node.holds(is_untagged)
-        # pydantic runs "before" validators from last to first, so the conversion runs after all of the user's.
+        # pydantic runs "before" validators from last to first, so a conversion in front of the user's first one
+        # receives their final output. Earlier constraints stay next to the type, where pydantic applies them natively.
+        # At index 0, `min_length=2` on a string would report "2 items" instead of "2 characters".
         first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))
         rules.insert(first, BeforeValidator(self._convert_output))
         readable = _readable(node.bare, _runs_code)  # `_convert_output` validates the other parts
@@ -142,6 +147,8 @@ class InputValidator:
         """Return the value for some data. Raises ValueError."""
         if self._is_unchecked and type(data) is self._plain.cls:
             return data
+        # `_unmark` drops the unset fields that validation can restore from defaults. `without_marks` then strips any
+        # remaining marks from the names. `data` keeps all marks for `forget_unset`.
         pruned = self._unmark(data)
         given = without_marks(pruned)
         try:
@@ -152,6 +159,7 @@ class InputValidator:
             if not self._is_serialized or (original := self._typed(given)) is given:
                 raise
             value = self._validate(original)
+        # These unset fields stayed in the input, so pydantic has wrongly recorded them as set.
         unset = self._unset.validated
         # `_unmark` skips the named members of untagged unions, so their unset fields are still marked in `pruned`.
         forget_unset(value, data, unset | marked_names(pruned) if self._may_keep_marks else unset)
@@ -167,7 +175,10 @@ class InputValidator:
     def _convert_output(self, value: object) -> object:
         """Convert the output of the user's validators to the declared type."""
         data = value
-        if self._is_simple:  # msgspec does not accept every value that it creates, such as a Flag
+        # msgspec does not accept every value that it creates, such as a Flag, so convert the value to built-in data.
+        # Datetimes stay objects: as text, a zone such as Europe/Paris would become a fixed offset. `reveal` keeps
+        # the values of secrets instead of masking them.
+        if self._is_simple:
             with contextlib.suppress(NotImplementedError, TypeError):
                 data = data_converter(datetime.datetime, reveal=True)(value)
         try:
@@ -188,7 +199,8 @@ def _pydantic_agrees(node: Node, *, is_json: bool) -> bool:
     for part in node.walk(_OWN):
         if part.cls in (bytes, bytearray) or any(isinstance(note, msgspec.Meta) for note in part.notes):
             return False
-        if is_json and isinstance(part, Choice):  # pydantic does not parse its numbers from the text of a URL
+        # `is_json` also covers text from a URL, and pydantic does not accept the text "1" for `Literal[1]`.
+        if is_json and isinstance(part, Choice):
             return False
     return True
 

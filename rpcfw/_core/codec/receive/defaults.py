@@ -96,10 +96,12 @@ class UnsetFields(SchemaWalker):
         return given
 
     def _is_default(self, model: type, name: str, field: Schema, value: object) -> bool:
-        # A default factory may have side effects, so it is only called once, and only for an empty value.
+        # A custom default factory may have side effects, such as advancing an ID counter. It is only called if the
+        # received value is empty, to recognize a default such as `lambda: []`, and its result is cached.
         is_empty = isinstance(value, str | bytes | list | dict | None) and value in _EMPTY
         default = self._default_of(model, name, field, calls_factory=is_empty)
-        # Without forms, the default varies and nothing matches it. An exact match needs no further comparison.
+        # Two cases need no further comparison. A default without forms varies, so the result is False. If the value
+        # equals one of the forms, the result is True.
         if not default.forms or value in default.forms:
             return bool(default.forms)
         comparable = _comparable(value, default.value)
@@ -138,10 +140,12 @@ def _sent_forms(model: Model, name: str, default: object) -> Iterator[object]:
 
     node = next(field.node for field in model.fields if field.name == name)
     encoders = (encode_revealing, encode_value) if holds_secrets(node) else (encode_revealing,)
-    with contextlib.suppress(Exception):  # a stored value skips the serializer
+    # A stored value skips the serializer, so the default can arrive as it is, provided that it can be encoded.
+    with contextlib.suppress(Exception):
         yield from [_as_received(encode(default)) for encode in encoders]
     if not holds_messages(node) and not holds_secrets(node):
-        with contextlib.suppress(ValueError):  # pydantic may have written the model in JSON mode
+        # The sender may have written the model in pydantic's JSON mode. A default without a JSON form is skipped.
+        with contextlib.suppress(ValueError):
             yield to_jsonable_python(default)
     # A stored value has a datetime with a UTC offset as text.
     if isinstance(default, datetime.datetime):
@@ -202,7 +206,9 @@ def _comparable(data: object, default: object) -> object:
 
 def _parts_by_key(data: dict[object, object], default: object) -> dict[object, object]:
     """Return the part of a default that belongs to each key of some data."""
-    if isinstance(default, Mapping):  # its keys may have been converted to text
+    # A key may have become text, such as "1" for 1, so pair the entries by position first. If a key also exists in the
+    # default, the entry with that key takes precedence.
+    if isinstance(default, Mapping):
         return dict(zip(data, default.values(), strict=False)) | dict(default)
     attributes = _attributes_of(default)
     return {
@@ -306,7 +312,11 @@ class UnsetFieldsAnywhere(Walker):
         return self.inside(node) if holds_messages(node) else same
 
     def union(self, node: Union) -> Convert:
-        """Return the function for a union. The data of a named member keeps its marks."""
+        """Return the function for a union.
+
+        An untagged union can arrive as a map with a member's name and its value. That map is returned unchanged. The
+        caller in `constraints.py` removes the remaining marks, and passes their `marked_names` to `forget_unset`.
+        """
         convert = super().union(node)
         return lambda data: data if named_member(data) else convert(data)
 

@@ -35,7 +35,7 @@ _MAX_SHOWN_CHOICES = 12
 _MAX_SHOWN_ERRORS = 5
 _MAX_LISTED_ERRORS = 10_000
 _SEARCH_PRICE = 32
-"""The price of each byte that is decoded again, on top of the price of the message."""
+"""The estimated memory that `_rationed` charges for each byte that it decodes again, besides the decoded values."""
 _ANY_KEY = "..."
 """The placeholder that msgspec uses for a dict key in an error path."""
 
@@ -160,8 +160,10 @@ def explain_conversion(
 
 def _placed(error: MessageError) -> PlacedError:
     """Split the message of an error into its path, its problem and its value."""
+    # `explain_decoding` writes a summary such as "items[3]: expected `int`", and appends the value in `str(error)`.
     path, _, problem = error.summary.removeprefix("failed to decode ").partition(": ")
     if not problem:
+        # The summary has no separator, so `path` holds its whole text, which is the problem.
         return PlacedError(path)
     found = str(error).removeprefix(error.summary) if str(error).startswith(error.summary) else ""
     return PlacedError(problem, found, "" if path in ("the value", "the message") else _as_steps(path))

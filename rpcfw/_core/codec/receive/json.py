@@ -59,6 +59,7 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
         parse = _in_one_step(node, decoder_of(node, JSON), is_arguments)
     parse = checking_copies(node, parse)
     literals = Literals(node)
+    # Corrects literals that the parser would misread, such as 1.10 for a Decimal. None if the type has no such case.
     rewrite = literals.before
     costs = cost_model(node)
     unchecked = unchecked_bytes(costs)
@@ -77,8 +78,9 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
         # Each level of nesting takes at least one byte, so the brackets of a shorter document need not be counted.
         if len(data) > unchecked or (len(data) > MAX_DEPTH and coarse.count(b"[") > MAX_DEPTH):
             check_json(data, costs)
-        # Seven digits in a row may be nanoseconds or a huge integer. `find` is faster than `in`, which first tries to
-        # convert its operand to an integer.
+        # Seven digits in a row may be a time such as 23:59:59.9999999, which `rewrite` truncates before msgspec can
+        # round it up. They may also be part of an integer that exceeds 64 bits, which is checked below. `find` is
+        # faster than `in`, which first tries to convert its operand to an integer.
         has_digits = coarse.find(b"0000000") >= 0
         try:
             value = parse(data if rewrite is None else rewrite(data, coarse, has_digits))

@@ -54,7 +54,11 @@ The digits 1 to 9 become "1", the relevant letters become lowercase, and every n
 _INTEGRAL = (rb"\.0+,", rb"e[-+]?[01]+,")
 """A float that may be a whole number, such as 2.0 or 1e3."""
 _INEXACT = (rb"\.[01]*0,", rb"e[-+]?[01]+,", rb"\.(?:[01]{8,}+,|(?<=[01]{8}\.)[01]++,)")
-"""A number whose digits a float may not keep: it has a trailing zero, an exponent, or many digits."""
+"""A number whose digits a float may not keep: it has a trailing zero (1.10), an exponent (1e3), or many digits.
+
+After translation, ``[01]`` matches any digit. A float keeps 15 digits, and a longer number has at least eight on one
+side of the point, which the last pattern finds.
+"""
 _NOT_FINITE = (rb'nan[01]*+[",\\\x80-\xff]', rb'inf(?:inity)?[",\\\x80-\xff]', rb"\\u00[01]")
 """A string that ends in "nan" or "inf", or an escape sequence that could hide one of their letters."""
 _NANOSECONDS = (rb":[01][01]\.[01]{7}",)
@@ -82,6 +86,7 @@ class Literals:
     def __init__(self, node: Node) -> None:
         types = [node, *wire_types(node)]
         outside = [part for each in types for part in each.walk(Reach.OUTSIDE_MODELS)]
+        # The target differs from the declared type if msgspec decodes a substitute, which rpcfw then converts.
         has_hooks = (
             node.holds(Custom) or node.holds(PydanticClass) or target_of(node).type is not node.declared
         )
@@ -146,7 +151,10 @@ class Literals:
 
 
 def _number_field_finder(node: Node) -> Callable[[bytes], object] | None:
-    """Return a search for a field that may need its number rewritten, or None if such a number can have no name."""
+    """Return a function that searches a document for the keys of fields whose numbers may need rewriting.
+
+    Return None if a number can appear without a field name, as in a top-level `list[int]`.
+    """
     records = [part for part in node.walk() if isinstance(part, Record)]
     has_unnamed = any(record.shape.is_wrapper or record.shape.layout == "array" for record in records)
     if has_unnamed or node.holds(Custom) or _holds_number(node, in_model=False):
@@ -170,7 +178,9 @@ def _holds_number(node: Node, *, in_model: bool) -> bool:
 def exact_encoder(node: Node) -> Convert:
     """Return a function that encodes parsed JSON for pydantic, which would read ``2.0`` as ``Decimal("2")``.
 
-    `Literals` leaves such a number unchanged if an enclosing type has a validator that reads the input.
+    `Literals` normally turns that number into the string ``"2.0"``, but not if an enclosing type has a validator that
+    reads the input. The number then arrives here as a float, so the returned function writes the float's `repr` as a
+    string.
     """
     if not node.holds(_is_decimal):
         return msgspec.json.encode

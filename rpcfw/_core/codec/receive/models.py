@@ -189,6 +189,7 @@ def pydantic_reads_json(node: Node) -> bool:
 
 @per_node
 def _json_validator(node: Node, is_deferred: bool = False) -> Convert:
+    """Return the validator for parsed JSON. `is_deferred` is true for the dialect `_DEFERRED_JSON`."""
     if pydantic_reads_json(node):
         return then(exact_encoder(node) if is_deferred else msgspec.json.encode, json_validator(node))
     return then(_input_of(node, _DEFERRED_JSON if is_deferred else JSON), python_validator(node))
@@ -198,6 +199,7 @@ def _input_of(node: Node, dialect: DataDialect) -> Convert:
     schema = schema_of(node)
     configs = (part.get("config", {}) for part in nested_schemas(schema))
     has_base64 = dialect.is_json and any(config.get("val_json_bytes") == "base64" for config in configs)
+    # The third argument is `needs_instances`. Without `fails_fast`, pydantic's original validator may run.
     return _ModelInput(dialect, is_strict(schema), not fails_fast(node), has_base64).of(node)
 
 
@@ -210,9 +212,11 @@ JSON: DataDialect = DataDialect(_hook(_json_validator, lambda: _DEFERRED_JSON), 
 _DEFERRED_JSON: DataDialect = DataDialect(
     _hook(lambda node: _json_validator(node, True), lambda: _DEFERRED_JSON), is_json=True
 )
-"""Like `JSON`, for the data inside a `Placeholder`.
+"""Like `JSON`, but also performs the rewriting of Decimals that `json_literals` has deferred.
 
-`json_literals` may have left a Decimal there as a float, because a validator reads the input.
+`json_literals` leaves a Decimal such as ``2.0`` as a float if a validator reads the raw input. pydantic would read that
+float as ``Decimal("2")``, so this dialect turns it into text first. The dialect is used for nested data: inside a
+`Placeholder`, a custom type or a table.
 """
 
 
@@ -280,9 +284,11 @@ class _MemberValue(Walker):
         if node.wrapped:
             convert = self.of(node.bare)
             return _if_possible(convert) if sees_input(node) else convert
-        # Convert the whole value now if pydantic's second pass cannot change it: it becomes an instance, whose fields
-        # are not validated again, or it has no validators or encodings. A type without parts is converted as a whole
-        # too. For the rest, such as `list[Base64Bytes]`, decide for each part.
+        # Convert the value as a whole in three cases:
+        # - The value becomes an instance, whose fields pydantic does not validate again.
+        # - The type has no validators or encodings, so a second validation changes nothing.
+        # - The type has no parts.
+        # For any other type, such as `list[Base64Bytes]`, decide for each part.
         is_instance = isinstance(node, Record) and node.class_kind not in ("typed dict", "named tuple")
         is_repeatable = not node.holds(runs_validators) and not node.holds(is_encoded)
         if is_instance or is_repeatable or not isinstance(node, Union | Record | Items | Positions | Entries):
@@ -295,7 +301,8 @@ class _ModelInput(Walker):
     """Creates the custom types in a model's input, and for strict mode also dates, tuples and so on.
 
     Attributes:
-        needs_instances: Whether pydantic's original validator runs, which only accepts instances of strict dataclasses.
+        needs_instances: Whether strict dataclasses must be created here. pydantic's original validator rejects their
+            data, and may run in place of the modified copy from `limits.fail_fast`.
         has_base64: Whether a model reads bytes in JSON as base64, as msgspec does.
     """
 
@@ -390,6 +397,8 @@ class _ModelInput(Walker):
     def _table(self, node: Model) -> Convert:
         """Return a function that validates the columns in a table's data, which its constructor stores unchecked."""
         columns = _columns_model(node)
+        # If a validator reads the raw input of the table or of an enclosing model, a Decimal column may still hold a
+        # float such as 2.0. `_DEFERRED_JSON` preserves the digits of that float.
         dialect = _DEFERRED_JSON if self.dialect.is_json else self.dialect
         validate = explained(columns, functools.partial(dialect.hook, columns.cls))
         known = {key for field in node.fields for key in self.keys_of(field)}
@@ -430,7 +439,8 @@ def _unconstrained(node: Node) -> object:
     """Return the type of a column without its constraints, which the rows in a database need not meet."""
     if plain := constrained_class(node):
         return plain
-    # A program's validator may reverse a serializer, and an alias may be recursive.
+    # Keep a type with a validator unchanged, because the validator may be needed to read a serializer's output. Keep a
+    # type alias too, because rewriting a recursive alias would never end.
     has_validator = takes_input(node) or has_note(node, "AfterValidator")
     is_built_in = isinstance(node, Scalar | Union | Items | Positions | Entries) and not node.holds(Record)
     if has_validator or is_encoded(node) or node.is_alias or not is_built_in:
@@ -445,15 +455,19 @@ class _MarkedInput(_ModelInput):
         return (*super().keys_of(field), PREFIX + field.name)
 
     def _table(self, node: Model) -> Convert:
-        # Use the keys of the base class. With those of this class, `validate_columns` would drop the marked columns.
+        # `validate_columns` only passes a marked column through if its key is not in `known`. The `keys_of` of this
+        # class would add the marked keys to `known`, so use the base class.
         return _ModelInput(self.dialect, self.is_strict)._table(node)
 
 
 def _unnamed_input(union: Union) -> Convert:
     """Return a function that prepares the data of an untagged union for pydantic, which then selects the member."""
-    # pydantic would choose `int` for the text of a Decimal, so such scalars are created beforehand.
+    # pydantic would choose `int` for the text of a Decimal, and a strict model would reject the text of a UUID, so
+    # these values are created beforehand. `_MarkedInput` finds a field under its marked name too. The dialect only
+    # applies to the values that are created, not to this lookup.
     if _has_ambiguous_scalars(union) or union.holds(_is_strict_class):
         return _MarkedInput(BUILT_IN, is_strict=True).inside(union)
+    # Otherwise, only prepare special parts, such as tables and arrays. A field with a marked name is not converted.
     return _ModelInput(BUILT_IN, is_strict=False).inside(union) if union.holds(_needs_preparation) else same
 
 

@@ -60,21 +60,24 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
         return _without_values_in_errors(node, quick) if holds_secrets(node) else quick
 
     costs = cost_model(node)
-    # A small message only needs the memory guard if the C decoder gives up. That decoder requires every field, so
-    # defaults cannot make the result large. A large message is always checked.
+    # A small message passes through the C decoder, then the limits, and then `decode`. If the C decoder succeeds, the
+    # limits are skipped: that decoder requires every field, so defaults cannot make the result large. A large message
+    # is always checked first.
     limited = counting_messages(node, guarding_small(costs, decode))
     small = finished(limited)
     any_size = guarding_large(costs, small)
     if node.holds(is_array):
         any_size = receiving_arrays(any_size)
+    # If the type needs no limits, the guards have returned `decode` itself, so `small` can also decode stored data.
     return Decoders(any_size, small, small if limited is decode else finished(decode))
 
 
 def _with_unset_fields(node: Node, decode: Convert, is_arguments: bool) -> Convert:
     """Wrap a decoder so that decoded pydantic models have the same `model_fields_set` as on the sender."""
     decode_marked = on_first_use(lambda: decoder_of(node, MARKED))
-    # For a model, `decode` calls pydantic directly, which words its errors differently. Use msgspec's hook here, so
-    # that errors are the same as from `decode_marked`.
+    # A *pruned* message is one whose unset fields have been removed. Its errors must match those of `decode_marked`,
+    # which uses msgspec. For a model, `decode` calls pydantic directly and words errors differently, so a pruned model
+    # needs its own msgspec decoder.
     decode_pruned = decoder_of(node, BUILT_IN) if isinstance(node, Model) else decode
     has_other_maps = any(map(_has_other_maps, node.children if is_arguments else [node]))
     defaults = functools.cache(lambda: _defaults_map(node, {}))  # reading a default may run a serializer

@@ -131,9 +131,13 @@ def _has_required_fields(schema: Schema, value: dict[object, object]) -> bool:
 
 
 def _has_tags(schema: Schema, value: dict[object, object]) -> bool:
-    """Return whether each Literal field of a class is absent from a value, or has an allowed value."""
+    """Return whether each Literal field of a class is absent from a value, or has an allowed value.
+
+    A dataclass must also have its required fields. `_choose` therefore never falls back to an incomplete dataclass,
+    although it may fall back to an incomplete model or TypedDict.
+    """
     if schema["type"] == "dataclass-args" and not _has_required_fields(schema, value):
-        return False  # required fields distinguish dataclasses
+        return False
     for name, field in field_schemas(schema).items():
         tags = literal_values(field)
         # Try the plain name, then the name of an unset field. The default `tags[0]` lets an absent field pass.

@@ -157,7 +157,10 @@ def _needs_substitute(node: Node) -> bool:
 
 
 def is_substituted(node: Node) -> bool:
-    """Return whether a type itself, as opposed to one of its parts, is validated by a hook."""
+    """Return whether a type itself, as opposed to one of its parts, is validated by a hook.
+
+    The type then gets a placeholder. For the other kind of substitute, a private copy of a class, see `_is_copied`.
+    """
     return is_adapted(node) or sees_input(node) or (not node.wrapped and _needs_selection(node))
 
 
@@ -202,7 +205,12 @@ def _needs_selection(node: Node) -> bool:
 
 
 def _is_deferred_alias(node: Node) -> bool:
-    """Return whether a type is a recursive alias whose values must be completed, one level at a time."""
+    """Return whether a type is a recursive alias that gets a placeholder at every level, instead of being expanded.
+
+    An example is `type Tree = Leaf | list[Tree]` with a dataclass `Leaf`. Classes and constraints may need
+    `Target.finish` after decoding. Each level's hook runs that function for its own level, and skips the nested
+    `Tree` values, which their own hooks have already finished.
+    """
     if not node.is_alias or not _self_references(node):
         return False
     return node.holds(has_constraints, Reach.OUTSIDE_CLASSES) or node.holds(
@@ -211,7 +219,7 @@ def _is_deferred_alias(node: Node) -> bool:
 
 
 def _is_complete(node: Node) -> bool:
-    """Return whether a hook returns the final value of a type."""
+    """Return whether a hook returns the final value of a type, so that `Target.finish` must skip that value."""
     return is_substituted(node) or _is_deferred_alias(node)
 
 
@@ -367,6 +375,7 @@ def _reader_of(node: Node) -> Callable[[DataDialect], Convert]:
 
         InputValidator(node, lambda *_, **__: same, is_json=False)  # reports invalid constraints at startup
         return validator
+    # Two cases remain: a recursive alias (`_is_deferred_alias`), which wraps its definition, and a union.
     return (
         functools.partial(converter_of, node.wrapped)
         if node.wrapped

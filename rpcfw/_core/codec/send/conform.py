@@ -87,21 +87,29 @@ def instance_maker(node: Node) -> Convert:
 
 @per_node
 def writable_maker(node: Node, *, fixes_scalars: bool = False) -> Convert:
-    """Return an `instance_maker` for pydantic's JSON, which keeps the subclasses that override a model's methods.
+    """Return an `instance_maker` for values that pydantic will write as JSON.
 
-    They are only kept if pydantic writes every class as declared, because their fields would be sent otherwise.
+    A subclass may override a method that the serializers of its model call, so its instances keep their class. The
+    exception is a type with `SerializeAsAny` or a similar feature, for which pydantic would also write the undeclared
+    fields of the subclass.
     """
     keeps_subclasses = not node.holds(writes_own_classes)
     return _Conformer(keeps_subclasses=keeps_subclasses, fixes_scalars=fixes_scalars).of(node)
 
 
 def narrower(node: Node) -> Convert:
-    """Return a function that converts the objects in a value to their declared classes, as a serializer needs them."""
+    """Return a function that converts the objects in a value to their declared classes, as a serializer needs them.
+
+    Unlike `instance_maker`, the function only validates the stand-ins from which it creates instances.
+    """
     return _Conformer(validates=False).of(node)
 
 
 def scalars_fixer(node: Node) -> Convert:
-    """Return a function that applies `scalar_fixer` at every depth of a value, for a copy that is decoded again."""
+    """Return a `narrower` that also applies `scalar_fixer` at every depth, and keeps overriding subclasses.
+
+    Use it for a copy that is decoded again, because the decoder may reject a scalar of the wrong class.
+    """
     return _Conformer(validates=False, keeps_subclasses=True, fixes_scalars=True).of(node)
 
 
@@ -144,7 +152,11 @@ def scalar_fixer(node: Node) -> Convert:
 
 
 def _is_fragile_union(node: Node) -> bool:
-    """Return whether pydantic would skip the serializers in a union because of a number in a `Decimal` field."""
+    """Return whether a union contains both a `Decimal` and a serializer or an encoded type.
+
+    If a `Decimal` field holds a float such as 1.5, pydantic finds no member of the union that matches the value. It
+    then writes the value without the serializers of any field, so the float must be converted first.
+    """
     return len(node.members) > 1 and holds_encoded(node) and node.holds(_is_decimal, Reach.OUTSIDE_MODELS)
 
 
@@ -162,7 +174,8 @@ class _Conformer(Walker):
     """Replaces the objects that are passed in place of classes with instances of exactly those classes.
 
     Attributes:
-        validates: Whether all other values are validated too. That is not the case inside an instance.
+        validates: Whether values other than stand-ins, such as scalars, are validated too. This is false for the
+            fields of an existing instance.
         in_field: Whether the value is a field of a stand-in, whose validators must run.
         keeps_subclasses: Whether a model keeps a subclass that overrides the methods that its serializers use.
         fixes_scalars: Whether `scalar_fixer` is applied inside instances.
@@ -187,7 +200,9 @@ class _Conformer(Walker):
         return super().unfit(expected, value)
 
     def of(self, node: Node) -> Convert:
-        if is_encoded(node):  # the value of `Json[User]` is an instance
+        # Encoded types are not validated here. However, the Python value of `Json[User]` is a `User` rather than text,
+        # so it must still be converted to exactly that class.
+        if is_encoded(node):
             return dataclasses.replace(self, validates=False).inside(node) if node.holds(Record) else same
         if isinstance(node, Reference):
             return same
@@ -199,7 +214,9 @@ class _Conformer(Walker):
             return secret_maker(node.cls)
         if self.fixes_scalars and is_scalar(node):
             return scalar_fixer(node)
-        if self.fixes_scalars and _is_decimal(node):  # its serializer would pass a number on
+        # A `Decimal` with a serializer fails `is_scalar`. If it holds a float that the serializer returns unchanged,
+        # the JSON has 1.5 instead of "1.5", so convert the float first.
+        if self.fixes_scalars and _is_decimal(node):
             return scalar_fixer(node.bare)
         if not isinstance(node, _HAS_PARTS) or any(isinstance(member, Anything) for member in node.members):
             return same
@@ -214,7 +231,8 @@ class _Conformer(Walker):
                 # array.
                 return then(node.conversion.encode, node.conversion.decode, check)
             return check
-        # msgspec would change such parts if it validated the value as a whole.
+        # Validating the value as a whole would change its secrets, opaque values and members of untagged unions. A type
+        # that contains any of these is converted part by part.
         has_special_parts = (
             holds_secrets(node) or node.holds(_is_opaque, Reach.OUTSIDE_CLASSES) or node.holds(is_untagged)
         )
@@ -243,7 +261,8 @@ class _Conformer(Walker):
         return convert
 
     def field(self, owner: Record, field: TypedField) -> Convert:
-        # A serializer may expect whatever the field's validator has produced.
+        # A validator may deliberately store another class than the declared one, such as a `Path` in a `str` field. The
+        # field's serializer then expects that class, so `scalar_fixer` must not convert the value.
         has_serializer = isinstance(owner, PydanticClass) and serializer_mode(owner, field)
         if (
             self.fixes_scalars
@@ -256,6 +275,7 @@ class _Conformer(Walker):
         return self.of(field.node)
 
     def record(self, node: Record) -> Convert:
+        # `nested` converts the fields of an existing instance. `from_stand_in` validates and creates a new instance.
         keeping = dataclasses.replace(self, validates=False)
         converters = {field.attribute: keeping.field(node, field) for field in node.fields}
         nested = {name: convert for name, convert in converters.items() if convert is not same}
@@ -273,7 +293,8 @@ class _Conformer(Walker):
         def create(value: object) -> object:
             if not isinstance(value, node.cls):
                 value = from_stand_in(value)
-                # pydantic keeps instances of subclasses in the fields, so only its result still needs `nested`.
+                # `_field_by_field` has already converted every field, so its result is final. pydantic leaves instances
+                # of subclasses in the fields, so a pydantic dataclass continues to `_copy`.
                 if not isinstance(node, PydanticClass):
                     return value
             return value if type(value) is node.cls and not nested else _copy(node, value, nested)
@@ -333,6 +354,8 @@ def _converted(converters: _Converters, values: dict[str, object]) -> dict[str, 
 def _copy(node: Record, value: Any, converters: _Converters) -> object:
     """Return a copy with the declared class and converted fields. A dataclass's `__post_init__` does not run."""
     values = _converted(converters, given_fields(node, value))
+    # Copying a Struct avoids running its `__post_init__` again. `__copy__` cannot change the class, so an instance of a
+    # subclass goes through the constructor below.
     if node.class_kind == "struct" and type(value) is node.cls:
         struct = value.__copy__()
         for name, part in values.items():
@@ -394,6 +417,7 @@ class _ModelMaker:
     def _converters_of_arguments(self) -> _Converters:
         """Return converters that also validate the fields whose types depend on the model's type arguments."""
         converters = dict(self._nested)
+        # Compare each field of `Page[User]` with that of the bare `Page`. Their types only differ if they use `T`.
         for field, generic in zip(self._node.fields, node_of(self._generic).children, strict=True):
             if field.node is not generic:
                 convert = _leniently(field.node, self._validating.of(field.node.bare))
@@ -418,7 +442,11 @@ class _ModelMaker:
         return copy
 
     def _dropped_from(self, cls: type, source: Any) -> frozenset[str]:
-        """Return the attributes that a copy omits: undeclared fields, and cached values that pydantic cannot filter."""
+        """Return the attributes to omit when an instance of `source` is copied as a `cls`.
+
+        These are the undeclared fields, and the cached values of computed fields without a precise return type.
+        pydantic writes a cached value of that kind in full, so it could reveal undeclared fields.
+        """
         if source not in self._dropped:
             model = node_of(cls)
             assert isinstance(model, Model)
@@ -486,7 +514,8 @@ class _ModelData(Walker):
     def of(self, node: Node) -> Convert:
         if _is_opaque(node):
             return same
-        # A bare `dict` has no parts to convert. `unfit` turns an instance into a dict, and returns any other value.
+        # A `dict` without type arguments has no declared keys or values to convert. Only a dataclass or a model that is
+        # passed in its place must become a dict, which `unfit` below does.
         if isinstance(node, Entries) and not node.arguments:
             return functools.partial(self.unfit, "a dict")
         if isinstance(node, _HAS_PARTS):
@@ -514,7 +543,8 @@ class _RecordData:
         self._convert_fields = convert_fields
         self._known = {key for field in node.fields for key in (field.name, *field.aliases)}
         generic = getattr(node.cls, "__pydantic_generic_metadata__", {}).get("origin")
-        # `isinstance` is always false for an empty tuple, so these two kinds are always treated as data.
+        # Values of a TypedDict or a named tuple are always treated as data, never as existing instances. Their
+        # `_own_class` is therefore an empty tuple, for which `isinstance` is always false.
         self._own_class = () if node.class_kind in ("typed dict", "named tuple") else generic or node.cls
         self._keeps_unknown = isinstance(node, PydanticClass) and not node.shape.closed
         # The last match wins in `_other_entries`, so the choices are reversed to give the first one priority.
@@ -529,6 +559,8 @@ class _RecordData:
 
     def convert(self, value: object) -> object:
         node = self._node
+        # A stand-in can contain real instances, as in `{"owner": User(...)}`. Those do not become dicts, and are only
+        # converted to exactly the declared class.
         if isinstance(value, self._own_class):
             return instance_maker(node)(value)
         if node.shape.is_wrapper:

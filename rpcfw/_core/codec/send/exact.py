@@ -138,7 +138,9 @@ class Policy:
                     rules, node, lambda field: builder.of(field.node, self), is_stored=self.is_stored(node)
                 )
             case Union():
-                # If members share a class, as two kinds of list do, one that has rules must take precedence.
+                # The classes of open members get the rule None, which accepts any instance. Members can share a class,
+                # as in `list[Any] | list[Order]`. The second loop then overwrites None with the other member's rule, so
+                # that the items are still checked.
                 for member in filter(self.is_open, node.children):
                     rules |= dict.fromkeys(_usual_classes(member))
                 for member in node.children:

@@ -21,7 +21,8 @@ def explain_encoding(error: Exception, value: object, references: Container[int]
 
     `references` contains the `id` of each object that is passed by reference. These objects are not serialized.
     """
-    # Unless the encoder has found an unsupported class, an unknown object is an ORM row whose attributes were sent.
+    # The encoder raises TypeError or NotImplementedError for an unsupported class. After any other error, assume that
+    # an object of an unknown class is an ORM row, and search its attributes instead of reporting its class.
     has_rows = not isinstance(error, TypeError | NotImplementedError)
     for path, part in _Search(references, has_rows).scalars("", value, 0):
         place = path or "the value"

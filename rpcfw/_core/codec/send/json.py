@@ -125,8 +125,7 @@ def _pydantic_writer(node: Node) -> Convert:
     """Return the function that writes a pydantic class, or a list of one.
 
     A field may hold a value of another class than it declares. pydantic reports that with ``warnings="error"``, and the
-    value is then converted and written again. That option adds a fixed overhead, so short values are tested beforehand
-    instead. So are those with serializers, which must not run twice.
+    value is then converted and written again. Where that is slower or unsafe, the value's classes are tested first.
     """
     from pydantic_core import PydanticSerializationError
 
@@ -143,8 +142,11 @@ def _pydantic_writer(node: Node) -> Convert:
             pass
         return write(fix(value))
 
+    # A second attempt would run the serializers twice, so test and fix the whole value before writing it.
     if node.holds(runs_serializers):
         return _conforming(node, expectation(node, _Classes(checks_scalars=True)), fix, write)
+    # `warnings="error"` has a fixed overhead, so a short, exact value goes directly to `write`. For other values,
+    # `write_any` only tests the classes of the objects, and `write_or_fix` lets pydantic find wrong scalars.
     conform = on_first_use(lambda: writable_maker(node))
     write_any = _conforming(node, expectation(node, _Classes(checks_scalars=False)), conform, write_or_fix)
     return if_exact(expectation(node, _Classes(checks_scalars=True, is_short=True)), write, write_any)
@@ -204,7 +206,9 @@ class _Classes(Policy):
         return not (has_scalars or node.holds(Record) or node.holds(is_secret))
 
     def is_stored(self, node: Record) -> bool:
-        # The columns of a table may not be loaded yet. For other models, `__dict__` is only faster than `getattr`.
+        # True makes the test look up every field in `__dict__`. A table needs that, because a column that is not loaded
+        # yet is missing there. For other models, it is an optimization: `checks_scalars` reads almost every field
+        # anyway, and `__dict__` is faster than `getattr`. Without that option, the test skips scalar fields.
         return is_table(node) or (self.checks_scalars and isinstance(node, Model))
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
@@ -270,7 +274,8 @@ class _Writer(Walker, Policy):
     def key(self, node: Node) -> Convert:
         if serializers_of(node):
             return serializer_of(node, parse=_parsed)
-        # msgspec cannot write a bool as a JSON key.
+        # msgspec cannot write a bool as a JSON key. The HTTP gateway rejects bool keys with `check_representable`, but
+        # `json_encoder` does not run that check, so its other callers can reach this case.
         if node.cls is bool:
             return lambda key: "true" if key else "false"
         return same
@@ -317,7 +322,9 @@ def _checked_scalar(value: object) -> object:
 def _parsed(value: object) -> object:
     """Return the JSON of a converted value as built-in types."""
     data = encode_json(value)
-    if b"null" in data:  # msgspec writes NaN as null, but a wrap serializer must be able to replace it
+    # A user's `WrapSerializer` receives this result, and may want to replace a NaN. msgspec has written NaN as null,
+    # so encode the value again with the `json` module, which preserves NaN.
+    if b"null" in data:
         plain = msgspec.to_builtins(value, str_keys=True, enc_hook=lambda part: json.loads(encode_json(part)))
         data = json.dumps(plain).encode()
     return json.loads(data)  # unlike msgspec, it reads the `Infinity` that a model may write
@@ -327,6 +334,7 @@ def _custom_json(node: Custom, value: object) -> bytes:
     custom = node.conversion
     try:
         if isinstance(custom, ArrayType):
+            # The round trip checks the dtype and shape, and turns a list or a numpy scalar into an array.
             return encode_json(to_lists(custom.decode(custom.encode(value))))
         if isinstance(custom, MessageType):
             return encode_json(custom.to_json(value))

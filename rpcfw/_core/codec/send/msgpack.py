@@ -158,7 +158,8 @@ class Reducer(Walker, Policy):
         def check(value: object) -> object:
             if type(value) in expected or isinstance(value, classes):
                 return value
-            # `instance_maker` would turn such an object into a dict of all its fields, which no declared class limits.
+            # The value has fields, as a dataclass does, but the type is built-in, such as `dict[str, Any]`.
+            # `instance_maker` would convert all the fields to a dict, which could leak data, so reject the value.
             if class_kind_of(type(value)) and not isinstance(value, tuple) and not holds_messages(node):
                 raise mismatch("a dict" if dict in expected else "a built-in value", value)
             return instance_maker(node)(value)
@@ -190,9 +191,10 @@ class Reducer(Walker, Policy):
 
     def _members(self, node: Union) -> list[tuple[Node, Reducer]]:
         members = node.bare.members
-        # A datetime that is stored as text could match another member.
+        # `Purpose.STORE` writes a datetime with a UTC offset as text, which another member, such as `str`, could match.
+        # `_as_input` keeps the datetime's wire format instead.
         for_scalars = self._for(node)._as_input() if len(members) > 1 else self._for(node)
-        # The fields of a class have their own types, so members that contain classes can keep UTC offsets.
+        # Inside a class, the field's own type determines how the text is read, so UTC offsets can be kept there.
         return [(member, self._for(node) if member.holds(Record) else for_scalars) for member in members]
 
     def _special(self, node: Node) -> Callable[[], Convert] | None:
@@ -210,7 +212,8 @@ class Reducer(Walker, Policy):
             if stored.may_need_serializer(node):
                 return lambda: stored.restorable(node, self.of(node.bare))
         elif is_stored and serializers_of(node) and holds_secrets(node):
-            # Store secrets unmasked, because a JSON serializer needs their values if the copy is later sent as JSON.
+            # The type has only JSON serializers. Store its secrets unmasked, because the serializers need the values if
+            # the copy is later sent as JSON.
             return lambda: then(self.of(node.bare), lambda data: msgspec.Raw(encode_revealing(data)))
         if is_datetime(node) and self.purpose is Purpose.STORE:
             return lambda: stored.with_offset
@@ -272,12 +275,13 @@ class Reducer(Walker, Policy):
         for member, reducer in self._members(node):
             if _may_lose_tag(node, member):
                 assert isinstance(member, Record)
+                # Require every field, including the tag, to be in the instance's `__dict__`.
                 reducer._fill_record(rules, member, builder, is_stored=True)
             else:
                 rules |= builder.of(member, reducer) or {}
 
     def _fill_record(self, rules: Rules, node: Record, builder: Builder, *, is_stored: bool = False) -> None:
-        # `is_stored` is unrelated to `Purpose.STORE`: it requires all fields to be in the instance's `__dict__`.
+        """Add the rule for a class. `is_stored` requires all fields to be in `__dict__`, whatever the `Purpose`."""
         omits_defaults = node.class_kind == "struct" and node.cls.__struct_config__.omit_defaults
         # msgspec would omit the defaults of such a Struct, but a stored copy includes every field.
         needs_defaults = omits_defaults and self.purpose is not Purpose.SEND
@@ -306,7 +310,12 @@ class Reducer(Walker, Policy):
         )
 
     def _reduces_extra(self, node: Record) -> bool:
-        """Return whether a model's extra fields need reduction, and hold nothing that only pydantic can write."""
+        """Return whether this reducer, instead of pydantic's serializer, converts a model's extra fields.
+
+        This is the case for a type such as `list[SomeModel]`. If the type has a dataclass or another record that is not
+        a model, an untagged union or a non-native type, `packer_of` passes the extra fields to pydantic, which also
+        removes the fields of subclasses.
+        """
         if not isinstance(node, Model) or not self.may_change(node.extra, in_model=True):
             return False
         parts = list(node.extra.walk(Reach.OUTSIDE_CLASSES))
@@ -314,7 +323,11 @@ class Reducer(Walker, Policy):
         return is_native(node.extra) and not has_other_classes and not node.extra.holds(is_untagged)
 
     def _deep_fields(self, node: Record, skipped: frozenset[str] = frozenset()) -> dict[str, Reducer]:
-        """Return the fields of a class whose values must be checked, each with its reducer."""
+        """Return the fields of a class whose values must be checked, each with its reducer.
+
+        pydantic serializes the `written_fields` of a model. `skipped` names the fields that bypass their serializers in
+        a stored copy.
+        """
         if not isinstance(node, Model):
             return {field.name: self for field in node.fields if self.may_change(field.node)}
         deep = {}
@@ -322,7 +335,8 @@ class Reducer(Walker, Policy):
             is_written = field.name in written_fields(node) and field.name not in skipped
             if is_written and holds_encoded(field.node) and not field.node.holds(Record):
                 continue  # pydantic encodes it, and it must not be encoded twice
-            # In a skipped field, nested models may skip their serializers too, which requires `Purpose.STORE`.
+            # The models inside a skipped field may need to bypass their serializers too. Only `Purpose.STORE` does
+            # that, so keep this reducer even if a validator reads the field's input.
             is_restored = field.name in skipped and field.node.holds(stored.is_serialized_model)
             reducer = self._as_input() if stored.is_input(node, field) and not is_restored else self
             if reducer.may_change(field.node, in_model=True):

@@ -3,6 +3,9 @@
 This is several times faster than `conform`, which prepares each row in Python. It is only an attempt: if a row is
 invalid, or needs that preparation, `conform` goes through the list again, and reports the error. So an attempt must
 leave the rows as they were. In particular, it must not consume a generator in a field.
+
+A row is *unrelated* if it has none of the declared fields, such as ``{"price": 1}`` for a `User`. If all fields have
+defaults, pydantic and msgspec accept an unrelated row, but rpcfw must reject it.
 """
 
 from __future__ import annotations
@@ -100,6 +103,7 @@ def _attempt(item: Record, cls: type) -> Convert | None:
 
     def attempt(values: list[object]) -> object:
         models = validate(values)
+        # This test fails if a model without required fields has no field set, so its row may be unrelated.
         if not is_exact(expected, models):
             raise ValueError("a row may have none of the declared fields")
         if has_unset:
@@ -201,6 +205,7 @@ class _Related(Policy):
             is_not_empty: Rules = {set: len}
             attributes: list[tuple[str, Expected]] = [("__pydantic_fields_set__", is_not_empty)]
             rules[node.cls] = (ATTRIBUTES, attributes)
+            # The same rule also checks the models that are nested in the fields.
             attributes += [(field.name, builder.of(field.node, self)) for field in node.fields]
         else:
             super().fill(rules, node, builder)

@@ -1,7 +1,7 @@
 """Applies `PlainSerializer` and `WrapSerializer` outside pydantic models, for all formats.
 
-A serializer's output is written as its return type declares. Without one, the parts that still have their declared
-types are written as those, and other objects as their own classes.
+A serializer's output is written according to its return type. If there is no return type, each part of the output
+that still matches the annotated type is written as that type. Any other object is written according to its own class.
 
 A `Node` is a parsed type annotation, and a *note* is an item of its `Annotated` metadata; see `rpcfw._core.tree`.
 *Marks* identify the fields that are not in `model_fields_set`; see `common.marks`.
@@ -64,7 +64,7 @@ def serializer_of(node: Node, writers: Writers | None = None, *, parse: Convert 
     Args:
         node: A type with serializers.
         writers: Convert the classes inside the value. Without them, pydantic does.
-        parse: For JSON, converts the result of a writer to built-in types.
+        parse: Converts the result of a writer to built-in types. Passing it selects JSON instead of a binary format.
     """
     inner = node.bare
     note = serializers_of(node, is_json=parse is not None)[-1]  # it replaces the earlier ones
@@ -128,12 +128,16 @@ def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | No
     if _is_wrap(note):
         output: _Output = _WrappedOutput(writers, is_json=is_json, filters=False)
         write_inner = on_first_use(lambda: writers(inner))  # the type may be recursive
+        # `editable` converts written data to built-in types. In binary formats, it turns marked keys into strings, so
+        # that the serializer can look up an unset field by its name.
         editable = parse or functools.partial(output.by_class, key=as_text_key)
         # This is the `handler` argument of a wrap serializer. It returns plain data that the serializer can edit.
         # pydantic's handler accepts `index_key`, so a serializer may pass it. It has no effect here.
         arguments.insert(0, lambda value, index_key=None: editable(write_inner(value)))
     else:
         output = _Output(writers, is_json=is_json, filters=filters)
+    # The output is matched against the return type when filtering, and for a wrap serializer. Otherwise it is matched
+    # against the annotated type, because a plain serializer may return parts of its input unchanged.
     write = output.of(promised if filters or _is_wrap(note) else inner)
     # A model that the serializer turns into a dict loses `model_fields_set`, so `restore` copies the marks from the
     # input. JSON has no marks, and the models that a plain serializer returns are marked when they are written.
@@ -148,7 +152,9 @@ def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | No
         result = function(value, *arguments)
         if isinstance(result, Iterator):
             result = list(result)
-        if marks and filters:  # filtering would remove the marks
+        # Filtering would remove the marks, so they are restored after writing. This branch does not set
+        # `_original_texts`, so `_is_encoded_already` cannot recognize base64 that this serializer has produced.
+        if marks and filters:
             return restore(value, write(result))
         previous = _original_texts.set(functools.cache(lambda: set(_texts_in(value))))
         try:
@@ -164,6 +170,8 @@ class _FieldNames(Walker):
     """Replaces the aliases in dumped models with the names of their fields, which MessagePack and protobuf use."""
 
     def of(self, node: Node) -> Convert:
+        # A type with a validator of raw input, as in `Annotated[User, BeforeValidator(parse)]`, is not renamed. If the
+        # serializer writes the alias "userName", the receiver's `parse` therefore gets that key.
         return self.inside(node) if node.holds(_names_by_alias) and not takes_input(node) else same
 
     def record(self, node: Record) -> Convert:
@@ -176,7 +184,8 @@ class _FieldNames(Walker):
             if class_kind_of(type(value)):
                 return value
             if isinstance(value, dict):
-                # Keep a key if it is unknown, is already a field's name, or would replace that field's own entry.
+                # Rename a key only if its new name is not in the dict yet. Unknown keys and field names map to
+                # themselves, so they are kept. An alias is kept if the dict also has the name of its field.
                 value = {key if names.get(key, key) in value else names[key]: value[key] for key in value}
             return convert(value)
 
@@ -210,7 +219,8 @@ class _Output(Walker):
         if hasattr(node.cls, "__is_pydantic_dataclass__"):
             return (self._filters and self._class_writer(node.cls)) or self.by_class
         class_kind = node.class_kind if isinstance(node, Record) else ""
-        # If the output has a dict in place of such a class, `record` converts its entries and keeps undeclared keys.
+        # The output may have a dict where a TypedDict, dataclass or Struct is declared. If `is_walked` is true,
+        # `record` converts the entries of that dict and keeps undeclared keys.
         is_walked = class_kind in ("typed dict", "dataclass", "struct") and not (is_special or self._filters)
         write = on_first_use(lambda: self._writers(node))
 
@@ -264,7 +274,9 @@ class _Output(Walker):
             return {(key or self._key)(name): self.by_class(part, key) for name, part in value.items()}
         items = list(value) if isinstance(value, Iterator) else items_of(value)
         if items is None:
-            # A serializer may have turned a key from `as_text_key` into a value, which must be a plain `str`.
+            # The keys from `as_text_key` are instances of `str` subclasses, and a serializer may return them as values,
+            # as in `list(handler(value))`. `as_marked_key` changes only these objects, so it identifies the values to
+            # convert back to `str`.
             return value if as_marked_key(value) is value else str(value)
         if SCALARS.keys() >= set(map(type, items)):
             return copy.copy(items)

@@ -112,7 +112,7 @@ def _entries(node: Record, value: Mapping[object, object]) -> dict[str, object]:
 
 def has_required_fields(node: Record) -> bool:
     """Return whether validation rejects an object that has none of the fields of a class."""
-    # A TypedDict does not count, because senders may only filter its keys, without validating it.
+    # A TypedDict does not count, because a sender sometimes filters its keys without validating it.
     return node.class_kind != "typed dict" and any(field.default is REQUIRED for field in node.fields)
 
 
@@ -159,7 +159,8 @@ def as_scalar_input(classes: tuple[type, ...], value: object) -> object:
         return value
     if type(value) is memoryview and memoryview not in classes:
         return bytes(value)
-    is_timestamp = isinstance(value, datetime.datetime) and value.tzinfo  # it is not sent as text
+    # A datetime with a time zone is sent as a msgpack timestamp rather than as text, so it needs no conversion.
+    is_timestamp = isinstance(value, datetime.datetime) and value.tzinfo
     # An enum member for a `str` field is left for pydantic, which converts it to text even if its value is a number.
     if is_timestamp or isinstance(value, classes) or (classes == (str,) and isinstance(value, enum.Enum)):
         return value
@@ -175,8 +176,9 @@ def copy_unset(source: object, created: Any, *, may_move: bool = False) -> None:
     """
     if type(source) is list and type(source) is type(created):
         for old, new in zip(source, created, strict=False):
-            # Compare the scalars to confirm that both items belong together. If the order cannot have changed, skip the
-            # fields that were set, because validation may have normalized their values.
+            # Items are paired by position, and a pair is skipped if its scalar fields differ. Without `may_move`, a
+            # difference in a field that was set is attributed to validation, such as stripped whitespace, and is
+            # ignored. With `may_move`, any difference may mean that the items were reordered.
             normalized = () if may_move else getattr(old, "__pydantic_fields_set__", ())
             if _has_same_scalars(old, new, ignored=normalized):
                 copy_unset(old, new, may_move=may_move)

@@ -36,9 +36,10 @@ _reduced = ContextVar[dict[tuple[int, Model], tuple[object, object]] | None]("rp
 
 
 def has_no_offset(value: object) -> bool:
-    """Return whether a value loses nothing as a msgpack timestamp, which has no UTC offset."""
+    """Return False only for a datetime whose UTC offset is a nonzero number of whole minutes."""
     offset = value.utcoffset() if isinstance(value, datetime.datetime) else None
-    # RFC 3339 has no seconds in an offset, so text could not keep such an offset either.
+    # A msgpack timestamp loses the offset, whereas RFC 3339 text keeps hours and minutes. Neither can hold an offset
+    # with seconds, such as +00:19:32, so that offset counts as none.
     return not offset or bool(offset % _MINUTE)
 
 
@@ -104,7 +105,7 @@ def _restorer(node: Node) -> Convert:
 
 
 class RestorableModel:
-    """Reduces a model without the serializer of each field that decoding restores without it.
+    """Reduces a model, and skips a field's serializer if the field still decodes to its original value.
 
     Args:
         model: A pydantic model whose validators may depend on its serializers.
@@ -145,7 +146,8 @@ class RestorableModel:
     def _reduce_once(self, value: object) -> object:
         if not isinstance(value, self._model.cls):
             value = instance_maker(self._model)(value)
-        # First try without any serializers. An empty set means success, and None means that decoding failed.
+        # First skip all serializers. `changed` then names the fields that decode to a different value, and so need
+        # their serializers. It is empty if all fields were restored, and None if the attempt raised an error.
         data, changed = self._attempt(value, self._serialized)
         if changed == set():
             return data
@@ -157,6 +159,7 @@ class RestorableModel:
         if changed is None:
             # The error does not say which field needs its serializer, so try each one separately.
             changed = {name for name in doubtful if self._attempt(value, self._safe | {name})[1] != set()}
+        # Run the serializers of the changed fields, and skip all others.
         return self._skipping(self._serialized - changed)(value)
 
     def _attempt(self, value: Any, skipped: frozenset[str]) -> tuple[object, set[str] | None]:
@@ -172,7 +175,8 @@ class RestorableModel:
             if loses_private or changes_writers(value.__class__, self._model.cls):
                 changed |= self._written_differently(value, copy)
             elif changed & self._untyped:
-                # Under `Any`, a tuple comes back as a list, for example. Ignore that if both serialize identically.
+                # Under `Any`, a value can change harmlessly: a tuple comes back as a list, for example. An untyped
+                # field therefore only stays in `changed` if the original and the copy serialize differently.
                 changed -= self._untyped - self._written_differently(value, copy)
         except Exception:  # a validator may raise anything for input that it does not expect
             return None, None
@@ -192,10 +196,13 @@ def _differs(first: object, second: object) -> bool:
     with contextlib.suppress(ValueError):  # an array has no truth value
         if first == second:
             return False
+    # `==` cannot confirm a copy of NaN or of an array, so compare in two other ways. `repr` distinguishes a tuple from
+    # a list, which have the same encoding. The encoding includes the secrets and array items that `repr` hides.
     return repr(first) != repr(second) or encode_revealing(first) != encode_revealing(second)
 
 
 def _is_same(first: object, second: object) -> bool:
+    """Return whether two outputs of a serializer are equivalent. Unlike in `_differs`, a tuple matches a list."""
     return bool(first == second) or encode_revealing(first) == encode_revealing(second)
 
 

@@ -62,7 +62,7 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
         return own.offload
     if is_async(function):
         return "none"
-    # `method.offload` is also "none" if an abstract method sets no option, so that value is not a choice.
+    # `method.offload` is also "none" if an abstract method sets no option, so "none" is treated as unset here.
     declared = method.inherited.offload or (method.offload if method.offload != "none" else None)
     return declared or default_offload(function, method.kind)
 
@@ -129,6 +129,7 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
             report_hidden(
                 found[0].layers[0], [one for each in found for one in each.dependencies(method).values()]
             )
+        # Arguments are copied with these parameters, so that the implementation's validators do not run twice.
         stored = _copied_parameters(method.parameters, parameters)
         values = {
             "markers": _markers(spec, method, cls),
@@ -176,17 +177,21 @@ def _report_replaced(spec: ServiceSpec, method: MethodSpec, markers: Sequence[Ma
     for each in markers:
         if getattr(each, "_is_for_stubs", False) and method.marker(type(each)) is None:
             logger.warning("%s has %r, which stubs cannot see; put it on the interface", where, each)
-    # A marker of the implementation replaces the interface's marker of the same type.
+    # A marker of the implementation replaces the interface's marker of the same type. The interface's markers include
+    # those of the nearest class that declares the method as abstract, which is `bases[0]`.
     bases = [base for base in spec.interface.__mro__ if name in vars(base) and is_abstract(base, name)]
     for each in _lost_safeguards([*method.markers, *markers_of(name, *bases[:1])], markers):
         if new := [one for one in markers if type(one) is type(each)]:
             logger.warning(
                 "%s replaces the interface's %r with %r; repeat the first to apply both", where, each, new
             )
+            # Only the first replacement is reported. The method's other lost safeguards, including those that the loop
+            # below finds, are not reported until this one is fixed.
             return
     if cls is spec.interface:
         return
-    # Conversely, a marker on the interface's method takes precedence over one on the implementing class as a whole.
+    # Conversely, a marker on the interface's method takes precedence over one on the implementing class as a whole. For
+    # a class, `unconsumed` returns the enforced markers that decorate the class itself.
     owners = [base for base in cls.__mro__ if name in vars(base) and base not in spec.interface.__mro__]
     for each in _lost_safeguards(unconsumed(cls), markers):
         is_deliberate = any(is_marked(owner, name, type(each)) for owner in owners)
@@ -305,7 +310,9 @@ def _offload(found: Sequence[Definition]) -> Offload | None:
                 "%s: offload=%r has no effect; use @rpcfw.in_thread on a `def` method", each.where, offload
             )
         elif not has_own_mode and is_async(outermost) and (offload == "process" or option == "thread"):
-            # The mode comes from another definition, but the running method is async, so it stays on the event loop.
+            # The mode comes from another definition or an inner decorator, but the running method is async, so it stays
+            # on the event loop. "thread" is only reported if it was set as an option. `@in_thread` under an async
+            # decorator, for example, causes no warning, whereas `@in_process` does.
             logger.warning(
                 "%s does not run in another %s; use @rpcfw.in_%s as the outermost decorator of a `def` method",
                 *(found[0].where, offload, offload),
@@ -332,7 +339,7 @@ class _ScheduledDependencies:
     """The dependencies that are known to run for a method. It starts with those of the outermost signature.
 
     Attributes:
-        entries: Each dependency, after the name of the parameter that declares it.
+        entries: Pairs of a parameter's name and the dependency that the parameter declares.
     """
 
     def __init__(self, method: MethodSpec, found: Sequence[Definition], cls: type) -> None:
@@ -381,8 +388,9 @@ def _dependencies(
     scheduled = _ScheduledDependencies(method, found, cls)
     added: list[tuple[str, Dependency]] = []
     for each in found:
-        # Added dependencies run first. To keep the order of this definition, the scheduled ones that precede an added
-        # one are listed again. They still run only once, because their values are cached.
+        # The dependencies in `added` run before those of the running function. If this definition declares A and then
+        # B, and only A is scheduled, adding B alone would run B first. `earlier` therefore collects A, to add it before
+        # B. A still runs only once, because its value is cached.
         earlier: list[tuple[str, Dependency]] = []
         for name, dependency in each.dependencies(method).items():
             if not scheduled.has_parameter(name) and name not in sent and _accepts(running, each, name):
@@ -434,6 +442,8 @@ def _is_mock(function: Any) -> bool:
 
 def _accepts(running: Sequence[Definition], source: Definition, name: str) -> bool:
     """Return whether the running method expects the value of another definition's dependency. Warn if in doubt."""
+    # A decorator without `functools.wraps` is a definition of its own, so several definitions can run. `running[-1]` is
+    # the innermost one. They all share `layers`, which lists the wrappers before the method itself.
     if not running or (parameter := signature_of(running[-1].function).parameters.get(name)) is None:
         return False
     functions = [each for each in running[0].layers[:-1] if type(each) is FunctionType]
@@ -464,7 +474,8 @@ def _parameters(
 ) -> tuple[Parameter, ...]:
     """Return the parameters with the constraints of all definitions."""
     parameters = {each.name: each for each in method.parameters}
-    # An override that annotates a parameter replaces the constraints of the method that it overrides.
+    # An override that annotates a parameter replaces the constraints of the method that it overrides. `redeclared` has
+    # the parameters that the definitions so far have annotated. The interface counts as annotating all of them.
     redeclared = set[str]()
     for each in found:
         if each.is_interface:
@@ -485,6 +496,7 @@ def _parameters(
                     "%s: the default %r has no effect; change it on the interface", where, own.default
                 )
             merged = _merged(where, sent.type, item_type(where, hint) if sent.is_stream else hint)
+            # Apply the constraints, unless they belong to an overridden method and the parameter was annotated again.
             if not (each.is_replaced and name in redeclared):
                 parameters[name] = sent if merged is sent.type else dataclasses.replace(sent, type=merged)
             elif merged is not sent.type:

@@ -58,8 +58,9 @@ class Definition:
         if not isinstance(self.layers[0], staticmethod):
             written = written[1:]  # without `self`
         own = [each for each in written if each.name not in provided]
-        # A renamed parameter is matched by its position. That is unreliable under a wrapper that has named parameters
-        # besides `self`, because such a wrapper may pass other values on.
+        # If `get(self, key)` implements `get(self, order_id)`, `key` is matched to `order_id` by its position. That is
+        # unreliable under `wrapper(self, token, *args)`, which may pass other values on. `is_outermost` is only false
+        # under a wrapper function like this one, which names positional parameters besides `self`.
         outer = self.layers[0]
         is_outermost = (
             outer is self.function or type(outer) is not FunctionType or outer.__code__.co_argcount < 2
@@ -126,7 +127,8 @@ def definitions_of(
             continue
         where = f"{cls.__qualname__.rpartition('<locals>.')[2]}.{attribute}"
         is_replaced = place > 0 and not is_abstract(cls, attribute)
-        # Layers that `functools.wraps` links are one definition, which the outermost of them represents.
+        # Layers that `functools.wraps` links unwrap to the same function, and count as one definition. They are added
+        # from the inside out, so the dict keeps the outermost layer. The loop restores the original order.
         functions = {inspect.unwrap(each): each for each in reversed(layers) if _is_function(each)}
         for function in reversed(functions.values()):
             yield Definition(where, cls, function, layers, function is declared, is_replaced, place == 0)

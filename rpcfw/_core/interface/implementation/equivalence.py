@@ -20,7 +20,11 @@ from rpcfw._core.hints import annotations_of
 from rpcfw._core.interface.dependencies import Dependency
 
 _KEYWORDS = ("kwargs", "kwds", "kw", "keywords", "options", "opts")
-"""The usual names of a `**` parameter, whose dict stays empty."""
+"""The usual names of a `**` parameter.
+
+Empty dicts are normally compared by identity, because the program may fill them later. If a closure captures an empty
+dict under one of these names, the dict is assumed to stay empty and is ignored.
+"""
 _COMPARED_BY_VALUE = (str, bytes, Number, Set, timedelta, date, time, tzinfo, PurePath, UUID, range)
 
 

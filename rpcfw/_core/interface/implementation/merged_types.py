@@ -3,8 +3,11 @@
 A server decodes arguments with the interface's types. If the interface declares `count: int` and the class writes
 `count: Annotated[int, Field(gt=0)]`, that constraint would be ignored unless the two types were merged.
 
-Here, `declared` and `ours` refer to the interface, and `own` and `theirs` to the implementation. A "note" is one item
-of `Annotated` metadata.
+Names in this module:
+
+- `declared` is the interface's annotation, and `ours` is derived from it.
+- `own` is the implementation's own annotation, and `theirs` is derived from it.
+- A "note" is one item of `Annotated` metadata.
 """
 
 from __future__ import annotations
@@ -74,6 +77,8 @@ def merged_type(declared: Any, own: Any, report: _Report, depth: int = 0) -> Any
         return declared
     ours, theirs = _unwrapped(declared), _unwrapped(own)
     members, candidates = _members(ours.type), _members(theirs.type)
+    # If the types are unrelated, as with `str` and `Annotated[int, Field(gt=0)]`, the implementation's notes cannot
+    # apply to any value of the interface's type. Report the annotation as not enforced.
     if theirs.notes and not any(_includes(each, member) for each in candidates for member in members):
         report(label(own))
         return declared
@@ -183,8 +188,10 @@ def _replaces_output(note: Any) -> bool:
 def copied_type(declared: Any, merged: Any, is_changed: bool = False, depth: int = 0) -> Any:
     """Return the type with which a validated argument is copied, for example to another process.
 
-    This is `declared`, so that the implementation's validators do not run again. Such a validator may return a value
-    outside the interface's constraints, so those are removed where one applies. `is_changed` is true inside that part.
+    The result is based on `declared`, so that the implementation's validators do not run again. A validator may have
+    turned 1 into 0 although the interface requires `gt=0`, and the copy would then fail. Constraints are therefore
+    removed from each part of the type that the implementation adds a validator to. `is_changed` is true if an
+    enclosing type has an added validator.
     """
     if (merged == declared and not is_changed) or declared is ... or depth > _MAX_DEPTH:
         return declared
@@ -241,8 +248,9 @@ def _counterpart(member: Any, candidates: tuple[Any, ...], report: _Report) -> A
     choices = [each for each in candidates if each is not types.NoneType and _includes(each, member)]
     if member is types.NoneType or member in candidates:
         return Any
-    # Prefer the exact class, such as `int` over `float`. Literals and types such as `EmailStr` must stay, because they
-    # accept further values of the member.
+    # Prefer the exact class: for the member `int`, choose `int` from `int | float`. With `PositiveInt | Literal[-1]`,
+    # that would wrongly reject -1, so keep all choices if one is a Literal. Also keep all choices for `str`, because
+    # one may be `EmailStr`, which accepts strings but is another class.
     if _class_of(member) is not str and Literal not in map(_class_of, choices):
         choices = [each for each in choices if _class_of(each) is _class_of(member)] or choices
     if len(choices) == 1:
@@ -263,7 +271,10 @@ def _can_check_twice(choices: list[Any]) -> bool:
 
 
 def _has_rules(hint: Any, depth: int = 0) -> bool:
-    """Return whether a type has metadata or a message class at any depth."""
+    """Return whether a type contains a note, a message class, an enum or a class with its own pydantic schema.
+
+    Every note counts, even one for which `_is_rule` is false.
+    """
     inner, notes = _unwrapped(hint)
     is_checked = (
         notes
@@ -301,6 +312,9 @@ def _is_stricter(own: Any, declared: Any) -> bool:
         return _class_of(declared) is not Literal or not allowed.issuperset(node_of(declared).arguments)
     if own == declared or is_reference(declared) or own in getattr(_class_of(declared), "__mro__", ()):
         return False
+    # If the interface declares `str` and the implementation expects `Path`, the method still receives a `str`. An
+    # unrelated class therefore counts as stricter, so that it is reported. Abstract classes are exempt: a `list`
+    # satisfies `Sized`, for example, without inheriting from it.
     is_class = isinstance(own, type) and not inspect.isabstract(own) and not _includes(own, declared)
     return is_class or _has_rules(own)
 

@@ -43,7 +43,7 @@ def check_argument(provider: str, parameter: inspect.Parameter, method: MethodSp
 
 
 def _fits(given: Node, expected: Node, depth: int = 4) -> bool:
-    """Return False if a `given` value clearly need not be of the `expected` type. `depth` limits recursion."""
+    """Return whether all `given` values have the `expected` type, or True if unsure. `depth` limits recursion."""
     choices = _members(expected)
     return all(any(_member_fits(member, choice, depth) for choice in choices) for member in _members(given))
 
@@ -63,6 +63,7 @@ def _member_fits(given: Node, expected: Node, depth: int) -> bool:
 
 def _is_unknown(node: Node) -> bool:
     """Return whether a type does not name the class of its values. The value of an `EmailStr` is a `str`."""
+    # `node.cls` is also `object` for a type that has no class. `node.inner` shows whether `object` was really declared.
     is_class = node.cls is not object or node.inner is object
     return not is_class or str(node.cls.__module__).startswith("pydantic.")
 

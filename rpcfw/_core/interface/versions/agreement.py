@@ -57,7 +57,7 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
     sent = [*comparison.parameters(_plain(server), _plain(client), Owner("", "parameter"))]
     for theirs, ours in zip(_streamed(server), _streamed(client), strict=True):
         sent += comparison.types(theirs["type"], ours["type"], ours["name"])
-    # A result type is incompatible if None is the only value that the client can decode.
+    # Two result types are incompatible if None is their only common value, as with `int | None` and `str | None`.
     received = [*comparison.types(server["result"], client["result"], "the result", none_suffices=False)]
     known = {error["name"]: error["type"] for error in client["raises"]}
     for error in server["raises"]:

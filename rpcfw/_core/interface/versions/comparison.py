@@ -95,8 +95,8 @@ class Comparison:
             old: The type in the old version.
             new: The type in the new version.
             path: The location of the declaration.
-            none_suffices: Whether two types count as partly compatible if None is the only value that they have in
-                common. `agreement` passes False for a result, so that `int | None` does not match `str | None` there.
+            none_suffices: Whether `int | None` and `str | None` count as partly compatible, because both allow None.
+                The `agreement` module passes False for a method's result.
         """
         found = _Differences()
         self._types(old, new, path, found, none_suffices=none_suffices)
@@ -244,7 +244,8 @@ class Comparison:
         if not both:
             found.add(self._other_type(old, new, path), always)
             return
-        # A difference in one member only affects every message if the versions share no other member.
+        # Count the members that both versions have. None only counts if `none_suffices` is true. With two or more
+        # shared members, a message can use another member, so a difference in one does not affect every message.
         alternatives = sum(none_suffices or before[key]["kind"] != "null" for key in both)
         for key in both:
             self._types(before[key], after[key], path, found, always=always and alternatives < 2)
@@ -280,6 +281,7 @@ class Comparison:
         for key in removed:
             name = self._pairing_name(before[key], self._old)
             if name in names:
+                # Move the new member to the old member's key, so that `_unions` compares the two.
                 after[key] = after.pop(names.pop(name))
 
     @staticmethod

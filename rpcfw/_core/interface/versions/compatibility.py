@@ -69,9 +69,13 @@ def _grpc_level(old: Schema, new: Schema) -> Level:
 
 
 def comparable(old: Schema, new: Schema) -> list[Schema]:
-    """Return two versions of a service, without their implementations' declarations unless both record them."""
-    # A schema has "implementations" if no single implementing class was found. "declared" holds the methods as the
-    # interface alone declares them; see `contract_schema`.
+    """Return two versions of a service in a form in which they can be compared.
+
+    An implementing class can add declarations to its interface. If only one schema records these declarations, they
+    would all appear as changes. Both schemas are then reduced to the declarations of the interface.
+    """
+    # The key "implementations" means that no single implementing class was found, so none is recorded. "declared" holds
+    # the methods as the interface alone declares them; see `contract_schema`.
     if all(each.get("full_contract") and "implementations" not in each for each in (old, new)):
         return [old, new]
     return [{**each, "methods": {**each["methods"], **each.get("declared", {})}} for each in (old, new)]
@@ -91,7 +95,8 @@ def compare_all(old: Iterable[Schema], new: Iterable[Schema]) -> list[Change]:
             changes += compare(schema, after[name])
         else:
             text = "the service was removed: its clients get UNIMPLEMENTED; keep it until they are gone"
-            # If the checked code only imported the interface, its implementation may have been a test double.
+            # If the checked code only imported the interface, its implementation may have been a test double. Removing
+            # a test double breaks no client, so the removal is only a warning.
             level: Level = "warning" if schema.get("imported") else "breaking"
             changes += _changes([("", Drift(name, "service removed", text, at_least=level))])
     added = (Drift(name, "service added", "the service was added") for name in after if name not in before)

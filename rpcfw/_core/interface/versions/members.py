@@ -65,10 +65,11 @@ def drifts_of_members(
     renamed = _renamed(removed, added, definitions)
     names_before = {new: old for old, new in renamed.items()}
     for old, new in both:
+        # protobuf omits zero values, so a reader may mistake a 0 for an absent field, and use its default or None.
         problem = presence_problem(old, new) if grpc != "safe" else ""
         drifts = [*_of_default(old, new, owner)]
-        # A presence problem is added to the report of a changed default. One without such a report, as from `int` to
-        # `int | None`, is only listed if the service is known to use gRPC; see `compatibility._grpc_level`.
+        # If the default has changed, `problem` is appended to that report. A change from `int` to `int | None` has no
+        # report yet, and only gets one if the service is known to use gRPC; see `compatibility._grpc_level`.
         if problem and not drifts and grpc == "breaking":
             drifts = [
                 Drift(f"{owner.path}.{new['name']}", "presence changed", "only one version allows None")

@@ -146,8 +146,9 @@ class ClientCall:
         assert self._reader is not None
         self.owner.session.consume(self.stream, len(data))
         self.owner.session.may_ping_at = 0.0
-        # The data is usually exactly one uncompressed message, which needs no reader. Its flag is then zero, so the
-        # whole prefix equals the length. With `signed`, data that is shorter than a prefix raises no OverflowError.
+        # The data is usually exactly one uncompressed message, which needs no reader. The flag byte is then zero, so
+        # the five-byte prefix, read as one number, equals `len(data) - 5`. That difference is negative for very short
+        # data, and `to_bytes` would raise OverflowError without `signed`.
         is_whole = data[:5] == (len(data) - 5).to_bytes(5, "big", signed=True)
         is_first = self._message is None and not self._owns_reader
         if is_whole and is_first and not is_last and len(data) <= self.owner.session.limits.max_message_bytes:

@@ -73,6 +73,8 @@ class GrpcConnection(PooledConnection):
         self.session = ClientSession(self, limits, buffer, keepalive)
         self.use_gzip = endpoint.labels.get("compression") == "gzip"
         self.decoder = HeaderDecoder()
+        # Responses usually repeat their headers and trailers. `ClientCall` caches the last ones here to skip decoding.
+        # `usual_head` holds the raw headers, the decoded headers and a `MessageReader`.
         self.usual_head: Any = None
         self.usual_trailers: RawHeaders = [(b"grpc-status", b"0")]
         # The time at which `begin` last polled the socket to see whether the server has closed it.
@@ -133,7 +135,8 @@ class GrpcConnection(PooledConnection):
         if self.draining:
             raise self._closing(has_waited)
         started = self._send(call, self.clock())
-        # The pool cannot resend these calls: this method returns before the reply, or the call consumes a stream.
+        # A GOAWAY frame discards queued requests, and the pool cannot resend a streaming or one-way call. `must_write`
+        # makes the session write the request before it parses more incoming frames.
         if call.method.kind is not CallKind.UNARY or call.method.oneway:
             self.session.must_write = True
         if isinstance(started, StreamingCall):
@@ -157,7 +160,8 @@ class GrpcConnection(PooledConnection):
         session = self.session
         codec, common = self._methods.get(spec) or self._bind(spec)
         headers = [*common]
-        # Without this header, the server applies the method's default timeout, even to a call without a deadline.
+        # Without grpc-timeout, the server applies the method's default timeout. If the method has a default, a call
+        # without a deadline therefore sends the largest possible timeout.
         if call.deadline != math.inf or spec.timeout_s:
             if call.deadline <= now:
                 raise deadline_passed(call)

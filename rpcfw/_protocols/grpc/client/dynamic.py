@@ -86,7 +86,8 @@ def _fill(message: Any, value: Any) -> None:
     if name in well_known.UNTYPED:
         fill, _ = well_known.UNTYPED[name]
         fill(message, value)
-    # `value == str(value)` tests for a string, as opposed to a dict such as {"paths": [...]}.
+    # This branch takes text such as "user_id,name". For JSON data, `value == str(value)` is equivalent to
+    # `isinstance(value, str)`.
     elif name == "google.protobuf.FieldMask" and value == str(value) and "_" in value:
         # Protobuf's JSON parser only accepts camelCase paths, so text with the original names is split here.
         message.paths.extend(value.split(","))

@@ -63,9 +63,10 @@ def request_headers(packed: bytes, max_bytes: int) -> list[tuple[bytes, bytes]]:
 def _sent_parts(value: str | bytes) -> Iterable[str | bytes]:
     """Return the header values to send for one metadata value.
 
-    A value that came from a repeated header keeps its parts, and is sent as a repeated header again. But if a reply
-    had one name in both its headers and its trailers, the value is only the trailer's, although the parts include
-    both. Such a value is sent whole.
+    A value that came from a repeated header keeps its parts, and is sent as a repeated header again.
+
+    A caller may also forward the metadata of an earlier reply. If that reply had the header `x: a` and the trailer
+    `x: b`, the value is "b", but its parts are "a" and "b". Sending both would change the value, so only "b" is sent.
     """
     parts = parts_of(value)
     return parts if repeated(parts) == value else [value]

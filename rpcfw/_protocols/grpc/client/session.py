@@ -4,8 +4,9 @@ A gRPC server disconnects a client that pings too often (gRFC A8). By default, i
 and tolerates two *early* pings that break this rule. It resets both limits whenever it sends headers or data.
 
 The session therefore pings only if calls are waiting and the server is silent. It sends at most one early ping, and
-only if a call has started since the last ping. The second is a reserve: if a ping and a response are in transit at the
-same time, the server counts the ping after its reset, while the client counts it before.
+only if a call has started since the last ping. The second early ping is a safety margin for a ping that crosses a
+response in transit. The server resets its limits and then counts that ping, but the client receives the response last,
+and wrongly assumes that no ping has been counted.
 
 While the session may not ping, it assumes that the server is alive. The URL options in `Keepalive` describe other
 policies. An rpcfw server allows pings at any rate (`allows_pings`).
@@ -61,7 +62,8 @@ class ClientSession(Http2Link):
     """An HTTP/2 connection to a gRPC server, with the methods that a cluster uses for heartbeats.
 
     Attributes:
-        may_ping_at: The loop time from which the server's ping policy allows another ping, or 0 after a response.
+        may_ping_at: The loop time from which the server's ping policy allows another ping. `calls.py` sets it to 0
+            when headers or data arrive, so 0 also means that the server has reset its limits since the last ping.
         written: The highest stream ID whose request may have been written to the transport.
         must_write: Whether a streaming or one-way request is queued. Such a request is written before the next read is
             parsed, because a GOAWAY frame would discard it, and the pool only resends ordinary unary calls.
@@ -112,6 +114,7 @@ class ClientSession(Http2Link):
         if self.closed:
             return
         now = self.loop.time()
+        # `next_at` is the next time to act: to send a ping or, if a ping is unanswered, to abort the connection.
         next_at = self.read_at + interval_s
         if self._ping_after(interval_s):
             # A ping is unanswered. Its timeout normally starts at the ping or at the last read, whichever is later. For
@@ -119,6 +122,8 @@ class ClientSession(Http2Link):
             # would ping. As in the native protocol, the timeout then only starts after `interval_s` of silence.
             next_at = max(self._pinged_at, next_at if self.allows_pings else self.read_at) + timeout_s
             if now >= next_at:
+                # The ping has timed out. If this check ran late, the response may be unread, so check once more. Only
+                # that second check is scheduled for a time after the timeout.
                 is_on_time = now - due < _SILENCE_S
                 is_second_check = due > next_at
                 if is_on_time or is_second_check:

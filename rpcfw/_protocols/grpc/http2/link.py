@@ -51,7 +51,10 @@ _MIN_HEADER_BYTES: Final = 1024 * 1024
 _RESET_RATE: Final = (50_000, 5_000)
 """The number of stream resets that a client may send at once, and per second after that."""
 _STRAY_FRAME_RATE: Final = (200_000, 20_000)
-"""The same limits for frames on closed streams. Each response that crosses a cancellation has several of them."""
+"""The same limits for frames on closed streams.
+
+If a call is cancelled while its response is in transit, several frames arrive for a stream that has closed.
+"""
 _CONTROL_EVENTS: Final = frozenset(
     [ngh2.SettingsReceived, ngh2.PingAcknowledged, ngh2.GoAwayReceived, ngh2.ConnectionClosed]
 )

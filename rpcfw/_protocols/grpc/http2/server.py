@@ -24,10 +24,12 @@ logger = get_logger("rpcfw")
 _SHUTDOWN_PING: Final = b"shutdown"
 _LINGER_S: Final = 1.0
 """How long the server waits for a client to acknowledge a shutdown, or to close its end of a stream or connection."""
-# `on_request` only adds up the sizes of the headers if a request has more than this many.
+# `on_request` only adds up the header sizes of a request with more headers than this. The check is for a large header
+# that is repeated many times, which requires a long list.
 _FEW_HEADERS: Final = 16
 _KEPT_HEADERS: Final = (b":method", b":path", b"content-type")
-# `RequestDecoder._normalize` removes or overwrites these headers, so their cached values cannot simply be replaced.
+# `HeaderDecoder` caches the previous request's headers, and calls `_replace` for each changed value. `_normalize`
+# removes or overwrites these headers, so `_replace` returns False for them, and the whole list is decoded again.
 _NEEDS_FULL_DECODE: Final = frozenset([":scheme", ":authority", "host"])
 
 
@@ -231,7 +233,7 @@ class Http2Exchange(Exchange):
             before, since = self._progress
             # Keep the old time if data was already waiting at the last check, and has not decreased since.
             self._progress = (unsent, since if 0 < before <= unsent else now)
-            # A stream may wait indefinitely, as in the native protocol, because keepalive detects a dead client.
+            # A streaming response may wait indefinitely, as in the native protocol. Keepalive detects a dead client.
             if not self.is_streaming and now - self._progress[1] >= limits.stall_s:
                 connection.reset(self._stream, ResetCode.CANCEL)
         elif self.finished:
@@ -314,6 +316,7 @@ class Http2Connection(Http2Link):
         if len(headers) > _FEW_HEADERS and sum(len(value) for _, value in headers) > self.max_header_bytes:
             kept = list({name: value for name, value in headers if name in _KEPT_HEADERS}.items())
             self.streams[stream] = exchange = Http2Exchange(self, stream, kept)
+            # Report the configurable limit. `max_header_bytes` is four times as large.
             message = f"the request headers exceed the limit of {self.limits.max_metadata_bytes:,} bytes"
             self.fail_request(exchange, HttpError(431, message))
             return

@@ -65,8 +65,8 @@ class GrpcDialect:
         if not (digits.isascii() and digits.isdigit() and len(digits) <= 20 and unit in _UNITS):
             code = Code.INTERNAL if self.timeout_header == "grpc-timeout" else Code.INVALID_ARGUMENT
             raise RpcError(code, f"invalid {self.timeout_header} header: {text!r:.40}")
-        # A timeout such as "99999999H" is valid, so it is capped instead of rejected. Unlike the native protocol, gRPC
-        # can exceed `MAX_TIMEOUT_S`. The factor is a margin: the cap, 497 days, only has to outlast any real call.
+        # A timeout such as "99999999H" is valid, so it is capped instead of rejected. The cap is 497 days, which
+        # outlasts any real call. `MAX_TIMEOUT_S` alone (11.9 hours) only limits the native protocol.
         return min(int(digits) * _UNITS[unit], 1000 * MAX_TIMEOUT_S)
 
     def start(self, exchange: Exchange, headers: Headers) -> None:
@@ -99,6 +99,7 @@ class GrpcDialect:
         """End the response. `status` is None if the call succeeded."""
         stream: Any = exchange
         encoded = encode_headers([*(_OK if status is None else status.trailers()), *trailers])
+        # `send` takes headers, data and trailers. Any trailers other than None end the response, even `()`.
         if exchange.started:
             stream.send(None, b"", encoded)
         else:  # clients retry a call only if its response has no separate headers

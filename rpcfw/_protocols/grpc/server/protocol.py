@@ -118,7 +118,8 @@ class Grpc(HttpProtocol, GrpcProtocol):
 
     async def start(self, dispatcher: Dispatcher, /) -> None:
         """Start listening, and warn about services that have no protobuf lock file."""
-        # `rpcfw console` calls this method. The `Statistics` observer provides it, and may be added after `attach`.
+        # `rpcfw console` calls the remote method `read_packed`. Its route is added here, because the `Statistics`
+        # observer that provides it may be added after `attach`.
         if self._expose is None and (method := dispatcher.methods.get("rpcfw.Statistics/read_packed")):
             codec = proto_method(method.spec)
             self._routes[codec.path] = GrpcRoute(method, codec)
@@ -172,6 +173,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         """
         http = self._http()
         headers = exchange.headers
+        # A Connect GET request names its codec in the query. `query_of` is empty for all other HTTP methods.
         if route is not None and ("encoding" in (query := query_of(exchange)) or "connect" in query):
             dialect = _dialect_of_get(exchange, query, http)
         elif dialect is None:
@@ -183,6 +185,8 @@ class Grpc(HttpProtocol, GrpcProtocol):
         elif http is not None and not _is_grpc_or_connect(headers):  # JSON without Connect's version header
             if route is None:
                 dialect = None
+            # A method that is named `Place` in rpcfw too has the path /shop.Orders/Place in both protocols. If `Http`
+            # serves that path, the request could be meant for either.
             elif exchange.path[1:] == route.method.path and (operation := _operation(http, exchange)):
                 self._handle_shared_path(exchange, dialect, route, http, operation)
                 return
@@ -256,6 +260,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
             call_class = route.call_class
             if self._forwarded and method.spec.service in self._forwarded:
                 metadata = with_forwarded(dict(headers), exchange, dispatcher.settings.max_metadata_bytes)
+            # `_check_get` also rejects a POST with an unsupported codec, so only a valid GET becomes a `GetCall`.
             if exchange.method != "POST" or not dialect.is_supported:
                 _check_get(exchange, dialect, route)
                 call_class = GetCall

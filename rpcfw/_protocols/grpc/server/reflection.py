@@ -40,7 +40,8 @@ class FileIndex:
                 self._generated.append(proto_method(method).descriptor.containing_service.file.pool)
             else:
                 self._packages.setdefault(spec.name.rpartition(".")[0], []).append(spec)
-        # The locks are read now, because the files may change while the server still uses the old numbers.
+        # Lock files record the protobuf field numbers. Read them now instead of on the first request, because they may
+        # change on disk while the server still uses the numbers that it started with.
         paths = {
             spec.name: lock_path(spec.interface) for members in self._packages.values() for spec in members
         }

@@ -78,7 +78,10 @@ class GetCall(GrpcCall, eq=False):
         self._control_caches(headers, SuccessOnly)
 
     def _control_caches(self, headers: Pairs, mark: type[str] = str) -> None:
-        """Also send the headers that control caches as they are, since a cache does not read trailers."""
+        """Also send the headers that control caches as they are, since a cache does not read trailers.
+
+        Each value is converted to the class `mark`. Pass `SuccessOnly` to make `_send_error` remove the headers.
+        """
         own = self._checked(
             pair for pair in headers if pair[0] in ("cache-control", "vary", "expires", "pragma")
         )
@@ -149,9 +152,12 @@ class SharedPath:
                         return _starts_with_field(start, message)
                     body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
                 members = _members(parameters[0].name, message)
+                # `wrapped` is the raw JSON under the parameter's name, and `fields` has the raw JSON of the message's
+                # other fields. The value for a missing key is false.
                 wrapped, *fields = msgspec.structs.astuple(members.decode(body))
-                # If the message has a field with the parameter's name, that key can be either. It is the field if its
-                # value does not look like the message, or if it is next to other fields, which `Http` would drop.
+                # If the message has a field with the parameter's name, that key is ambiguous. The key is the parameter
+                # only if its value looks like the message (`{}`, or an object with a known field), and the body has no
+                # other fields, which `Http` would drop.
                 if wrapped and parameters[0].name in message.fields_by_name:
                     is_message = re.match(rb"{\s*}", wrapped) or (
                         re.match(rb"{", wrapped) and any(msgspec.structs.astuple(members.decode(wrapped)))

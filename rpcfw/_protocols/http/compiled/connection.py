@@ -65,7 +65,8 @@ class CompiledConnection(Http1Connection):
         self._core.register_waiting()
         if incomplete := self._core.take_incomplete():
             self.parse(incomplete)
-        # Replace the infinity that `route` has stored.
+        # The core does not report the end of a call, so `route` sets `_active_at` to infinity. Replace infinity with
+        # the current time, or the connection would never become idle.
         self._active_at = min(self._active_at, now)
         super().check_timeouts(now)
 
@@ -133,9 +134,10 @@ class CompiledConnection(Http1Connection):
         return UndecodedCall(codec.method.spec, PENDING, deadline, metadata, None, context, deferred=deferred)
 
     def register_suspended(self, call: Call, task: asyncio.Task[None] | Literal[False]) -> None:
-        """Track a call that has suspended or that Python ends, so that later requests and shutdown wait for it.
+        """Track a call that the core has started, so that later requests and shutdown wait for it.
 
-        `task` is False if the handler has already ended.
+        If the handler has suspended, `task` is its task. If the handler has ended and Python must send the response,
+        for example after an error, `task` is False because there is no handler to cancel.
         """
         context: Any = call.server_context
         context.task = task

@@ -123,8 +123,8 @@ class Planner:
             return None
         try:
             exchange = _OutlineReader(self.settings).read(outline)
-            # Cookies are not in the outline. If the policy allows a request with one, it also allows it without.
-            # `Authorization` is not in the outline either. It never makes the policy stricter than a cookie does.
+            # The outline omits `Cookie` and `Authorization`, so the plan must be valid with and without them. The
+            # policy is strictest for a request with a cookie, so add a cookie before the check.
             exchange.headers["cookie"] = ""
             self.policy.check(exchange)
             call = self.gateway.call_for(exchange, operation, (), b"")
@@ -137,7 +137,8 @@ class Planner:
         self.observers.counter_for(call.codec.method)
         status = operation.result.status
         headers = exchange.with_extra(call.usual_headers)
-        is_http11 = exchange.is_chunked  # until a response starts, this means that it may use chunks
+        # Before a response starts, `is_chunked` says whether the client supports chunks, which requires HTTP/1.1.
+        is_http11 = exchange.is_chunked
         needs_connection_header = not (is_http11 and exchange.keep_alive)
         # The core always sends a body. From 204 on, a status may need special handling, which `HttpCall._send` has.
         sends_result = exchange.method != "HEAD" and status < HTTPStatus.NO_CONTENT

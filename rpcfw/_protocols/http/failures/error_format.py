@@ -66,6 +66,8 @@ ErrorHook = Callable[[Failure], tuple[int, Any] | None]
 
 def _statuses(node: Node) -> list[int | None]:
     """Return the statuses that are written as a Literal, or only None for any other annotation."""
+    # Only a bare `Literal[404]` counts. Inside `Annotated` or a `type` alias, the status is treated like `int`, so the
+    # body type applies to every status.
     if isinstance(node, Choice) and node.is_literal and not node.wrapped:
         return [*map(int, node.values)]
     return [None]
@@ -134,7 +136,8 @@ class ErrorFormat:
                 raise ValueError(f"expected a status that allows a body, got {status!r}")
             # Encode the body as its annotated type if only one is possible for this status, or else as its own class.
             declared = self.bodies.get(status) or self.bodies.get(None, [])
-            # The key None stands for a plain `int` status, whose body is also possible with any literal status.
+            # The key None stands for a plain `int` status. With `tuple[Literal[422], A] | tuple[int, B]`, status 422
+            # can have either body. The type is therefore ambiguous if both the status and None are keys.
             is_exact = len(declared) == 1 and (status not in self.bodies or None not in self.bodies)
             data = _encoder_of(declared[0] if is_exact else type(body))(body)
         except Exception:
@@ -160,8 +163,8 @@ class HTTPError(TypedDict):
 def fastapi_errors(failure: Failure) -> tuple[Literal[422], HTTPValidationError] | tuple[int, HTTPError]:
     """Format an error as FastAPI does. Pass this function as ``Http(errors=fastapi_errors)``.
 
-    An invalid request gets status 422 and a list of its invalid fields. For other errors, ``detail`` is the field or
-    detail of that name, or else the message.
+    An invalid request gets status 422 and a list of its invalid fields. For other errors, the body's ``detail`` is
+    ``failure.details["detail"]`` if that key exists, or else the message.
     """
     if failure.fields:
         return 422, HTTPValidationError(detail=failure.fields)

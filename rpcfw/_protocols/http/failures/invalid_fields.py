@@ -69,8 +69,8 @@ def invalid_fields(
 def _from_body(operation: HttpOperation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
     if isinstance(body, Mapping) and operation.form:
         files = {each.name for each in operation.form.fields if file_type(each.type)}
-        # Only the presence of a file matters. Text is cut at 1 MiB, which equals `MAX_FORM_TEXT_BYTES`, so no field
-        # within the form's limit is shortened.
+        # Only the presence of a file matters. Text is cut at `4 * _MAX_BYTES` (1 MiB). A form has the same limit for
+        # its text (`MAX_FORM_TEXT_BYTES`), so no field within that limit is shortened.
         texts = {
             name: [
                 "" if name in files else each.data[: 4 * _MAX_BYTES].decode(errors="replace")
@@ -167,7 +167,9 @@ class _Weights:
         """Estimate the size of all errors in a value. `size` is that of one error, which grows with its path."""
         total = size + self.message_size
         if isinstance(value, str) and self.parses_text:
-            # The text may be JSON or a list, so guess its structure from its punctuation and its length.
+            # The text may be JSON or a list. Assume one error per 16 characters, one per comma, and one per field of
+            # each nested value. Long keys in nested data lengthen each error's path, which `path_size` estimates. Each
+            # level of nesting can multiply the errors by `branches`.
             nested = value.count("{") + value.count("[")
             count = 1 + len(value) // 16 + value.count(",") + nested * self.fields
             path_size = len(value) // 16 if nested else 0

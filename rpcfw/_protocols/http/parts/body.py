@@ -26,7 +26,8 @@ class RequestBody:
 
     Attributes:
         is_whole: Whether the body is the value of the only parameter, instead of an object with a key for each.
-        embedded: The message that would be the whole body if there were no `Body` markers.
+        embedded: The body's only message parameter, if it must be sent under its name, as in ``{"order": {...}}``.
+            `MisplacedKeys` uses it to detect a caller that sends the message as the whole body.
     """
 
     parameters: tuple[Parameter, ...] = ()
@@ -66,7 +67,7 @@ class BodyReader:
         self._decode_whole: Callable[[bytes], Any] | None = None
         self._whole_key = ""
         if body.whole is not None:
-            # `reveal` only affects the plan's encoder, so it has no effect here.
+            # The decoder is the same with or without `reveal`, which only selects one of the type's cached plans.
             self._decode_whole = plan_of(body.whole.type, reveal=True).json_decoder()
             self._whole_key = identifier(body.whole)
 

@@ -39,8 +39,9 @@ class FormReader:
     def __init__(self, form: FormFields, checked_names: set[str]) -> None:
         self._types = form.types
         self._known_names = checked_names | form.types.keys()
-        # For each field of a message that must be sent as JSON, its parameter. "access_token" is exempt, because it
-        # can be a bearer token (RFC 6750).
+        # A message parameter such as `order` is sent as JSON in one form field. `_owners` maps the message's field
+        # names to "order", so that `arguments` can reject a field that was sent separately. "access_token" is exempt,
+        # because it can be a bearer token (RFC 6750).
         self._owners = field_owners(form.parameters, {"access_token", *form.types})
         self._model = None if form.model is None else ModelReader(form.model, form.others, is_form=True)
         self._readers = text_readers(form.parameters)

@@ -91,6 +91,7 @@ class ModelReader:
         declared = model.type
         checks_extra = any(shape.closed or shape.allows_extra for shape in message_shapes(declared))
         self.reads_extra = checks_extra or validates_input(declared)
+        # Maps a name that the message would ignore to the names that the caller must use instead.
         self._required_names = _required_names(declared, self.reads_extra)
         self._readers = {
             name: text_reader(
@@ -101,6 +102,7 @@ class ModelReader:
 
     def joined(self, texts: Texts) -> Texts:
         """Return the same values, with the fields of the message joined into one JSON parameter."""
+        # Separate the values of the method's other parameters from the values that may belong to the message.
         others = {name: texts[name] for name in self._other_names if name in texts}
         own = {name: values for name, values in texts.items() if name not in others}
         name = self._model.name
@@ -120,8 +122,9 @@ class ModelReader:
         """Return the names in a request that are fields of the message."""
         named = self._readers.keys() & texts.keys()
         name = self._model.name
+        # If the parameter `filter` has a field `filter`, then `?filter=...` could be the field or the whole message.
+        # It is the whole message if the value is a JSON object whose keys are all fields. In a form, it is the field.
         if named == {name} and not self._is_form:
-            # A field has the parameter's name, so the value decides which one is meant.
             keys = object_members(texts[name][0], is_msgpack=False)
             if keys is not None and keys.keys() <= self._readers.keys():
                 return set()
@@ -149,12 +152,12 @@ class ModelReader:
 
     @functools.cached_property
     def _decode(self) -> Callable[[bytes], Any]:
-        # `reveal` only affects the plan's encoder, so it has no effect here.
+        # `reveal` only selects which cached plan is used. Both plans decode the same data.
         return plan_of(self._model.type, reveal=True).json_decoder()
 
 
 def _required_names(declared: object, reads_extra: bool) -> dict[str, Sequence[str]]:
-    """Return the names to use instead of each name that a message would silently ignore."""
+    """Map each name that a message would silently ignore to the names that the message accepts for that field."""
     fields = message_fields(declared)
     config = config_of(json_members(node_of(declared))[0].cls)
     names: dict[str, Sequence[str]] = {}
@@ -162,7 +165,8 @@ def _required_names(declared: object, reads_extra: bool) -> dict[str, Sequence[s
         # A field that has aliases is only read under those, so its Python name would be ignored.
         names = {name: field.aliases for name, field in fields.items()}
     for name, field in fields.items():
-        # Only a pydantic model applies the alias of one of FastAPI's markers.
+        # The opposite case: a dataclass ignores the alias in `Query(alias="q")`, which only pydantic models apply. The
+        # caller must then use the field's name instead of "q".
         alias = getattr(marker_of(Parameter(name, field.type))[1], "alias", None)
         if alias and alias not in fields:
             names[alias] = (name,)

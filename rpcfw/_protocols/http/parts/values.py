@@ -85,7 +85,8 @@ def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = 
     name = parameter.name
     declared = parameter.type
     form = form_of(declared)
-    # If a validator receives the raw list, `_converter` gets the whole type, so that it leaves the items as text.
+    # `is_list` means that a list's items are converted to their type. If a validator expects the raw list, `_converter`
+    # gets the whole type instead, and leaves text unchanged. `read` returns a list in both cases.
     is_list = form == "list" and not validates_input(declared)
     convert = _converter(item_type(declared) if is_list else declared, is_raw)
     is_binary = members_of(declared) == [bytes]
@@ -103,9 +104,11 @@ def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = 
             if len(texts) == 1:
                 return texts[0]
         if items and not _is_one_json_value(texts):
+            # In a union such as `int | list[int]`, a lone number or literal stays a single value.
             single = convert(texts[0])
             if len(texts) == 1 and (not isinstance(single, str) or single in choices):
-                return single  # a number or a literal in a union with a list
+                return single
+            # `items` holds the converters. A list has only one, which the modulo selects for every text.
             return [items[index % len(items)](text) for index, text in enumerate(texts)]
         if form == "list":
             return list(map(convert, texts))

@@ -20,7 +20,7 @@ from rpcfw._protocols.http.exchange import Exchange
 _ORIGIN: Final = re.compile(
     r"\*|[a-z][a-z0-9+.-]*://([a-z0-9.:_\[\]-]+|(\*|[\w-]+\*[\w-]*|\*[\w-]+)((\.[\w-]+){2,}|\.localhost)(:\d+)?)(:\*)?"
 )
-"""A wildcard can be the port, or a part of the first label below a domain."""
+"""Matches "*" or an origin, with wildcards as in `http://localhost:*` or `https://pr-*.shop.example`."""
 _HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9._-]+")
 _SENT_WITHOUT_PREFLIGHT: Final = ("", "text/plain", *FORMS)
 _SENT_BY_BROWSERS: Final = ("basic", "digest", "negotiate", "ntlm")
@@ -191,13 +191,14 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool, as_form: bool = F
     scheme = headers.get("authorization", "").partition(" ")[0].lower()
     if scheme and scheme not in _SENT_BY_BROWSERS:
         return False  # the header required a preflight request
-    # Plain text or a missing type is only rejected if the request names an origin that the policy does not allow. Forms
-    # are checked in every case, because form routes read them, whereas JSON routes reject such bodies with 415. See
-    # `check_untyped_body` for the routes that read any body as JSON.
+    # Let plain text or an untyped body pass if the policy is open or the request names no origin. JSON routes reject
+    # these bodies with 415, and routes that read any body call `check_untyped_body`. Forms get no such exemption,
+    # because form routes read them.
     if not is_form and (is_open or "origin" not in headers):
         return False
     has_credentials = bool(scheme or "cookie" in headers or exchange.certificate)
-    # An open policy lets any site send requests, but not with the user's credentials.
+    # Two kinds of request are still trusted: one without credentials under an open policy, and one whose origin a
+    # parent ASGI application allows. Any other request may be forged.
     return not ((is_open and not has_credentials) or exchange.parent_allows(origin, has_credentials))
 
 

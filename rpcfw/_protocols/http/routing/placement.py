@@ -92,7 +92,8 @@ class Placement:
         if len(parameters) == 1 and (body or not embeds):
             return RequestBody(parameters, is_whole=True)
         compound = [*filter(_is_compound, parameters)]
-        # A caller may wrongly send the only message as the whole body. `MisplacedKeys` uses `embedded` to detect that.
+        # If only one parameter is an object, a caller may wrongly send {"id": 1} instead of {"order": {"id": 1}}.
+        # `MisplacedKeys` uses `embedded` to detect that.
         if len(compound) == 1 and not item_type(compound[0].type):
             return RequestBody(parameters, embedded=compound[0])
         return RequestBody(parameters)
@@ -178,7 +179,10 @@ def _check_model_aliases(part: QueryParameters) -> None:
         marker = marker_of(field)[1]
         if marker is None:
             is_dropped = not _is_pydantic(part.model) and alias_of(field) != field.name
-        else:  # for one of FastAPI's markers, the reader rejects the requests that use the alias
+        else:
+            # An alias in rpcfw's own `Query` never renames a field, so it fails at startup. FastAPI's markers are
+            # accepted, and pydantic models apply their aliases. For other classes, `parts/query.py` rejects a request
+            # that uses the alias, so the value is never silently dropped.
             is_dropped = isinstance(marker, Query) and bool(marker.alias)
         if is_dropped:
             fix = "use pydantic.Field(alias=...) in a model, or msgspec.field(name=...) in a Struct"

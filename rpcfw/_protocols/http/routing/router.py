@@ -41,7 +41,8 @@ class OperationRouter:
 
         shapes = sorted(templates, key=rank)
         self._templates = [(path_pattern(shape), templates[shape]) for shape in shapes]
-        # These come last, so that a request that any route matches without an empty value still goes there.
+        # `/files/{name:path}` can also match `/files/`, with an empty `name`. Append the patterns that allow empty
+        # values last, so that every other matching route takes precedence.
         for shape in shapes:
             if by_verb := {verb: each for verb, each in templates[shape].items() if _allows_empty(each)}:
                 self._templates.append((path_pattern(shape, allows_empty=True), by_verb))
@@ -90,6 +91,8 @@ def _allows_empty(operation: HttpOperation) -> bool:
     """
     written = zip(operation.path.parameters, PARAMETER.findall(operation.path.template), strict=True)
     paths = [parameter for parameter, (_, is_path) in written if is_path]
+    # `operation.rule` is set if an `HttpRule` in a .proto file declared the route. A .proto route never matches an
+    # empty value, even for GET.
     if not paths or operation.rule:
         return False
     return operation.verb == "GET" or all(each.default == "" for each in paths)

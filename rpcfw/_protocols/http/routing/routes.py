@@ -201,7 +201,8 @@ def _schema_entry(operation: HttpOperation) -> Schema:
     """Describe a route for schema files, which `rpcfw check` compares."""
     sources = {}
     for name, source in _sources(operation).items():
-        # These strings come from `_sources`. Recording the alias lets `rpcfw check` detect that it has changed.
+        # `name` is the name in the request. If it is an alias such as `orderId`, `aliases` maps it to the Python name
+        # `order_id`. Recording the alias lets `rpcfw check` detect a change. The strings come from `_sources`.
         if name in operation.aliases and source in ("the query string", "a key of the body", "a form field"):
             source += f" as {name!r}"  # the name is a part of the request only in these places
         sources[operation.aliases.get(name, name)] = source

@@ -166,6 +166,8 @@ class Schemas:
 
     def define(self, declared: Any, mode: Mode, build: Callable[[], Json]) -> Json:
         """Return a reference to the definition of a type, and call `build` to create it if it does not exist."""
+        # For `Page[Order]`, the head is the class `Page`, which distinguishes it from other classes of that name. The
+        # `repr` distinguishes the type arguments, even if they are unhashable, as in `Page[Annotated[int, []]]`.
         key = (_parts_of(declared).head, repr(declared), mode)
         if key not in self._references:
             reference = self._references[key] = f"#/pending/{len(self._references)}"
@@ -201,7 +203,7 @@ class Schemas:
             modes = [{self._definitions[reference].mode for reference in group} for group in groups]
             for group, used in zip(groups, modes, strict=True):
                 # A suffix is needed if this definition is only used in one mode, and another one only in the other.
-                # For example, if `used` is {"validation"}, this looks for {"serialization"} in `modes`.
+                # The subtraction runs before `in` and yields the other mode: {"serialization"} for {"validation"}.
                 is_split = len(used) == 1 and {"validation", "serialization"} - used in modes
                 suffix = ("-Input" if "validation" in used else "-Output") if is_split else ""
                 unique = unique_name(name + suffix, taken)

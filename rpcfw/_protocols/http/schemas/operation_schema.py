@@ -98,8 +98,9 @@ def _parameter(parameter: Parameter, name: str, place: str, schemas: Schemas) ->
     if form_of(parameter.type) == "json" and members_of(parameter.type) != [bytes]:
         return {**described, "content": {JSON: {"schema": schema}}}
     schema = _without_null(schema)
-    if "items" in schema:  # a URL cannot express an empty list
+    if "items" in schema:
         schema["items"] = _without_null(schema["items"])
+        # A URL can only express an empty list by omitting the parameter, so a required list needs an item.
         if described["required"]:
             schema.setdefault("minItems", 1)
     return {**described, "schema": schema}
@@ -189,8 +190,9 @@ def _responses(operation: HttpOperation, schemas: Schemas, hook: ErrorFormat | N
 def _result(operation: HttpOperation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method = operation.method
     results = members_of(operation.method.result)
-    # A redirect has no body if the result can be None.
-    # `results` has the members other than None, so the second test is true for None and for any union.
+    # The server sends a redirect without a body if the result is None. `results` has the members other than None, so
+    # the `not in` test finds `None` and `A | None`. The test also matches `A | B`, whose redirect is therefore
+    # documented without a body, although the server sends one.
     if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).inner not in results):
         return {"description": "The call succeeded."}
     if media_type := operation.result.media_type.partition(";")[0].strip():
@@ -241,10 +243,12 @@ def _any_error(
 ) -> Json:
     """Return the schema of the errors that can have a status, or of all errors."""
     by_status = hook.bodies.items() if hook else ()
-    # `at` is a literal status in the hook's return annotation, or None if the body can have any status.
+    # `hook.bodies` maps each status (`at`) in the hook's return annotation to its body types (`every`). The bodies
+    # under the key None can have any status.
     bodies = [
         body for at, every in by_status if not status or at is None or str(at) == status for body in every
     ]
+    # Include the default error format, unless a hook always replaces it and declares a body for this status.
     defaults = (*declared, RpcError) if hook is None or hook.keeps_default or not bodies else ()
     own = [schemas.of(body, "serialization") for body in bodies]
     return any_of([*own, *(_error(error, schemas) for error in defaults)])

@@ -26,8 +26,8 @@ def pydantic_schema(
 ) -> dict[str, Any]:
     """Return the schema of a type. All models are in ``$defs``, and references to them start with `prefix`.
 
-    `describe` returns the schema of a registered class or an array. Unless `guesses` is true, the result of a
-    serializer without a return annotation can be anything.
+    `describe` returns the schema of a registered class or an array. If `guesses` is true, a serializer without a return
+    annotation is assumed to keep the type of its value. Otherwise, the schema allows any result.
     """
     classes: list[type] = []
 

@@ -99,7 +99,12 @@ class ProtoCall(HttpCall, eq=False):
 
 
 def has_whole_names(operation: Any, values: Sequence[str], path: str) -> bool:
-    """Return whether each segment of a path that has an encoded slash holds a whole resource name."""
+    """Return whether each path segment that contains ``%2F`` is the entire value of one of the rule's variables.
+
+    Generated clients send ``/v1/shelves%2F7`` for ``/v1/{name=shelves/*}``, so the gateway also tries a path with its
+    slashes decoded. But a shelf ID such as ``7%2Fbooks%2F1`` could then select the method for a book. The gateway
+    therefore only uses the decoded path if this function returns True.
+    """
     names = {text for _, text in path_fields(operation.rule, values)} if operation.is_proto else set()
     encoded = [each for each in map(unquote, path.split("/")) if "/" in each]
     # A custom verb, such as ":cancel", can follow the name.

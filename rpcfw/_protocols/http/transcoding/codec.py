@@ -94,6 +94,7 @@ class RuleFields:
         if rule.body:
             self._bound.append(self.body)  # for "*", the empty list is a prefix of every field
 
+        # The body has the type of the field that the rule names, or of the request for "*", or none without a body.
         body_type = type_name(self.body[-1]) if self.body else rule.body and self.request.full_name
         result_type = type_name(self.result[0]) if self.result else self.response.full_name
         self.reads_raw = body_type == _HTTP_BODY and not operation.stream
@@ -171,7 +172,7 @@ class CheckedCodec(OperationCodec):
             )
 
     def _spelled(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
-        """Decode items of a client stream. Raises MessageError if a field only has its name from protobuf's JSON."""
+        """Decode items of a client stream. Raises MessageError for a name like ``pageSize`` for ``page_size``."""
         decoded = decode(data)
         document = json.loads(data)
         for item in document if isinstance(document, list) else [document]:
@@ -199,11 +200,14 @@ class CheckedCodec(OperationCodec):
     ) -> tuple[Any, ...]:
         """Return the arguments of a request. Raises RpcError INVALID_ARGUMENT."""
         try:
+            # `own` is the query string that `OperationCodec` decodes. `others` has the fields that only protobuf
+            # parses.
             own, others = self._split(query) if query else (query, [])
             arguments = super().arguments(path_values, own, body, content_type, parts)
             if (binding := self._binding) and not self.stream:
                 for name in self._nested.intersection(parse_query(own)) if own else ():
                     create_parents(arguments[0], name)  # a zero value also makes its message present
+                # `path` names the field that the body holds, or is "*" for the whole message.
                 if body and content_type[0] == JSON and (path := self.operation.rule.body):
                     document = json.loads(self._body.normalized(body, *content_type).strip() or b"{}")
                     binding.check_mask_place(document)
@@ -279,7 +283,11 @@ class ProtoCodec(OperationCodec):
         content_type: tuple[str, str],
         parts: Any = None,
     ) -> tuple[Any, ...]:
-        """Return the arguments of a request. `content_type` starts with the whole header. Raises RpcError."""
+        """Return the arguments of a request. Raises RpcError.
+
+        Unlike in other codecs, `content_type[0]` is the whole header, such as ``text/plain; charset=utf-8``, because a
+        ``google.api.HttpBody`` receives the header unchanged.
+        """
         binding = self.binding
         message = self.binding.new()
         try:

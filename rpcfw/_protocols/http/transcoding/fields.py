@@ -34,7 +34,7 @@ def type_name(field: Any) -> str:
 
 
 class _PythonField(NamedTuple):
-    """A protobuf field, with its attribute in the Python class. `cls` is its type, if that class is a dataclass."""
+    """A protobuf field and its Python attribute. `cls` is the attribute's type, or None outside a dataclass."""
 
     descriptor: Any
     attribute: str
@@ -75,7 +75,10 @@ def resolve(descriptor: Any, cls: Any, path: str) -> tuple[list[Any], str]:
 
 
 def check_spellings(descriptor: Any, cls: Any, document: Any) -> None:
-    """Raise MessageError if rpcfw's JSON would drop a field, because it only has its name in protobuf's JSON."""
+    """Raise MessageError if a JSON document names a field only by a protobuf name that differs from its Python name.
+
+    For example, rpcfw's JSON decoder expects ``page_size``, and would silently drop ``pageSize``.
+    """
     if not dataclasses.is_dataclass(cls):
         # Check the items of a list, or the values of a dict.
         if descriptor and (arguments := node_of(cls).arguments) and isinstance(document, list | dict):
@@ -108,7 +111,11 @@ def _holds_untyped(descriptor: Any) -> bool:
 
 
 def without_untyped(descriptor: Any, value: Any) -> Any:
-    """Return a dataclass whose Struct and Value fields are emptied, because converting them is slow."""
+    """Return a dataclass with its Struct and Value fields emptied, without modifying the original.
+
+    A JSON request is encoded as protobuf only to check that its values fit their fields. Struct and Value fields are
+    slow to encode, so that check uses this copy. The method still receives the original request.
+    """
     if value is None or hasattr(value, "DESCRIPTOR") or descriptor is None or not _holds_untyped(descriptor):
         return value
     if descriptor.file.name == _UNTYPED_FILE:
@@ -192,7 +199,8 @@ def _from_text(field: Any, text: str) -> Any:
 def mask_paths(descriptor: Any, document: Any, path: str = "") -> Iterator[str]:
     """Yield the paths that a JSON value sets. Within a Struct, `descriptor` is None. Raises MessageError."""
     if not (isinstance(document, dict) and document):
-        yield path  # even for an empty body, since a mask without paths would replace every field
+        # An empty body yields the path "", which names no field. A mask without any paths would replace every field.
+        yield path
         return
     for key, value in document.items():
         name = key

@@ -198,15 +198,20 @@ def _field_at(declared: Any, path: str) -> Parameter:
 
 
 def _dataclass(declared: object) -> Record | None:
-    """Return the node of a standard dataclass, or None. Assigning a field would skip pydantic's validators."""
+    """Return the node of a standard dataclass, or None for any other type."""
     node = node_of(declared)
+    # Requests are built by assigning their fields, which would skip validators, so pydantic classes are excluded. The
+    # annotation must also be the bare class: `Book`, but not `Annotated[Book, ...]` or an alias.
     if isinstance(node, PydanticClass) or node.declared is not node.cls:
         return None
     return node if isinstance(node, Record) and node.class_kind == "dataclass" else None
 
 
 def _fields(declared: Any) -> list[Parameter]:
-    """Return the fields of an optional dataclass whose fields all have defaults, or nothing for any other type."""
+    """Return the fields of a dataclass, such as `Book` or `Book | None`, or an empty list for any other type.
+
+    Every field must have a default, because the defaults are read from an instance created without arguments.
+    """
     message = _dataclass(next(iter(members_of(declared)), object))
     if message is None:
         return []

@@ -38,7 +38,8 @@ def proto_operation(operation: HttpOperation, path: str, schemas: Schemas, hook:
                 schema["properties"][name] = any_of([schema["properties"][name], {"type": "null"}])
             return schema
 
-        # The descriptor itself is the key under which `Schemas.define_proto` stores the schema without nulls.
+        # Other routes may define the same message without nulls, with the descriptor as the key (`define_proto`). Use a
+        # placeholder class as the key here, so that the two definitions stay separate.
         return schemas.define(_placeholder(descriptor), "serialization", with_nulls)
 
     binding = RuleFields(operation)
@@ -60,6 +61,7 @@ def proto_operation(operation: HttpOperation, path: str, schemas: Schemas, hook:
     result = field_schema(field, define) if field else message_schema(binding.response, define)
     if field and field.has_presence and not field.message_type:
         result = any_of([result, {"type": "null"}])
+    # An error body has one of the types that the application's error hook declares, or is a `google.rpc.Status`.
     own = (
         [schemas.of(each, "serialization") for every in hook.bodies.values() for each in every]
         if hook
@@ -70,7 +72,8 @@ def proto_operation(operation: HttpOperation, path: str, schemas: Schemas, hook:
     if operation.method.kind.streams_out:
         line = object_of({"error": error})
         events = {EVENT_STREAM: {"schema": _TEXT}}
-        # An error response is either a line of the stream or a bare status. See `ProtoCall._error_response`.
+        # Each line of a stream is `{"result": ...}` or `{"error": ...}`. An error response has either the second form
+        # or a bare status. See `ProtoCall._error_response`.
         result, error = any_of([object_of({"result": result}), line]), any_of([line, error])
     described["responses"] = {
         str(operation.result.status): {

@@ -28,7 +28,7 @@ _AGE_CHECK_S = 1.0
 _ABANDONED_IDLE_S = 1.0
 """How long idle connections stay open after their client was garbage collected without being closed."""
 _SPREAD_S = 0.25
-"""The default time, in seconds, that a call waits for a new pooled connection if all open connections are busy."""
+"""The minimum timeout for waiting for more connections while the open ones are busy, unless the deadline is near."""
 
 
 class Channel(Pool, RetryableHandler):
@@ -63,6 +63,7 @@ class Channel(Pool, RetryableHandler):
         """
         self.endpoint = endpoint
         self._on_change = on_change
+        # The object whose `call_again` resends unsent calls, or None if the channel's owner resends them.
         self._repeater = self if on_change is None else None
         self._shared = shared
         self._pool_size = shared.options.pool_size
@@ -136,7 +137,8 @@ class Channel(Pool, RetryableHandler):
         is_first = not self._ready
         try:
             connection = await self._connected_in_time(call)
-            # Fill the pool, unless this call has just opened the first connection and is alone on it.
+            # A single call needs only one connection. So fill the pool only if a connection was already open, or if
+            # other calls are already using the new connection.
             if len(self._ready) < self._pool_size and not (is_first and not connection.pending):
                 connection = await self._spread(call, connection)
         except RpcError as error:
@@ -192,8 +194,8 @@ class Channel(Pool, RetryableHandler):
 
     async def _spread(self, call: Call, first: PooledConnection) -> PooledConnection:
         """Open more connections in the background, and return the least busy open connection."""
-        # If `first` already has calls in progress, wait briefly for the new connections to open. The wait is roughly as
-        # long as the previous connection took to open.
+        # If `first` already has calls in progress, wait for the new connections to open. The timeout is `_SPREAD_S`, or
+        # the time that the previous connection took to open if that is longer.
         loop = asyncio.get_running_loop()
         if self._filling is None and loop.time() >= self.retry_at and not self._closed:
             self._filling = loop.create_task(self._fill(), context=contextvars.Context())

@@ -76,8 +76,9 @@ class ClientConnection(ClientRequests):
             self.session.close(f"the connection to {self.peer} was closed by the client")
 
     def _greet(self) -> None:
-        # Each entry starts with the call's future. Check that too, because a cancelled call keeps its entry until its
-        # task runs again.
+        """Set up the frame writer and send HELLO, once the transport has connected."""
+        # The writer drops a large request with borrowed data if its caller no longer waits. A cancelled call stays in
+        # `_pending` until its task runs again, so also check the call's future, which is the first item of its entry.
         pending = self._pending
         self.session.writer.is_pending = lambda stream: stream in pending and not pending[stream][0].done()
         self.session.link.write(

@@ -111,6 +111,7 @@ class Connector:
         """
         options = self._shared.options
         began = asyncio.get_running_loop().time()
+        # The factory takes a callback for when the connection closes. By then, `connection` has been assigned.
         connection: PooledConnection = (self._factory or self._native)(lambda: self._on_closed(connection))
         session: Any = connection.session  # every session is an asyncio protocol
         attempt = asyncio.timeout(options.attempt_s)

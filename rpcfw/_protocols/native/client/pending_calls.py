@@ -76,7 +76,9 @@ class PendingCalls(Caller, PooledConnection):
         """
         self._loop = asyncio.get_running_loop()
         self._create_future = self._loop.create_future
-        # Use the C extension's faster futures, except on a simulated loop, which is recognized by `start_task`.
+        # `ClientRequests.begin` uses `_create_future` for small unary calls. The C extension's faster futures are made
+        # for that case, so all other calls get an asyncio future from `_expect`. A simulated loop, which is recognized
+        # by `start_task`, always creates its own futures.
         if futures is not None and not hasattr(self._loop, "start_task"):
             self._create_future = futures.Futures(self._loop).create
         self.clock = clock_of(self._loop)
@@ -88,7 +90,8 @@ class PendingCalls(Caller, PooledConnection):
         self._on_closed = on_closed
         self._pending: dict[int, Pending] = {}
         self.next_stream = 1
-        # Calls from this stream ID on take the slow path, which checks the connection's state. 0 means all calls.
+        # The stream ID from which calls take the slow path, which checks the connection's state. 0 means all calls.
+        # After a check, `requests.py` advances this ID by the number of calls that the connection can still accept.
         self._look_at = 0
         self._encoded: Encoded | None = None  # a body that `begin` encoded but did not send
         self._queue = CallQueue(peer, self._pending, max_waiting)
@@ -149,7 +152,9 @@ class PendingCalls(Caller, PooledConnection):
         # `max_metadata_bytes`, it is not decoded and the call fails.
         future, codec, call = pending
         session = self.session
-        if flags & UNKEPT:  # the reader has discarded the body
+        if flags & UNKEPT:
+            # The reader has discarded the reply. `body` holds the reason instead: `UNALLOCATED` if the allocation
+            # failed, or nothing if the reply exceeded the memory budget.
             what = _NO_MEMORY if body == UNALLOCATED else "increase max_memory_bytes on the client"
             message = f"{codec.path}: not enough memory for the reply: {what}"
             future.set_exception(RpcError(Code.RESOURCE_EXHAUSTED, message, executed=True))

@@ -160,6 +160,7 @@ class ClientRequests(PendingCalls):
 
     async def _send(self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded) -> Any:
         """Write a request to the connection, including large and streaming requests, and wait for its result."""
+        # Here, `head` holds the fields of the frame header. The metadata prefix is already part of `body`.
         flags, method, extra = head
         # `_send_references` calls this method again, with the flag set.
         if codec.has_references and not flags & REFERENCES:
@@ -195,10 +196,13 @@ class ClientRequests(PendingCalls):
     ) -> Any:
         """Send a request, and delay the cleanup of the objects in it while a hedge or a retry could send them again."""
         codecs, stream = self.session.codecs, self.next_stream
+        # `keep_last` keeps the objects in the arguments that were just encoded alive. `release_after(delay_s)` releases
+        # the objects after the delay, which stays 0 unless a retry may follow.
         release_after, delay_s = codecs.keep_last(), 0.0
         try:
             result = await self._send(call, codec, head, body)
-            if stream in self._pending:  # a streamed reply can still fail
+            # A streamed reply can still fail after this method returns, so delay the cleanup again when it ends.
+            if stream in self._pending:
                 codecs.keep_last_after(self._pending[stream][0], lambda end: self._retry_wait_s(call, end))
             return result
         except RpcError as error:
@@ -305,7 +309,8 @@ class ClientRequests(PendingCalls):
         """
         metadata = call.metadata_bytes
         head = with_metadata(metadata, b"")
-        # Metadata with a key is never cached, because `begin` would then send it without this check.
+        # A call with an idempotency key is checked against the ID of the server's idempotency cache (`hello.memory`).
+        # Never cache its metadata, because `begin` would then send later attempts without that check.
         if has_key(metadata):
             check_server(call, self.peer, self.hello.memory if self.hello is not None else "")
         else:

@@ -100,6 +100,7 @@ class ServerConnections:
         """Undo `listen_locally`, and return the connections."""
         if self._local is None:
             return []
+        # Stop listening, and then close the open connections.
         self._local.hang_up()
         return self._local.cut_off()
 
@@ -197,6 +198,8 @@ class ServerConnections:
         now = loop.time()
         for connection, opened_at in list(self._open.items()):
             age_s = now - opened_at
+            # After a network stall, a request and its cancellation may arrive together. `expect_late` delays the next
+            # handlers by one loop iteration, so that the cancellation is seen first.
             if now - connection.session.heard_at >= _SILENCE_S:
                 connection.expect_late()
             if not connection.greeted:

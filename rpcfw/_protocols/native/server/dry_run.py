@@ -51,8 +51,9 @@ def remote_objects(codec: MethodCodec, found: Found, result: Any) -> Found:
     # An ORM row has a marker in place of an interface.
     found = [(target, interface) for target, interface in found if isinstance(interface, type)]
     certain = [(target, interface) for target, interface in found if not _may_be_value(target, node)]
-    # Only encoding shows how the other objects are sent. Skip it if the type has serializers, validators or custom
-    # types, because the user's code could then run an additional time.
+    # Only a trial encoding shows whether the remaining objects are sent by reference. Skip the trial if it could run
+    # the user's code an additional time: `is_serialized` is true for a type with serializers, and `needs_decoding` is
+    # false for a type with validators or custom types.
     if len(certain) == len(found) or is_serialized(node) or not needs_decoding(node):
         return certain
     dry_run = DryRunScope()
@@ -101,7 +102,8 @@ def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
     """Raise RpcError if the client would reject a result or item. The encoder only checks the classes of messages."""
     node = node_of(codec.spec.result)
     # Decode the whole value if that can find errors without running the user's code. Otherwise, check its outline.
-    # `needs_decoding` excludes `bytes`, but the encoder of a stream does not check that its items are bytes.
+    # `needs_decoding` is false for `bytes`, because the encoder of a unary result rejects other values. The encoder of
+    # a stream has no equivalent check, so an item that is declared as `bytes` is decoded anyway.
     is_whole = needs_decoding(node) or (codec.items_out and codec.spec.result is bytes)
     if not is_whole and _outline(node) is Any:
         return

@@ -88,6 +88,7 @@ class Assemblies:
             )
         if len(self.by_stream) >= self._most:
             raise ProtocolError(f"the peer sent more than {self._most} chunked messages concurrently")
+        # If `taken` is true, memory for the whole message is reserved, and the buffer is allocated up front.
         taken = self._early.take(total, len(first))
         body = None
         try:
@@ -120,6 +121,7 @@ class Assemblies:
                 f"the message has {left:,} bytes remaining"
             )
         body = assembly.body
+        # `body.taken` is the number of bytes reserved up front. If it is 0, each chunk must reserve its own memory.
         if body is None or not (body.taken or self._hold(assembly, length)):
             return lazy_buffer(length), 0  # the message is discarded, so read into a throwaway buffer
         # The first bytes of the message may be stored in `body.head`, in which case `body.view` starts after them.

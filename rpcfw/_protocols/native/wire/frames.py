@@ -67,7 +67,7 @@ PARTED: Final = 0x100
 UNKEPT: Final = 0x200
 """An internal flag for a message that was discarded for lack of memory. Never sent.
 
-The body of such a frame is empty or `UNALLOCATED`.
+The frame's body is empty if the message exceeded the memory budget, or `UNALLOCATED` if the allocation failed.
 """
 PACKED: Final = 0x400
 """An internal flag for a message whose body is incomplete until its `PackedChunks` are unpacked. Never sent."""

@@ -46,17 +46,18 @@ class LargeBody:
         Args:
             size: the size of the body.
             first: the bytes received so far. They are not copied into the buffer.
-            taken: whether to allocate the memory up front, which is much faster.
+            taken: whether to allocate the memory up front, which is much faster. If so, the attribute `taken` is
+                set to `size`.
             may_part: whether the body may be received in parts.
             of_arguments: whether the body contains the arguments of a call, as opposed to its result.
         """
-        # A result that is a map may have to be joined again before it is decoded. It is therefore only split if `taken`
-        # is true, because a lazily allocated body can have any size, and copying it would be too slow.
         self.head = b""
         self.taken = size if taken else 0
         self._store: _Store | None = None
         start = binary_start(bytes(first[:_MAX_HEAD_BYTES]), size) if may_part else 0
         # `start` is 0 without a trailing binary value, and `_BINARY_HEAD_BYTES` if that value is the whole body.
+        # A result that is a map may have to be joined again before it is decoded. A lazily allocated body can be too
+        # large to copy quickly, so that result is only split if its memory is allocated up front (`taken`).
         if start and (taken or of_arguments or start == _BINARY_HEAD_BYTES):
             self.head = bytes(first[:start])
             # BytesIO adopts these bytes without copying, because nothing else references them, and returns the same

@@ -71,7 +71,8 @@ class Liveness:
                 self._pinged_at = now
                 return Verdict.PING
             return Verdict.LOST if late_s >= 0 else Verdict.QUIET
-        # Compare with the same sum as the timer, because a difference could be rounded down every time.
+        # The timer fires at `next_check()`, so compare with exactly that value. Because of rounding, the test `now -
+        # self._heard_at >= self.interval_s` could be false each time the timer fires.
         if now >= self.next_check():
             self._pinged_at = now
             return Verdict.PING

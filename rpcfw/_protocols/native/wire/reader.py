@@ -44,8 +44,9 @@ A small read lets most of the next frame body be read directly into its final bu
 _TAIL_BYTES = 256
 """The number of bytes at the end of a large binary value that are read into the shared read buffer.
 
-The transport still holds the view from `target()` while `received` runs, and `LargeBody.whole` would copy the value if
-that were a view of the value's own buffer. The read that completes the value must therefore use another buffer.
+If a large message ends with a binary value, that value can get its own `BytesIO` (see `FrameReader.parts`).
+`BytesIO.getvalue` copies the data while a view of it exists, and the transport still holds the view from `target()`
+while `received` runs. To avoid the copy, the read that completes the value must use another buffer.
 """
 _MESSAGE_FRAMES = frozenset((CHUNK, REQUEST, REPLY, ITEMS))
 """The frame types that carry all or part of a message. Other types may arrive between a message's chunks."""
@@ -302,6 +303,8 @@ class FrameReader(Splitter):
         assembly = self._assemblies[stream]
         if assembly.body is None:
             return
+        # `filled` is an offset in the whole message, but `view` starts after `head`. For the first chunk, `filled` is
+        # still 0, and the data belongs at the start of `view`.
         start = max(0, assembly.filled - len(assembly.body.head))
         end = start + size + HEADER_BYTES
         if end <= len(assembly.body.view):
@@ -323,6 +326,7 @@ class FrameReader(Splitter):
             return 0
         if self._ahead:
             after = bytes(body[-HEADER_BYTES:])
+        # Release both references to the view before the frame is delivered, to avoid a copy; see `_TAIL_BYTES`.
         self._body = body = None
         frames = self._finish_direct(handlers)
         return frames + self._split(after, handlers) if after and not self._closed else frames

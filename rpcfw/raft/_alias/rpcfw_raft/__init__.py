@@ -4,7 +4,7 @@ The submodules are also aliases; see `rpcfw._aliases`.
 """
 
 from rpcfw import _aliases
-from rpcfw.raft import (  # noqa: F401  # a star import only gets the released names
+from rpcfw.raft import (  # noqa: F401  # re-exported, even if not in `__all__`
     Admin,
     Diverged,
     JournalDamaged,
@@ -26,6 +26,8 @@ from rpcfw.raft import (  # noqa: F401  # a star import only gets the released n
     serve,
 )
 
+# `from rpcfw_raft import *` only provides the names that were released under this package name. The other names above
+# must be imported explicitly.
 __all__ = [
     "JournalDamaged",
     "Member",
