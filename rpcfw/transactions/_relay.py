@@ -87,6 +87,7 @@ class _Term:
 
     since: int
     until: int = 0
+    # Whether a message could not be read. `_instance.py` then hands the relay to a peer, which may have newer code.
     has_unreadable: bool = False
 
 
@@ -339,7 +340,7 @@ class Relay:
                 )
         except Exception:
             if self.term is not None:
-                self.term.has_unreadable = True
+                self.term.has_unreadable = True  # so that another instance gets to try
             raise
         # The position of a sink may differ in another process, so only a unique name identifies it there.
         names = [route.name for route in routes]
@@ -351,9 +352,7 @@ class Relay:
 
 async def _finish(result: Any) -> None:
     """Run the coroutine or stream that a sink has returned."""
-    # Await a coroutine or future. Streams are iterated below. The test for `ReplyStream` is redundant, because that
-    # class is not awaitable.
-    if inspect.isawaitable(result) and not isinstance(result, ReplyStream):
+    if inspect.isawaitable(result):
         result = await result
     while inspect.iscoroutine(result):
         result = await result

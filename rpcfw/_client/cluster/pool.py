@@ -243,9 +243,7 @@ class Pool(KnownNodes):
                 return node
             if may_wait and self._index.connecting():
                 return None
-        # rpcfw always creates an `ExactRoute` with an address, so `_pinned_node` normally handles the call. If the
-        # address has been cleared, the call takes the first ready node, without routers or load balancing.
-        return nodes[0] if type(call.route) is ExactRoute else self._selector.select(nodes, call, now)
+        return self._selector.select(nodes, call, now)
 
     def _check_may_wait(self, call: Call, *, may_wait: bool) -> None:
         """Raise `RpcError` unless a call without a node should keep waiting."""
@@ -307,8 +305,7 @@ class Pool(KnownNodes):
 
     def _seek_better_nodes(self, routing: CallRouting, nodes: RuledNodes, call: RuledCall) -> bool:
         """Connect to nodes that suit a call better than the reachable ones, and return whether to wait for them."""
-        # `is_forced` is true if there is a forced rule that no reachable node satisfies.
-        permitted, penalty, is_forced = routing.permitted(nodes.reachable, nodes.known, call)
+        permitted, penalty, has_unmet_forced_rule = routing.permitted(nodes.reachable, nodes.known, call)
         if nodes.connecting:
             # Wait if a connecting node may have the method that the permitted ones lack, or has a better priority.
             lowest = min(node.registration.priority for node in permitted)
@@ -320,7 +317,7 @@ class Pool(KnownNodes):
             return True
         # A call keeps the rules that it started with, even if the operator removes them. Without a time limit, it could
         # wait for a forced rule forever, so it does not wait at all.
-        if not is_forced or (call.deadline == math.inf and self._has_wait_for_ready(call)):
+        if not has_unmet_forced_rule or (call.deadline == math.inf and self._has_wait_for_ready(call)):
             return False
         # Repeat the test with the unreachable nodes included. Waiting only helps if the forced rules are then met.
         _, _, matches_no_known_node = routing.permitted(nodes.known, nodes.known, call)

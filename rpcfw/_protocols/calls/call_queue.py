@@ -84,7 +84,8 @@ class CallQueue:
 
     def dismiss(self) -> None:
         """Wake all queued calls, because the connection no longer accepts calls."""
-        # Remove the limit. Each call that wakes up then sees that the connection is closing, and is resent.
+        # Remove the limit, so that `turn` returns True. Each call then sees that the connection is closing, and is
+        # resent. After False, its error would wrongly say that the peer is not responding.
         self.limit = 1 << 62
         self.admit()
 

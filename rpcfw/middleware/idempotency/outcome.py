@@ -40,6 +40,7 @@ def unknown(method: MethodSpec, why: str) -> Outcome:
 def unknown_outcome(method: MethodSpec, why: str) -> RpcError:
     """Create the `ABORTED` error for a call that may or may not have run."""
     message = f"{method.path}: the outcome of the first attempt of this call is unknown: {why}"
+    # `executed=False` would tell the caller that it is safe to repeat the call. The details carry the uncertainty.
     return RpcError(Code.ABORTED, message, {"outcome": "unknown"}, executed=True)
 
 

@@ -27,7 +27,8 @@ BUSY_SHARE, IDLE_SHARE = 0.01, 0.1
 """The fraction of the time that a pass over the state may take, with and without new commands."""
 # The number of scalars (see `Attributes.size`) above which members take turns to save.
 _LARGE_VALUES = 100_000
-_BACKOFF_S, _TURN_S = 0.5, 60.0
+_BACKOFF_S = 0.5  # the longest pause before a member asks for its turn again
+_MAX_TURN_WAIT_S = 60.0  # after this, a member saves even if another one is saving
 _CHECK_S, _RETRY_S = 2.0, 300.0
 
 Saved = tuple[int, bytes]
@@ -130,6 +131,8 @@ class Saver:
         if node.leader != node.id or not self._shares_work:
             return None
         own = self._roster.own
+        # Versions differ during an upgrade. Equal `origins` mean that the columns have the same types, since the same
+        # time. The keys of `reflects` name all stored attributes, including those that a version has removed.
         alike = [
             address
             for address, profile in self._roster.reachable.items()
@@ -139,7 +142,9 @@ class Saver:
 
     async def _save_on(self, follower: str) -> Saved:
         application = self._application
+        # If a call, such as a backup, has led here, the request to the follower must not inherit its context.
         with outside_call():
+            # `stored` lets the follower send its latest snapshot, if that is recent enough, instead of saving again.
             copy = self._roster.copy_state(follower, application.applied, stored=True)
             async with contextlib.aclosing(copy) as pieces:
                 index = int(await anext(pieces))
@@ -157,7 +162,7 @@ class Saver:
     async def _turn(self) -> AsyncIterator[None]:
         """Wait until no other member saves a large state. Members that ask at the same time both back off."""
         roster = self._roster
-        end = self._loop.time() + _TURN_S
+        end = self._loop.time() + _MAX_TURN_WAIT_S
         try:
             while self._shares_work and self._loop.time() < end:
                 roster.is_saving = True

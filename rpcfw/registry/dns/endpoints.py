@@ -28,8 +28,8 @@ class DnsOptions:
     """Settings for DNS lookups and the endpoints they produce.
 
     Attributes:
-        scheme: The endpoint scheme: `tcp`, `tls` or `udp`. With `tls`, the server's certificate must match the resolved
-            name, or the domain of an SRV name, unless `labels` contains a `hostname`.
+        scheme: The endpoint scheme: `tcp`, `tls`, `udp`, `grpc` or `grpcs`. With `tls` or `grpcs`, the server's
+            certificate must match the resolved name, or the domain of an SRV name, unless `labels` has a `hostname`.
         weight: The weight of endpoints from address records. SRV records have their own weights.
         labels: The labels to add to all endpoints.
         family: The address family: `4`, `6`, `any` or `auto`. `auto` uses IPv6 only if there is no IPv4 address, so

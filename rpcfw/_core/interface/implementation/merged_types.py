@@ -5,8 +5,8 @@ A server decodes arguments with the interface's types. If the interface declares
 
 Names in this module:
 
-- `declared` is the interface's annotation, and `ours` is derived from it.
-- `own` is the implementation's own annotation, and `theirs` is derived from it.
+- `declared` is the interface's annotation.
+- `implemented` is the implementation's annotation.
 - A "note" is one item of `Annotated` metadata.
 """
 
@@ -67,42 +67,42 @@ class _Annotation(NamedTuple):
     notes: list[Any]
 
 
-def merged_type(declared: Any, own: Any, report: _Report, depth: int = 0) -> Any:
-    """Return `declared` with the metadata of `own`, or `declared` itself if `own` adds nothing.
+def merged_type(declared: Any, implemented: Any, report: _Report, depth: int = 0) -> Any:
+    """Return `declared` with the metadata of `implemented`, or `declared` itself if `implemented` adds nothing.
 
-    `report` is called with the name of each part of `own` that is stricter than the result.
+    `report` is called with the name of each part of `implemented` that is stricter than the result.
     """
     # `...` occurs when this function recurses into the arguments of `tuple[int, ...]`.
-    if own is Any or declared is ... or own == declared or depth > _MAX_DEPTH:
+    if implemented is Any or declared is ... or implemented == declared or depth > _MAX_DEPTH:
         return declared
-    ours, theirs = _unwrapped(declared), _unwrapped(own)
-    members, candidates = _members(ours.type), _members(theirs.type)
+    interface, implementation = _unwrapped(declared), _unwrapped(implemented)
+    members, candidates = _members(interface.type), _members(implementation.type)
     # If the types are unrelated, as with `str` and `Annotated[int, Field(gt=0)]`, the implementation's notes cannot
     # apply to any value of the interface's type. Report the annotation as not enforced.
-    if theirs.notes and not any(_includes(each, member) for each in candidates for member in members):
-        report(label(own))
+    if implementation.notes and not any(_includes(each, member) for each in candidates for member in members):
+        report(label(implemented))
         return declared
     if len(members) > 1 and len(candidates) == 1:
         # The implementation names one member of a union, so its constraints only apply to that member.
-        rules, other_notes = _split_rules(theirs.notes)
-        candidates = (_annotated(theirs.type, rules),)
-        theirs = _Annotation(theirs.type, other_notes)
-    added = _added_notes(ours, theirs, report)
-    merged = ours.type
+        rules, other_notes = _split_rules(implementation.notes)
+        candidates = (_annotated(implementation.type, rules),)
+        implementation = _Annotation(implementation.type, other_notes)
+    added = _added_notes(interface, implementation, report)
+    merged = interface.type
     if len(members) > 1 or len(candidates) > 1:
-        merged = _merged_union(ours, candidates, report, depth)
-    elif _adds_rules_by_position(ours.type, theirs.type):
-        report(label(theirs.type))
-    elif pairs := _paired_arguments(ours.type, theirs.type):
-        merged = rebuilt(ours.type, tuple(merged_type(*pair, report, depth + 1) for pair in pairs))
-    elif _is_stricter(theirs.type, ours.type):
-        if _is_refinement(theirs.type):
-            added.insert(0, _SecondCheck(theirs.type))
+        merged = _merged_union(interface, candidates, report, depth)
+    elif _adds_rules_by_position(interface.type, implementation.type):
+        report(label(implementation.type))
+    elif pairs := _paired_arguments(interface.type, implementation.type):
+        merged = rebuilt(interface.type, tuple(merged_type(*pair, report, depth + 1) for pair in pairs))
+    elif _is_stricter(implementation.type, interface.type):
+        if _is_refinement(implementation.type):
+            added.insert(0, _SecondCheck(implementation.type))
         else:
-            report(label(theirs.type))
-    if merged == ours.type and not added:
+            report(label(implementation.type))
+    if merged == interface.type and not added:
         return declared
-    return _annotated(merged, [*ours.notes, *added])
+    return _annotated(merged, [*interface.notes, *added])
 
 
 def _split_rules(notes: list[Any]) -> tuple[list[Any], list[Any]]:
@@ -110,24 +110,26 @@ def _split_rules(notes: list[Any]) -> tuple[list[Any], list[Any]]:
     return [note for note in notes if _is_rule(note)], [note for note in notes if not _is_rule(note)]
 
 
-def _added_notes(ours: _Annotation, theirs: _Annotation, report: _Report) -> list[Any]:
+def _added_notes(interface: _Annotation, implementation: _Annotation, report: _Report) -> list[Any]:
     """Return the notes to append to the interface's, so that those of the implementation are enforced too."""
-    members = _members(ours.type)
-    known = [*ours.notes, *(note for each in members for note in _unwrapped(each).notes)]
+    members = _members(interface.type)
+    known = [*interface.notes, *(note for each in members for note in _unwrapped(each).notes)]
     added = [
-        _SecondCheck(_without_items(ours.type), note) if _overlaps(note, known) else note
-        for note in _new_notes(theirs.notes, known, report)
+        _SecondCheck(_without_items(interface.type), note) if _overlaps(note, known) else note
+        for note in _new_notes(implementation.notes, known, report)
     ]
     # A FastAPI marker such as `Query(gt=0)` holds both a constraint and the source of the value. If the marker was
     # dropped or wrapped above because of its constraint, add a copy that only names the source.
-    for note in theirs.notes:
+    for note in implementation.notes:
         if _source(note) and _overlaps(note, known) and _source(note) not in map(_source, known):
             source_only = copy.copy(note)
             source_only.metadata = []
             added.append(source_only)
     # msgspec rejects its own `Meta` on `Any`, and the bounds of a float on an int, so pydantic must check those.
-    if len(members) == 1 and (ours.type in (Any, object) or (ours.type, theirs.type) == (int, float)):
-        cls = int if ours.type is int else _without_items(theirs.type)
+    if len(members) == 1 and (
+        interface.type in (Any, object) or (interface.type, implementation.type) == (int, float)
+    ):
+        cls = int if interface.type is int else _without_items(implementation.type)
         added = [_SecondCheck(cls, note) if type(note).__module__ == "msgspec" else note for note in added]
     return added
 
@@ -142,33 +144,33 @@ def _new_notes(notes: list[Any], known: list[Any], report: _Report) -> list[Any]
     return new
 
 
-def _merged_union(ours: _Annotation, candidates: tuple[Any, ...], report: _Report, depth: int) -> Any:
+def _merged_union(interface: _Annotation, candidates: tuple[Any, ...], report: _Report, depth: int) -> Any:
     """Merge each member of the interface's type with its counterpart among the implementation's members."""
     parts = []
-    for member in _members(ours.type):
+    for member in _members(interface.type):
         # The member temporarily gets the notes of the whole union, so that they are not added a second time.
-        noted = _annotated(member, ours.notes)
+        noted = _annotated(member, interface.notes)
         part = merged_type(noted, _counterpart(member, candidates, report), report, depth + 1)
-        parts.append(member if part is noted else _without(part, ours.notes))
-    return rebuilt(ours.type, tuple(parts)) if len(parts) > 1 else parts[0]
+        parts.append(member if part is noted else _without(part, interface.notes))
+    return rebuilt(interface.type, tuple(parts)) if len(parts) > 1 else parts[0]
 
 
-def _adds_rules_by_position(declared: Any, own: Any) -> bool:
-    """Return whether `own` is a fixed-length tuple with rules, which cannot be merged into a type such as a list."""
-    is_fixed_tuple = _class_of(own) is tuple and ... not in parts_of(own)
-    return is_fixed_tuple and _class_of(declared) is not tuple and _has_rules(own)
+def _adds_rules_by_position(declared: Any, implemented: Any) -> bool:
+    """Return whether `implemented` is a fixed-length tuple with rules, which a type such as a list cannot take."""
+    is_fixed_tuple = _class_of(implemented) is tuple and ... not in parts_of(implemented)
+    return is_fixed_tuple and _class_of(declared) is not tuple and _has_rules(implemented)
 
 
-def _paired_arguments(declared: Any, own: Any) -> list[tuple[Any, Any]]:
-    """Pair each type argument of `declared` with that of `own`. The list is empty unless both have arguments."""
-    ours, theirs = parts_of(declared), parts_of(own)
-    if not (ours and theirs):
+def _paired_arguments(declared: Any, implemented: Any) -> list[tuple[Any, Any]]:
+    """Pair each type argument of `declared` with that of `implemented`. Return [] unless both have arguments."""
+    declared_parts, implemented_parts = parts_of(declared), parts_of(implemented)
+    if not (declared_parts and implemented_parts):
         return []
-    has_one_item_type = theirs[1:] in ((), (...,))  # as in `list[int]` and `tuple[int, ...]`
+    has_one_item_type = implemented_parts[1:] in ((), (...,))  # as in `list[int]` and `tuple[int, ...]`
     if has_one_item_type and _class_of(declared) is tuple:
-        return [(each, theirs[0]) for each in ours]
-    padding = [Any] * len(ours)
-    return list(zip(ours, [*theirs, *padding], strict=False))
+        return [(each, implemented_parts[0]) for each in declared_parts]
+    padding = [Any] * len(declared_parts)
+    return list(zip(declared_parts, [*implemented_parts, *padding], strict=False))
 
 
 def _is_refinement(hint: Any) -> bool:
@@ -198,11 +200,15 @@ def copied_type(declared: Any, merged: Any, is_changed: bool = False, depth: int
     inner, notes = _unwrapped(declared)
     merged_inner, merged_notes = _unwrapped(merged)
     is_changed = is_changed or any(_has_function(note) and note not in notes for note in merged_notes)
-    ours, theirs = parts_of(inner), parts_of(merged_inner)
-    pairs = zip(ours, theirs if len(ours) == len(theirs) else ours, strict=True)
+    declared_parts, merged_parts = parts_of(inner), parts_of(merged_inner)
+    pairs = zip(
+        declared_parts,
+        merged_parts if len(declared_parts) == len(merged_parts) else declared_parts,
+        strict=True,
+    )
     parts = tuple(copied_type(*pair, is_changed, depth + 1) for pair in pairs)
     kept = [note for note in notes if not (is_changed and _constraint_names(note))]
-    if parts != tuple(ours):
+    if parts != tuple(declared_parts):
         inner = rebuilt(inner, parts)
     elif len(kept) == len(notes):
         return declared
@@ -229,7 +235,9 @@ def _without(hint: Any, notes: list[Any]) -> Any:
 
 
 def _members(hint: Any) -> tuple[Any, ...]:
+    """Return the members of a bare union, or else the type itself."""
     node = node_of(hint)
+    # A union inside `Annotated`, an alias or a NewType also has a `UnionNode`, but counts as a single member.
     return parts_of(hint) if isinstance(node, UnionNode) and node.wrapped is None else (hint,)
 
 
@@ -287,36 +295,48 @@ def _has_rules(hint: Any, depth: int = 0) -> bool:
     )
 
 
-def _includes(own: Any, declared: Any) -> bool:
+def _includes(implemented: Any, declared: Any) -> bool:
     """Return whether the metadata of the implementation's type can apply to the values of the interface's."""
-    ours, theirs = _class_of(declared), _class_of(own)
-    if Any in (ours, theirs) or ours is theirs:
+    declared_cls, implemented_cls = _class_of(declared), _class_of(implemented)
+    if Any in (declared_cls, implemented_cls) or declared_cls is implemented_cls:
         return True
-    if Literal in (ours, theirs):
-        literal, cls = (own, ours) if theirs is Literal else (declared, theirs)
+    if Literal in (declared_cls, implemented_cls):
+        literal, cls = (
+            (implemented, declared_cls) if implemented_cls is Literal else (declared, implemented_cls)
+        )
         values = node_of(literal).arguments
         classes = (int, float) if cls is float else getattr(cls, "__mro__", ())
         return any(type(each) in classes or cls is object for each in values)
-    if label(theirs).endswith(_REFINEMENTS):
+    if label(implemented_cls).endswith(_REFINEMENTS):
         # `EmailStr` refines `str`. All other refinements are dates or datetimes.
-        return ours in ((str,) if label(theirs).endswith("Str") else (datetime.date, datetime.datetime))
+        return declared_cls in (
+            (str,) if label(implemented_cls).endswith("Str") else (datetime.date, datetime.datetime)
+        )
     groups = ((int, float), (*ARRAYS, *SETS, tuple, Iterable), MAPS)
-    is_similar = any(ours in group and theirs in group for group in groups)
-    return is_similar or theirs in getattr(ours, "__mro__", ())
+    is_similar = any(declared_cls in group and implemented_cls in group for group in groups)
+    return is_similar or implemented_cls in getattr(declared_cls, "__mro__", ())
 
 
-def _is_stricter(own: Any, declared: Any) -> bool:
+def _is_stricter(implemented: Any, declared: Any) -> bool:
     """Return whether a type, such as a `Literal` or `EmailStr`, validates more than the interface's type."""
-    if _class_of(own) is Literal:
-        allowed = set(node_of(own).arguments)
+    if _class_of(implemented) is Literal:
+        allowed = set(node_of(implemented).arguments)
         return _class_of(declared) is not Literal or not allowed.issuperset(node_of(declared).arguments)
-    if own == declared or is_reference(declared) or own in getattr(_class_of(declared), "__mro__", ()):
+    if (
+        implemented == declared
+        or is_reference(declared)
+        or implemented in getattr(_class_of(declared), "__mro__", ())
+    ):
         return False
     # If the interface declares `str` and the implementation expects `Path`, the method still receives a `str`. An
     # unrelated class therefore counts as stricter, so that it is reported. Abstract classes are exempt: a `list`
     # satisfies `Sized`, for example, without inheriting from it.
-    is_class = isinstance(own, type) and not inspect.isabstract(own) and not _includes(own, declared)
-    return is_class or _has_rules(own)
+    is_class = (
+        isinstance(implemented, type)
+        and not inspect.isabstract(implemented)
+        and not _includes(implemented, declared)
+    )
+    return is_class or _has_rules(implemented)
 
 
 def _is_rule(note: Any) -> bool:

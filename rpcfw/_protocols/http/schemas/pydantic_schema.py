@@ -41,7 +41,8 @@ def pydantic_schema(
 
         def tagged_union_schema(self, schema: Any) -> JsonSchemaValue:
             described = super().tagged_union_schema(schema)
-            # If a function selects the member, a value can match several, and `oneOf` would reject it.
+            # pydantic also calls this for an untagged union, whose member a function selects, so that there is no
+            # "discriminator". A value can match several of its members, and `oneOf` would reject that value.
             if "discriminator" not in described and node.holds(is_untagged):
                 described["anyOf"] = described.pop("oneOf")
             return described
@@ -68,8 +69,11 @@ def pydantic_schema(
     return dict(completed({**schemas[0, mode], **definitions}))
 
 
-def _unsaved_columns(table: Model, mode: JsonSchemaMode) -> set[str]:
-    """Return the JSON names of the columns that are None in a new row, although their types do not include None."""
+def _columns_unset_in_new_row(table: Model, mode: JsonSchemaMode) -> set[str]:
+    """Return the JSON names of a SQLModel table's columns that default to None, although their types exclude it.
+
+    An example is `id: int = Field(default=None, primary_key=True)`, which is None until the row is saved.
+    """
     names = set[str]()
     for field in table.fields:
         accepts_none = field.node.is_nullable or any(
@@ -106,7 +110,7 @@ class _Generator(GenerateJsonSchema):
         model = node_of(schema["cls"])
         if isinstance(model, Model) and model.is_table:
             properties = described.get("properties", {})
-            for name in _unsaved_columns(model, self.mode) & properties.keys():
+            for name in _columns_unset_in_new_row(model, self.mode) & properties.keys():
                 properties[name] = _with_null(properties[name])
         return described
 
