@@ -11,7 +11,7 @@ import contextlib
 import functools
 import math
 import traceback
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Mapping
 from concurrent.futures import BrokenExecutor
 from typing import Any, NamedTuple, cast
 
@@ -287,7 +287,7 @@ def _run_in_process(
     callers = acting_for.set((Principal(where.caller[0], frozenset(where.caller[1:])),))
     try:
         worker = _restored[where.key]
-        method = _method_of(where.key, where.service, where.method)
+        method = _methods_of(where.key, where.service)[where.method]
         codec = codec_of(method, stored=True)
         function = with_keywords(getattr(worker, method.attribute), method)
         arguments = receiving_arrays(codec.arguments.decode_stored)(data)
@@ -320,10 +320,10 @@ def _run_in_process(
 
 
 @functools.cache
-def _method_of(key: int, service: str, name: str) -> MethodSpec:
-    """Return the spec of a method, including the errors that only its implementation declares."""
+def _methods_of(key: int, service: str) -> Mapping[str, MethodSpec]:
+    """Return the specs of a service's methods, including the errors that only its implementation declares."""
     spec = next(spec for spec in specs_of(_restored[key]) if spec.name == service)
-    return implemented_spec(spec, _restored[key]).methods[name]
+    return implemented_spec(spec, _restored[key]).methods
 
 
 async def _awaited(result: Awaitable[Any]) -> Any:
