@@ -79,7 +79,10 @@ def main():
     options = parser.parse_args()
     warnings.filterwarnings("ignore", "Pydantic serializer warnings")  # about the int 0 for a Decimal
     log, report, started = ServerLog(), Report(), time.monotonic()
+    log.setLevel(logging.WARNING)
     logging.getLogger().addHandler(log)
+    # Otherwise, rpcfw would only count a method's repeated errors, and the log would not name their fields.
+    logging.getLogger("rpcfw").setLevel(logging.DEBUG)
     numbers = range(options.first, options.first + options.examples)
     for start in range(0, len(numbers), EXAMPLES_PER_SERVER):
         batch = numbers[start : start + EXAMPLES_PER_SERVER]
