@@ -66,14 +66,16 @@ def start_members(simulation, middleware=()):
 async def check_failover(tally, in_flight, kill_leader):
     for _ in range(30):
         await tally.add()
-    commands = [asyncio.create_task(tally.add()) for _ in range(in_flight)]
-    reads = [asyncio.create_task(tally.total()) for _ in range(in_flight // 10)]
-    await asyncio.sleep(0.001)
-    assert not all(command.done() for command in commands)
+    commands, reads = [], []
+    # On a busy machine, a whole burst can finish during the pause. The leader must die with calls in flight.
+    while all(command.done() for command in commands):
+        commands += [asyncio.create_task(tally.add()) for _ in range(in_flight)]
+        reads += [asyncio.create_task(tally.total()) for _ in range(in_flight // 10)]
+        await asyncio.sleep(0.001)
     kill_leader()
     outcomes = await asyncio.gather(*commands, *reads, return_exceptions=True)
     assert collections.Counter(str(each) for each in outcomes if not isinstance(each, int)) == {}
-    assert sorted(outcomes[:in_flight]) == list(range(31, 31 + in_flight))
+    assert sorted(outcomes[: len(commands)]) == list(range(31, 31 + len(commands)))
 
 
 @pytest.mark.parametrize("kind", CLIENTS)
