@@ -50,7 +50,7 @@ def package_text(target: str, exports: dict[str, list[str]], command: str, layou
         command: The command that regenerates the files.
         layout: The line length settings.
     """
-    # The imports are relative, so any name can stand for the package.
+    # The imports are relative, so the name of the package does not matter.
     here = Names(Place("here"))
     for module, classes in exports.items():
         for name in classes:

@@ -1,4 +1,4 @@
-"""The two windows, against counting everything anew."""
+"""The two windows, compared with a full recount."""
 
 from __future__ import annotations
 

@@ -215,7 +215,7 @@ def test_forgotten_and_unknown_nodes_leave_nothing_behind() -> None:
         outlier.forget(f"unknown {number}")
     assert len(outlier._records) == 3
     outlier.add("a")
-    assert fail(outlier, "a", 3.0, 4) is None, "it begins anew"
+    assert fail(outlier, "a", 3.0, 4) is None, "the count is reset"
     decision = outlier.failed("a", 3.0)
     assert decision is not None
     assert decision.until - 3.0 == 30.0, "and its times out are forgotten"

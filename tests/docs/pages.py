@@ -70,7 +70,7 @@ def blocks_of(page: Path) -> Iterator[Block]:
 
 
 def matches(expected: str, actual: str) -> bool:
-    """Whether an output is as the page has it. There `...` stands for anything, alone on a line also for no lines."""
+    """Return whether an output matches the page, where `...` matches any text, or any number of whole lines."""
     pattern = ""
     for line in expected.strip("\n").splitlines():
         pattern += r"(?:.*\n)*?" if line.strip() == "..." else re.escape(line).replace(r"\.\.\.", ".*") + "\n"

@@ -233,7 +233,7 @@ class Page:
 
 
 def _steps(block: Block) -> Iterator[tuple[str, str]]:
-    """The commands of a console block, each with the output that follows; `^C` stands for itself."""
+    """The commands of a console block, each with the output that follows; `^C` counts as a command."""
     command, output = "", ""
     for line in block.text.splitlines(keepends=True):
         if command.endswith("\\\n"):

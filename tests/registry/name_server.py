@@ -122,7 +122,7 @@ async def own_name_server() -> AsyncIterator[OwnNameServer]:
 
 
 class Dnsmasq:
-    """The dnsmasq of this machine, with nothing above it. A change of records starts it anew."""
+    """A private dnsmasq without upstream servers. It restarts when the records change."""
 
     def __init__(self, folder: Path) -> None:
         self.port = free_port()

@@ -33,7 +33,7 @@ def put(path: Path, text: str) -> None:
 
 
 class FilePlace:
-    """A file that is put in place anew at each change."""
+    """A file that is replaced on each change."""
 
     patience_s = 10.0
 

@@ -1,6 +1,6 @@
 """Carries the numbers in a lock file over to classes and methods that were renamed.
 
-A lock file stores protobuf field numbers by class name, so a renamed class would be numbered anew and break its
+A lock file stores protobuf field numbers by class name, so a renamed class would be renumbered and break its
 callers. The file therefore also lists, under "uses", the names at each "place": a field, a response, a union, or the
 list of methods. A rename shows as a place that has lost one name and gained an unknown one.
 

@@ -727,7 +727,7 @@ MISTAKES = {
         "Shop.fetch, parameter 'e': OrderedDict[str, int] cannot be serialized; "
         "subclasses of dict are not supported; use dict or typing.NewType instead",
     ),
-    "an alias that stands for itself": (
+    "an alias that refers to itself": (
         """
         from typing_extensions import TypeAliasType
         Json = TypeAliasType("Json", "Json | None")

@@ -379,11 +379,11 @@ async def test_a_lost_link_fails_a_large_one_way_call_on_its_way_and_the_next_go
     waiting = asyncio.create_task(stub.send(bytes(SIZE)))
     await turn()
     peer.link.abort()
-    error, sent_anew = await asyncio.gather(begun, waiting, return_exceptions=True)
+    error, resent = await asyncio.gather(begun, waiting, return_exceptions=True)
     assert isinstance(error, RpcError)
     assert (error.code, error.origin, error.executed) == (Code.UNAVAILABLE, Origin.CONNECTION, None)
     assert "the connection to mem://0 was lost" in str(error)
-    assert sent_anew is None
+    assert resent is None
 
 
 @virtual_time

@@ -71,10 +71,10 @@ async def test_a_handler_sees_metadata_from_client_and_server_middleware(
 
 
 async def test_a_call_replaced_by_middleware_becomes_the_current_call() -> None:
-    def anew(handler: rpcfw.Handler) -> rpcfw.Handler:
+    def rebuild_call(handler: rpcfw.Handler) -> rpcfw.Handler:
         return lambda call: handler(Call(call.method, call.arguments).with_metadata({"new": "yes"}))
 
-    async with in_memory(Echo(), middleware=[anew]) as client:
+    async with in_memory(Echo(), middleware=[rebuild_call]) as client:
         replied: dict[str, str | bytes] = {}
         assert await rpcfw.with_options(client.stub(Echo), reply_metadata=replied).told() == {"new": "yes"}
         assert replied == {"node": "a"}

@@ -179,7 +179,7 @@ class Cluster:
 
     Attributes:
         now: seconds since the start.
-        commands: what entries stand for, by number.
+        commands: the command of each entry, by number.
         states: what snapshots hold, by their last entry; the same on every node.
         blocked: pairs of sender and receiver between which nothing passes.
         story: what happened, line by line, if it is a list.

@@ -1,7 +1,7 @@
 """The safety properties of figure 3 of the Raft paper, checked whenever a node has done anything.
 
 Each check looks only at what is new. Two logs that agree in an entry and in the term of the one before agree in all
-before, by induction; so one entry stands for a whole log.
+before, by induction; so one entry identifies a whole log.
 """
 
 from __future__ import annotations

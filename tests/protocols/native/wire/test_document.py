@@ -25,7 +25,7 @@ from tests.protocols.native.wire.recordings import FLAGS, FOLDER
 from tests.protocols.native.wire.test_recorded import FRAMES
 
 PAGE = Path(__file__).parents[4] / "docs/reference/wire-format.md"
-MEND = "python -m tests.protocols.native.wire.test_document writes the examples of docs/reference/wire-format.md anew"
+MEND = "python -m tests.protocols.native.wire.test_document regenerates the examples of docs/reference/wire-format.md"
 
 
 def spaced(text: str) -> str:

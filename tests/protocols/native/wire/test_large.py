@@ -321,7 +321,7 @@ def test_a_frame_on_its_way_counts_while_its_memory_is_taken() -> None:
                 target[:size] = rest[:size]
                 reader.received(size, Count())
                 rest = rest[size:]
-            assert seen == [0], "who handles it counts it anew"
+            assert seen == [0], "the handler counts the message again"
         else:
             reader.close()
         assert budget.used == 0

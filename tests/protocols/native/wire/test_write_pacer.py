@@ -1,4 +1,4 @@
-"""When a client writes the calls of a loop turn: the way that brings replies sooner is found, and found anew."""
+"""A client keeps measuring which way of writing its calls gets replies sooner."""
 
 from __future__ import annotations
 

@@ -16,9 +16,9 @@ class Build:
     """What a member runs.
 
     Attributes:
-        machine: stands for anything local that a nondeterministic command can depend on.
+        machine: represents anything local that a nondeterministic command can depend on.
         stock: the default of an attribute.
-        step: the number of tickets in a sale, which stands for a command's logic.
+        step: the number of tickets in a sale, which represents a command's logic.
         has_note: whether a nested type has an additional field.
         has_tags: whether there is an additional attribute, and a command that changes it.
     """
