@@ -36,7 +36,7 @@ OWN = {HEALTH: Health, REFLECTION: Reflection}
 """The built-in services that every server has. They are omitted from listings."""
 _MAX_SCHEMA_SERVERS = 8
 """Maximum number of servers to try when fetching a service's schema."""
-_AT_A_TIME = 16
+_MAX_CONCURRENT_QUERIES = 16
 _SILENT_S = 0.25
 """Seconds to wait before checking whether an unresponsive server speaks another protocol.
 
@@ -81,8 +81,7 @@ class TargetServers:
         self._transports = transports = transports_of(*access.tls, url)
         self._metadata = access.metadata
         self._show_notices = show_notices
-        # False if the user gave no URL, so that the default server is used.
-        self._is_named = access.is_named
+        self._has_explicit_url = access.is_named
         self.registry = opened(url) if is_registry_url(url) else None
         self.where = shown(url)
         self._built_in = {name: service_schema(spec_of(own)) for name, own in OWN.items()}
@@ -105,7 +104,7 @@ class TargetServers:
         for node in self.client.nodes:
             if isinstance(node, Channel):
                 try:
-                    await self._greet(node)
+                    await self._check_protocol(node)
                 except BaseException:
                     await self.client.close()
                     raise
@@ -173,7 +172,7 @@ class TargetServers:
         """
         if self.registry is None:
             return await self._services_at(self.client)
-        slots = asyncio.Semaphore(_AT_A_TIME)
+        slots = asyncio.Semaphore(_MAX_CONCURRENT_QUERIES)
 
         async def info(name: str) -> ServiceInfo:
             try:
@@ -216,7 +215,7 @@ class TargetServers:
                 problem = problem or error.problem
         raise _NoServerError(" or ".join(candidates), self.where, problem)
 
-    async def _greet(self, channel: Channel) -> None:
+    async def _check_protocol(self, channel: Channel) -> None:
         """Connect to the server, and raise RpcError if it uses a protocol other than rpcfw.
 
         If the server is merely slow to respond, this method returns and later calls wait for the connection.
@@ -226,7 +225,7 @@ class TargetServers:
             await asyncio.wait([connecting], timeout=_SILENT_S)
             problem = connecting.exception() if connecting.done() else None
             if isinstance(problem, RpcError) and isinstance(problem.__cause__, _UNREACHABLE_ERRORS):
-                if not self._is_named:
+                if not self._has_explicit_url:
                     problem.message += "; specify a server with -e URL"
             elif problem is not None or not connecting.done():
                 if mismatch := await other_protocol(channel.endpoint, connecting):
@@ -234,7 +233,7 @@ class TargetServers:
                     raise RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
                 await asyncio.wait([connecting], timeout=_SILENT_S)
             if connecting.done():
-                connecting.result()
+                connecting.result()  # raises if connecting has failed
             elif self._show_notices:
                 say(
                     f"{channel.endpoint.address} has not answered yet: "
@@ -284,11 +283,10 @@ def grpc_schemas() -> dict[str, Schema]:
 def _suggest_services(service: str, method: str | None, known: Mapping[str, Sequence[str]]) -> str:
     """Suggest alternatives to an unknown service name: similarly named services, or services with such a method."""
     # The user may have given only a method's name. `split` parses "get" as ("", "get"), and "get/" as ("get", None).
-    having = [
-        f"{name}.{method or service}" for name, methods in known.items() if (method or service) in methods
-    ]
-    if having and (not service or method is None):
-        return f"; did you mean {' or '.join(having[:3])}?"
+    if not service or method is None:
+        word = method or service
+        if matches := [f"{name}.{word}" for name, methods in known.items() if word in methods]:
+            return f"; did you mean {' or '.join(matches[:3])}?"
     return suggestion(service, known)
 
 
@@ -320,10 +318,9 @@ def transports_of(
     except OSError as error:
         raise CommandError(error.strerror or str(error), Exit.USAGE) from None
     except ValueError as error:
-        # A key without a certificate gets a message that names the flags. All other errors keep their text.
-        if key is None or cert is not None:
-            raise CommandError(str(error), Exit.USAGE) from error
-        raise CommandError("--key requires --cert", Exit.USAGE) from error
+        if key is not None and cert is None:
+            raise CommandError("--key requires --cert", Exit.USAGE) from error
+        raise CommandError(str(error), Exit.USAGE) from error
     return {**default_transports(), "tls": TlsTransport(config)}
 
 

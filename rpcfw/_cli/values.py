@@ -31,7 +31,7 @@ from rpcfw._core.tree.unions import MEMBER_KEY, VALUE_KEY, named_member, without
 _TRUE, _FALSE = ("true", "yes", "on", "1"), ("false", "no", "off", "0")
 _SECONDS = re.compile(r"-?\d+(\.\d+)?")
 _ANY: Schema = {"kind": "any"}
-_WITH_PARTS = ("array", "set", "tuple", "map", "ref", "message")
+_COMPOUND_KINDS = ("array", "set", "tuple", "map", "ref", "message")
 _AS_IN_SCHEMA = ("str", "enum", "decimal", "uuid", "date", "time", "datetime")
 """The types whose default values are encoded identically in a schema and in a request."""
 
@@ -71,7 +71,7 @@ class ValueReader:
         Raises ValueProblem if the value is invalid.
         """
         kind = schema["kind"]
-        if text.startswith("@") and _has_parts(schema):
+        if text.startswith("@") and _is_compound(schema):
             return self.from_json(self._parsed_file(text, path), schema, path)
         if kind == "int":
             return self._number(int, text, schema, path)
@@ -90,7 +90,7 @@ class ValueReader:
             return self.from_json(_json_or_text(text, path), schema, path)
         # A field mask can be written without JSON, as comma-separated paths.
         is_mask = schema.get("name") == "google.protobuf.FieldMask" and text.lstrip()[:1] not in ("{", '"')
-        if (kind in _WITH_PARTS and not is_mask) or kind == "null":
+        if (kind in _COMPOUND_KINDS and not is_mask) or kind == "null":
             return self.from_json(self._parsed(text, schema, path), schema, path)
         return self.from_json(text, schema, path)
 
@@ -137,9 +137,10 @@ class ValueReader:
             # A class that is serialized as an array starts with its tag, if it has one.
             tag = [_ANY] if "tag" in cls else []
             items = schema.get("items", [*tag, *fields.values()])
-            # Tuples and classes have one type per position, and lists have one type for all items. The padding keeps
-            # `map`, which stops at the shorter list, from dropping surplus items.
-            types = items + [_ANY] * len(value) if isinstance(items, list) else [items] * len(value)
+            if not isinstance(items, list):  # a list or a set, whose items all have one type
+                return [self.shown(item, items) for item in value]
+            # A tuple or a class has one type per position. Without the padding, `map` would drop surplus items.
+            types = items + [_ANY] * len(value)
             return [*map(self.shown, value, types)]
         return value
 
@@ -204,7 +205,7 @@ class ValueReader:
                 values.append(read[name])
             elif field["required"]:
                 raise ValueProblem(f"{path}: the field {name!r} of {definition['name']} is missing")
-            elif "default" in field and _is_exact(field["default"], field["type"]):
+            elif "default" in field and _can_send_default(field["default"], field["type"]):
                 values.append(self.from_json(field["default"], field["type"], f"{path}.{name}"))
             else:
                 raise ValueProblem(
@@ -296,12 +297,13 @@ class ValueReader:
 
     def _is_selected(self, member: Schema, value: Any, discriminator: str) -> bool:
         """Return whether a value's tag matches a member of a tagged union. A member without a tag matches any value."""
-        # An empty `discriminator` means that the classes have no tag, and are recognized by their required fields. A
-        # class without required fields would match every object, so the second test limits that class to {}.
+        # An empty `discriminator` means that the classes have no tag, and are recognized by their required fields.
         if not discriminator and member["kind"] == "ref" and isinstance(value, dict):
             required = required_fields(self._definitions[member["name"]])
-            return required <= value.keys() and bool(required) == bool(value)
-        tags = self._values_of(member, discriminator) if member["kind"] == "ref" else []
+            if not required:  # such a class would match every object, so it is only selected for {}
+                return not value
+            return required <= value.keys()
+        tags = self._tags_of(member, discriminator) if member["kind"] == "ref" else []
         if not tags:
             return True
         # A class that is serialized as an array has its tag in the first item.
@@ -333,7 +335,7 @@ class ValueReader:
         # The remaining kinds, such as UUIDs and dates, are written as strings.
         return isinstance(value, classes.get(kind, str)) or (kind == "timedelta" and _is_number(value))
 
-    def _values_of(self, member: Schema, field: str) -> list[Any]:
+    def _tags_of(self, member: Schema, field: str) -> list[Any]:
         """Return the values of the discriminator `field` that select a member of a tagged union."""
         definition = self._definitions[member["name"]]
         tag = definition.get("tag")
@@ -382,7 +384,7 @@ class ValueReader:
 
     def _problem(self, text: str, schema: Schema, path: str) -> ValueProblem:
         wanted = spell(schema, self._definitions)
-        if schema["kind"] in _WITH_PARTS:
+        if schema["kind"] in _COMPOUND_KINDS:
             return ValueProblem(
                 f"{path}={text!r} is not valid JSON; expected {wanted}, such as "
                 f"{path}='{self._sample(schema)}'"
@@ -480,7 +482,7 @@ def _untyped(value: Any, path: str) -> Any:
     return _float(value.text, path) if isinstance(value, _JsonFloat) else value
 
 
-def _is_exact(default: Any, schema: Schema) -> bool:
+def _can_send_default(default: Any, schema: Schema) -> bool:
     """Return whether a field's default value can be copied from the schema into a request without conversion.
 
     This is not the case for bytes and durations, which schemas encode differently from requests.
@@ -489,10 +491,12 @@ def _is_exact(default: Any, schema: Schema) -> bool:
     if not isinstance(default, str | list | dict) or default in ([], {}):
         return True
     if kind == "union":
-        return all(_is_exact(default, member) for member in schema["members"] if member["kind"] != "null")
+        return all(
+            _can_send_default(default, member) for member in schema["members"] if member["kind"] != "null"
+        )
     if kind in ("array", "set"):
-        return all(_is_exact(item, schema["items"]) for item in default)
-    # An empty string also stands for empty bytes, in any encoding.
+        return all(_can_send_default(item, schema["items"]) for item in default)
+    # Empty bytes are an empty string in both encodings.
     return default == "" or kind in _AS_IN_SCHEMA
 
 
@@ -505,12 +509,12 @@ def _json_or_text(text: str, path: str) -> Any:
         return text
 
 
-def _has_parts(schema: Schema) -> bool:
+def _is_compound(schema: Schema) -> bool:
     """Return whether a type is a compound type, such as a list, that must be given as JSON on the command line."""
     if schema["kind"] == "union":
         members = [member for member in schema["members"] if member["kind"] != "null"]
-        return all(map(_has_parts, members))
-    return schema["kind"] in _WITH_PARTS
+        return all(map(_is_compound, members))
+    return schema["kind"] in _COMPOUND_KINDS
 
 
 def content_of(text: str, path: str) -> bytes:

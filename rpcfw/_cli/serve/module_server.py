@@ -17,8 +17,8 @@ from rpcfw._cli.output import CommandError, Exit
 from rpcfw._server.blocking import BlockingServer
 from rpcfw._server.server import Server, serve
 
-_MAKERS = (Server.__name__, serve.__name__)
-_LISTS = ("middleware", "middlewares")
+_SERVER_FACTORY_NAMES = (Server.__name__, serve.__name__)
+_MIDDLEWARE_LIST_NAMES = ("middleware", "middlewares")
 
 
 def unwrapped(value: Any) -> Any:
@@ -70,17 +70,17 @@ def dropped_settings(
     except (OSError, TypeError, SyntaxError):  # there is no source, as for a compiled module
         return ""
     # A list of middleware that is passed to another function, such as `connect`, is not meant for the server.
-    of_clients: set[str] = set()
+    passed_elsewhere: set[str] = set()
     for function, call in _calls(tree):
-        given = _given(call, module, kinds)
+        given = _settings_passed_to(call, module, kinds)
         if _makes_server(call.func, module):
             if given:
                 where = f"in {function}()" if function else "at its top level"
                 return f"{next(iter(given))} (line {call.lineno}, {where})"
         else:
-            of_clients |= {value.id for value in given.values() if isinstance(value, ast.Name)}
+            passed_elsewhere |= {value.id for value in given.values() if isinstance(value, ast.Name)}
     for name, value in vars(module).items():
-        if name.lower() in _LISTS and name not in of_clients and _is_middleware(value):
+        if name.lower() in _MIDDLEWARE_LIST_NAMES and name not in passed_elsewhere and _is_middleware(value):
             return f"middleware (the list {name!r})"
     return ""
 
@@ -99,19 +99,19 @@ def _calls(tree: ast.AST, function: str = "") -> Iterator[tuple[str, ast.Call]]:
 def _makes_server(called: ast.expr, module: ModuleType) -> bool:
     """Return whether an expression refers to `rpcfw.serve` or a `Server` class, based on the module's globals."""
     if isinstance(called, ast.Attribute):
-        return called.attr in _MAKERS
+        return called.attr in _SERVER_FACTORY_NAMES
     if not isinstance(called, ast.Name):
         return False
     known: Any = getattr(module, called.id, None)
     if known is None:  # it may be imported within the function
-        return called.id in _MAKERS
+        return called.id in _SERVER_FACTORY_NAMES
     blocking_serve = getattr(sys.modules.get("rpcfw.blocking"), "serve", None)
     return (
         known is serve or known is blocking_serve or (isinstance(known, type) and issubclass(known, Server))
     )
 
 
-def _given(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:
+def _settings_passed_to(call: ast.Call, module: ModuleType, kinds: Sequence[str]) -> dict[str, ast.expr]:
     """Return the server settings, such as ``middleware=``, that an AST call node passes as keyword arguments."""
     given: dict[str, ast.expr] = {}
     for keyword in call.keywords:

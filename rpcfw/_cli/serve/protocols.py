@@ -34,14 +34,8 @@ def add_protocols(server: Server, options: ServerSettings, target: str) -> None:
     if options.expose is not None and any(isinstance(one, BuiltinProtocol) for one in server.protocols):
         problem = f"--expose cannot be used because {target} already configures HTTP or gRPC"
         raise CommandError(f"{problem}; use expose=[...] there", Exit.USAGE)
-    # If no protocol is selected, `_selected` enables HTTP for an option such as --cors-origin. HTTP would expose every
-    # method, even if the server's own protocol hides some. So select the server's protocol instead.
     if not (options.http or options.http_listen or options.grpc or options.grpc_listen):
-        # Only protocols that are based on HTTP have `serves_all`.
-        limited = (one for one in server.protocols if getattr(one, "serves_all", None) is False)
-        # An option is the lowercase name of its class, so `Mcp` or a subclass of `Mcp` sets `mcp=True`.
-        names: Any = {cls.__name__.lower(): True for one in limited for cls in type(one).__mro__}
-        options = dataclasses.replace(options, **{name: names[name] for name in _TITLES if name in names})
+        options = _with_restricted_protocols(options, server)
     for name, arguments in _selected(options).items():
         cls = _class_of(name)
         if not any(isinstance(protocol, cls) for protocol in server.protocols):
@@ -54,6 +48,20 @@ def add_protocols(server: Server, options: ServerSettings, target: str) -> None:
                 f"use {cls.__name__}({settings}) there",
                 Exit.USAGE,
             )
+
+
+def _with_restricted_protocols(options: ServerSettings, server: Server) -> ServerSettings:
+    """Return options that also select each protocol of the server that exposes only some methods.
+
+    Suppose that the server has `Mcp(expose=[...])`, and the user passes only --cors-origin. Without a selected
+    protocol, that option implies --http, which would expose every method.
+    """
+    # Only protocols that are based on HTTP have `serves_all`.
+    restricted = [one for one in server.protocols if getattr(one, "serves_all", None) is False]
+    # Compare class names, because `isinstance` would have to import every protocol.
+    class_names = {cls.__name__.lower() for one in restricted for cls in type(one).__mro__}
+    selected: dict[str, Any] = {name: True for name in _TITLES if name in class_names}
+    return dataclasses.replace(options, **selected)
 
 
 def reserved_addresses(options: ServerSettings, reserve: Callable[[Endpoint], str]) -> dict[str, Any]:
@@ -80,8 +88,8 @@ def _selected(options: ServerSettings) -> dict[str, dict[str, Any]]:
     # The options for browsers imply HTTP, unless another protocol is selected.
     has_http = has_http or (not has_other and bool(options.cors_origins or options.allowed_hosts))
     shared = {key: value for key, value in given.items() if key in _SHARED}
-    # Without HTTP, an option is unused if no other protocol is selected, or if only HTTP supports it.
-    if not has_http and (unused := [key for key in given if not has_other or key not in shared]):
+    used_by_others = shared if has_other else {}
+    if not has_http and (unused := [key for key in given if key not in used_by_others]):
         needed = "--http, --grpc or --mcp" if unused[0] in shared else "--http"
         raise CommandError(f"{flag_of(unused[0])} requires {needed}", Exit.USAGE)
     protocols = [

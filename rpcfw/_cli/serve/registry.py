@@ -132,7 +132,8 @@ def _url(text: str) -> str:
     """Expand a peer's address to a full URL. For example, ``10.0.0.5`` becomes ``tcp://10.0.0.5:7400``."""
     if "://" in text:
         return text
-    has_port = ":" in text.rpartition("]")[2] if "[" in text else ":" in text
+    without_ipv6_host = text.rpartition("]")[2] if "[" in text else text
+    has_port = ":" in without_ipv6_host
     return f"tcp://{text}" if has_port else f"tcp://{text}:{DEFAULT_PORT}"
 
 

@@ -134,7 +134,7 @@ def serve(
     if options.log_format == "json":
         use_json_messages()
     factory = loop_factory(options.uvloop)
-    threads = set(threading.enumerate())
+    threads_before_import = set(threading.enumerate())
     if options.configuration is not None:
         from rpcfw._cli.configured import override
 
@@ -146,7 +146,7 @@ def serve(
         opening = load_to_serve(options.target, shutdown.patience_s)
     except BaseException:
         overrides.clear()
-        if any(not thread.daemon for thread in set(threading.enumerate()) - threads):
+        if any(not thread.daemon for thread in set(threading.enumerate()) - threads_before_import):
             shutdown.end(Exit.FAILED)  # the module has started a thread that would keep the process alive
         raise
     if options.log_level or options.log_format:

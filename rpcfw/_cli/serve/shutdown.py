@@ -35,7 +35,7 @@ SUPERVISOR_S = 3.0
 OUTPUT_S = 1.0
 """Seconds to wait for the final message to be written before exiting, in case stdout or stderr is blocked."""
 _STUCK = "a handler or background thread is still running after the grace period; exiting anyway"
-_running_hooks = threading.RLock()
+_exit_hooks_lock = threading.RLock()
 """A lock that ensures that only one thread runs the `atexit` hooks. It is never released."""
 
 
@@ -60,13 +60,13 @@ class Shutdown:
         self._requested_at: float | None = None
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._serving: asyncio.Task[Any] | None = None
+        self._main_task: asyncio.Task[Any] | None = None
         self._server: rpcfw.Server | None = None
         self._has_lifespan = False
-        self._ends_at: float | None = None
+        self._grace_ends_at: float | None = None
         self._forced_exit_code = 0  # 0 until `end_soon` forces an exit
-        self._is_closed = False
-        self._ending: list[asyncio.Task[None]] = []
+        self._has_cleaned_up = False
+        self._stop_tasks: list[asyncio.Task[None]] = []
 
     def __enter__(self) -> Self:
         self._signals.__enter__()
@@ -88,7 +88,7 @@ class Shutdown:
         Until this method is called, a shutdown request exits the process immediately.
         """
         with self._lock:
-            self._loop, self._serving = asyncio.get_running_loop(), asyncio.current_task()
+            self._loop, self._main_task = asyncio.get_running_loop(), asyncio.current_task()
         self._signals.take_over()
 
     def watch(self, server: rpcfw.Server, *, has_lifespan: bool) -> None:
@@ -102,12 +102,16 @@ class Shutdown:
 
     def patience_s(self) -> float:
         """Return the timeout for application cleanup: the remaining grace period, but at least `PATIENCE_S` seconds."""
-        left_s = 0.0 if self._ends_at is None or self._forced_exit_code else self._ends_at - monotonic()
+        left_s = (
+            0.0
+            if self._grace_ends_at is None or self._forced_exit_code
+            else self._grace_ends_at - monotonic()
+        )
         return max(left_s, PATIENCE_S)
 
     async def finished(self) -> None:
         """Wait for the server's graceful shutdown to finish, if one is in progress."""
-        await asyncio.gather(*self._ending)
+        await asyncio.gather(*self._stop_tasks)
 
     def end(self, code: int = 0) -> None:
         """Prepare the process to exit after cleanup. Other threads may run until the grace period ends.
@@ -117,23 +121,23 @@ class Shutdown:
         """
         if self._forced_exit_code and not code:
             end_now(self._forced_exit_code)
-        self._is_closed = True
-        if self._ends_at is not None:
-            left_s = self._ends_at - monotonic()
+        self._has_cleaned_up = True
+        if self._grace_ends_at is not None:
+            left_s = self._grace_ends_at - monotonic()
         else:
             left_s = 0.0 if self._server is None else self._server.grace_s
         _join_threads_within(max(left_s, STUCK_S), code)
 
     def _signalled(self, number: signal.Signals) -> None:
         if self._supervised:
-            if not self._is_closed:
+            if not self._has_cleaned_up:
                 _after(SUPERVISOR_S, self.drain, number.name)
         elif self._requested_at is None:
             self.drain(number.name)
         elif is_force_request(number, monotonic() - self._requested_at):
             # Restart the period in which a SIGTERM counts as a duplicate, since this signal may arrive twice too.
             self._requested_at = monotonic()
-            self._report(f"{number.name} again: exiting immediately, {self._calls()} aborted")
+            self._report(f"{number.name} again: exiting immediately, {self._call_count_text()} aborted")
             self.end_soon(128 + number)
 
     def drain(self, reason: str, grace_s: float | None = None) -> None:
@@ -142,26 +146,26 @@ class Shutdown:
             if self._requested_at is not None:
                 return
             self._requested_at = monotonic()
-            if self._is_closed:
+            if self._has_cleaned_up:
                 return
             if not self._supervised:
                 notify(STOPPING)
-            if self._loop is None or self._serving is None:
+            if self._loop is None or self._main_task is None:
                 end_now(0, lambda: self._report(f"{reason}: exiting before the server has started"))
             server = self._server
         if server is None:
             self._report(f"{reason}: exiting before the server has started")
             _end_after(CANCELLED_S + PATIENCE_S)
-            self._on_loop(self._serving.cancel)
+            self._on_loop(self._main_task.cancel)
             return
         grace_s = server.grace_s if grace_s is None else min(grace_s, server.grace_s)
-        self._ends_at = self._requested_at + grace_s
+        self._grace_ends_at = self._requested_at + grace_s
         # Allow for each stage in turn: running calls, their cancellation, and the application's cleanup.
         _end_after(grace_s + CANCELLED_S + (PATIENCE_S if self._has_lifespan else 0.0))
         self._report(
-            f"{reason}: draining {self._calls()}, for up to {grace_s:g} s; signal again to exit immediately"
+            f"{reason}: draining {self._call_count_text()}, for up to {grace_s:g} s; signal again to exit immediately"
         )
-        self._on_loop(self._run, server.drain, grace_s)
+        self._on_loop(self._start_stop_task, server.drain, grace_s)
 
     def end_soon(self, code: int) -> None:
         """Force the process to exit with `code`, allowing a short time for application cleanup.
@@ -169,21 +173,21 @@ class Shutdown:
         If this method is called again, the process exits immediately.
         """
         # Exit now if this is the second request, or if there is no application cleanup to wait for.
-        if self._forced_exit_code or self._is_closed or not self._has_lifespan or self._server is None:
+        if self._forced_exit_code or self._has_cleaned_up or not self._has_lifespan or self._server is None:
             end_now(code)
         self._forced_exit_code = code
         _after(CANCELLED_S + PATIENCE_S, end_now, code)
-        self._on_loop(self._run, self._server.close)
+        self._on_loop(self._start_stop_task, self._server.close)
 
     def _on_loop(self, function: Callable[..., object], *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed because the server has already stopped
             if self._loop is not None:
                 self._loop.call_soon_threadsafe(function, *arguments)
 
-    def _run(self, end: Callable[..., Coroutine[Any, Any, None]], *arguments: float) -> None:
-        self._ending.append(asyncio.get_running_loop().create_task(end(*arguments)))
+    def _start_stop_task(self, end: Callable[..., Coroutine[Any, Any, None]], *arguments: float) -> None:
+        self._stop_tasks.append(asyncio.get_running_loop().create_task(end(*arguments)))
 
-    def _calls(self) -> str:
+    def _call_count_text(self) -> str:
         running = 0 if self._server is None else self._server.running
         return f"{running:,} call{'' if running == 1 else 's'}"
 
@@ -228,10 +232,11 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
     """Limit how long the interpreter waits for other threads at exit. Must be called from the main thread."""
 
     def joined() -> None:
-        # `acquire` always returns True, but blocks while another thread runs the hooks, so that they run only once. In
-        # the main thread, this hook means that all threads have ended in time, so cancel the timers. In a timer's
-        # thread, `_end_stuck` is the caller and already holds the reentrant lock, so keep the timers.
-        if _running_hooks.acquire() and threading.current_thread() is threading.main_thread():
+        # If a timer's thread is already running the exit hooks, block the main thread, so that they run only once.
+        _exit_hooks_lock.acquire()
+        # That timer's thread also gets here, through `_end_stuck`, and still needs the other timers.
+        has_joined_in_time = threading.current_thread() is threading.main_thread()
+        if has_joined_in_time:
             if sys.platform != "win32":
                 signal.signal(signal.SIGURG, signal.SIG_DFL)
             for timer in timers:
@@ -257,7 +262,7 @@ def _join_threads_within(timeout_s: float, code: int) -> None:
 
 def _end_stuck(code: int) -> None:
     _kill_children()  # multiprocessing's exit hook would wait for them
-    if _running_hooks.acquire(blocking=False):
+    if _exit_hooks_lock.acquire(blocking=False):
         atexit._run_exitfuncs()  # the interpreter would only run them after joining every thread
         end_now(code, lambda: say(_STUCK))
 

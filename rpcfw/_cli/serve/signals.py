@@ -90,10 +90,10 @@ class SignalListener:
     def __init__(self, callback: Callable[[signal.Signals], None]) -> None:
         self.callback = callback
         self.on_hangup: Callable[[], None] = lambda: None
-        self._received, self._written = socket.socketpair()
-        self._written.setblocking(False)
-        self._handlers: dict[signal.Signals, Any] = {}
-        self._wakeup_fd = -1
+        self._read_socket, self._write_socket = socket.socketpair()
+        self._write_socket.setblocking(False)
+        self._previous_handlers: dict[signal.Signals, Any] = {}
+        self._previous_wakeup_fd = -1
         self._loop_wakeup_fds: list[int] = []
         # The process in which the fork hooks are active. They cannot be unregistered, so None disables them.
         self._pid: int | None = None
@@ -101,15 +101,17 @@ class SignalListener:
         self._thread = threading.Thread(target=self._listen, name="rpcfw-signals", daemon=True)
 
     def __enter__(self) -> Self:
-        self._wakeup_fd = signal.set_wakeup_fd(self._written.fileno(), warn_on_full_buffer=False)
+        self._previous_wakeup_fd = signal.set_wakeup_fd(
+            self._write_socket.fileno(), warn_on_full_buffer=False
+        )
         self._thread.start()
-        self._handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
-        self._handle()
+        self._previous_handlers = {number: signal.getsignal(number) for number in STOP_SIGNALS}
+        self._install_handlers()
         if sys.platform == "win32":
             return self
         self._pid = os.getpid()
-        close_on_fork(self._received)
-        close_on_fork(self._written)
+        close_on_fork(self._read_socket)
+        close_on_fork(self._write_socket)
         os.register_at_fork(
             before=self._before_fork, after_in_parent=self._after_fork, after_in_child=self._reset_in_child
         )
@@ -127,12 +129,12 @@ class SignalListener:
             atexit.register(_ignore_stop_signals)
             return
         self._pid = None
-        for number, handler in self._handlers.items():
+        for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
-        signal.set_wakeup_fd(self._wakeup_fd)
-        self._written.close()
+        signal.set_wakeup_fd(self._previous_wakeup_fd)
+        self._write_socket.close()
         self._thread.join()
-        self._received.close()
+        self._read_socket.close()
         for descriptor in self._loop_wakeup_fds:
             os.close(descriptor)
 
@@ -142,8 +144,8 @@ class SignalListener:
         Other signals are still forwarded to the event loop. Call this in the main thread. Returns whether the
         descriptor had been replaced.
         """
-        self._handle()
-        own = self._written.fileno()
+        self._install_handlers()
+        own = self._write_socket.fileno()
         other = signal.set_wakeup_fd(own, warn_on_full_buffer=False)
         if other == own:
             return False
@@ -167,12 +169,11 @@ class SignalListener:
         # `_before_fork` only sets `mask` if this listener was active in the parent.
         if hasattr(self._forking, "mask"):
             signal.set_wakeup_fd(-1)
-            for number, handler in self._handlers.items():
+            for number, handler in self._previous_handlers.items():
                 signal.signal(number, handler)
         self._after_fork()
 
-    def _handle(self) -> None:
-        """Install the handlers for the stop signals."""
+    def _install_handlers(self) -> None:
         for number in STOP_SIGNALS:
             signal.signal(number, self._in_main_thread)
             if sys.platform != "win32":
@@ -182,10 +183,10 @@ class SignalListener:
         # if the wakeup descriptor was replaced, the listener thread missed this signal
         if self.take_over():
             with contextlib.suppress(OSError):
-                self._written.send(bytes([number]))
+                self._write_socket.send(bytes([number]))
 
     def _listen(self) -> None:
-        while numbers := self._received.recv(64):
+        while numbers := self._read_socket.recv(64):
             others = bytes(number for number in numbers if number not in STOP_SIGNALS)
             if others and self._loop_wakeup_fds:
                 with contextlib.suppress(OSError):

@@ -42,7 +42,7 @@ FIRST_DELAY_S = 0.1
 MAX_DELAY_S = 10.0
 STEADY_S = 30.0
 """Seconds that a worker must run without crashing before its restart delay is reset."""
-HURRY_S = 5.0
+FORCED_EXIT_S = 5.0
 """Seconds that workers are given to release their resources during a forced shutdown."""
 MAX_FAILED_STARTS = 5
 """The supervisor exits after this many consecutive failed starts if no worker is serving."""
@@ -51,12 +51,12 @@ MAX_MISSED_HEARTBEATS = 10
 
 Counting heartbeats instead of measuring time avoids false alarms when the supervisor itself is suspended.
 """
-RENEWAL_S = 1.0
+RELOAD_GRACE_S = 1.0
 """Seconds to wait for running calls to finish when ``--reload`` restarts the server."""
 SIGNALLED_S = 0.5
 """Seconds to wait for a stop signal after a worker exits, in case all processes are being stopped together."""
 
-_UNSHARED = ("unix", "udp", "mem")
+_UNSHAREABLE_SCHEMES = ("unix", "udp", "mem")
 _REPLACEMENT = ".new"
 """The suffix of a new worker's metrics socket until it replaces the old worker."""
 
@@ -85,7 +85,7 @@ def run_workers(options: RunOptions) -> None:
             except OSError:
                 if options.metrics or options.statistics_token_file:
                     raise
-        supervisor = Supervisor(options, held, "" if options.reload else _folder_for_copies(held))
+        supervisor = Supervisor(options, held, "" if options.reload else _folder_for_config_copies(held))
         if options.listen:
             supervisor.reserve(options.listen)
         code = asyncio.run(supervisor.run(signals, hangups))
@@ -96,10 +96,12 @@ def run_workers(options: RunOptions) -> None:
 def _reserved(endpoint: Endpoint, count: int, held: contextlib.ExitStack) -> str:
     """Reserve an endpoint for `count` workers, and return its URL with the actual port."""
     # A single worker can use any kind of endpoint. Ports are still reserved, to keep them across restarts.
-    return str(endpoint if count == 1 and endpoint.scheme in _UNSHARED else reserve(endpoint, held))
+    return str(
+        endpoint if count == 1 and endpoint.scheme in _UNSHAREABLE_SCHEMES else reserve(endpoint, held)
+    )
 
 
-def _folder_for_copies(held: contextlib.ExitStack) -> str:
+def _folder_for_config_copies(held: contextlib.ExitStack) -> str:
     """Create a private folder for the workers' last good configuration. Prefer memory, because it has secrets."""
     for parent in ("/dev/shm", None):
         with contextlib.suppress(OSError):
@@ -148,29 +150,31 @@ class Supervisor:
         self._metrics = options.metrics if options.sockets else ""
         self._sockets = Path(options.sockets)
         self._workers: set[WorkerProcess] = set()
-        self._served: set[int] = set()  # the numbers of the workers that have served at least once
+        self._numbers_that_served: set[int] = set()
         self._failed_starts = 0
         self._watch = SourceWatch() if options.reload else None
-        self._code = 0
-        self._ending = asyncio.Event()  # shutdown has begun, so no worker is restarted
-        self._starting = asyncio.Lock()
-        self._stopping = asyncio.Event()  # the workers have been ordered to stop
-        self._requested_at: float | None = None
+        self._exit_code = 0
+        # Shutdown has two stages. Once it begins, no worker is restarted, but the workers keep serving while the
+        # supervisor deregisters. They are then ordered to stop.
+        self._shutdown_began = asyncio.Event()
+        self._stop_ordered = asyncio.Event()
+        self._starting = asyncio.Lock()  # `WorkerProcess.start` must not run concurrently
+        self._signalled_at: float | None = None
         self._group = WorkerGroup()
         group: Any = self._group  # implements the part of Server that `Registrations` uses
         self._registrations = Registrations(group, options)
         self._group.on_new_services = self._registrations.update
         self._all_serve = asyncio.Event()
         self._failure: BaseException | None = None
-        self._leaving: asyncio.Task[None] | None = None
+        self._deregistration: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()  # the supervisor exits when these have ended
         self._keepers: dict[int, asyncio.Task[None]] = {}  # the `_keep_running` task of each worker number
-        self._outdated = asyncio.Event()  # a rolling restart was requested
+        self._restart_requested = asyncio.Event()  # by SIGHUP
         # True from the start of a rolling restart until one succeeds. Meanwhile, a worker that restarts after a crash
         # loads the new release, which may be broken (see `_start`).
         self._has_unfinished_restart = False
         self._directory = _working_directory()
-        self._copies = copies
+        self._config_copies = copies
 
     def reserve(self, listen: Sequence[str]) -> None:
         """Reserve the ports of all workers, before any of them listens.
@@ -199,23 +203,23 @@ class Supervisor:
                 self._start_keeper(number)
             others = [loop.create_task(self._kill_overdue()), loop.create_task(self._register(registrations))]
             if self._watch is not None:
-                others.append(loop.create_task(self._watch.run(self._restart)))
+                others.append(loop.create_task(self._watch.run(self._reload)))
             if hangups is not None:
                 signals.on_hangup = lambda: _call_soon(loop, hangups.received.set)
-                others.append(loop.create_task(hangups.run(self._outdated.set)))
+                others.append(loop.create_task(hangups.run(self._restart_requested.set)))
                 self._tasks.add(loop.create_task(self._restart_on_request()))
             try:
                 while self._tasks:
                     done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
                     self._tasks -= done
-                    await asyncio.gather(*done)
+                    await asyncio.gather(*done)  # raises their errors
             finally:
                 for task in (*others, *self._tasks):
                     task.cancel()
                 self._kill()
         if self._failure is not None:
             raise self._failure
-        return self._code
+        return self._exit_code
 
     async def _register(self, registrations: Registrations) -> None:
         """Register the server for service discovery once all workers are ready. Shut down if registration fails."""
@@ -224,7 +228,7 @@ class Supervisor:
             await registrations.register()
         except Exception as error:
             self._fail(error)
-        if not self._ending.is_set():
+        if not self._shutdown_began.is_set():
             notify(READY)
 
     def _start_keeper(self, number: int, serving: WorkerProcess | None = None) -> None:
@@ -234,11 +238,13 @@ class Supervisor:
     async def _keep_running(self, number: int, serving: WorkerProcess | None) -> None:
         """Keep one worker running, and replace it when it crashes, until another task takes over its number.
 
-        `serving` is a worker that a rolling restart has already started, or None to start a new worker.
+        The task that runs this method is the "keeper" of `number`. A rolling restart starts the replacement itself,
+        and passes it to a new keeper as `serving`. The old keeper then ends with its worker.
         """
         loop = asyncio.get_running_loop()
         crashes, keeper = 0, asyncio.current_task()
-        while serving or (not self._ending.is_set() and self._keepers[number] is keeper):
+        # A worker that is already serving must be watched until it exits, even if shutdown has begun.
+        while serving or (not self._shutdown_began.is_set() and self._keepers[number] is keeper):
             started_at = loop.time()
             changes = self._watch.changes if self._watch else 0
             if serving is None:
@@ -247,33 +253,32 @@ class Supervisor:
             else:
                 worker, ready = serving, True
                 serving = None
-            following = loop.create_task(self._follow_status(worker))
+            status_task = loop.create_task(self._follow_status(worker))
             try:
                 code = await worker.ended()
             finally:
-                following.cancel()
+                status_task.cancel()
                 self._group.remove(worker)
-            await asyncio.wait([following])
+            await asyncio.wait([status_task])
             self._workers.discard(worker)
             worker.forget()
             if self._keepers[number] is not keeper:
                 return
-            if self._watch is not None and not self._ending.is_set():
+            if self._watch is not None and not self._shutdown_began.is_set():
                 # If no file has changed since the worker started, it exited by itself rather than for a reload.
                 if changes == self._watch.changes:
                     say(f"the server {exit_reason(code)}; it will restart when a file changes")
-                    await _first_of(self._watch.next_change, self._ending)
+                    await _first_of(self._watch.next_change, self._shutdown_began)
                 continue
-            if await self._is_ending(code):
+            if await self._is_shutting_down(code):
                 self._check_exit(worker, code)
                 return
             self._failed_starts = 0 if ready else self._failed_starts + 1
             cannot_recover = self._failed_starts >= MAX_FAILED_STARTS and not self._group.is_serving
-            # A failed start is fatal during the initial startup. Later, it is only fatal if it keeps happening while no
-            # worker is serving.
-            if not ready and (cannot_recover or len(self._served) < self._count):
+            is_initial_startup = len(self._numbers_that_served) < self._count
+            if not ready and (is_initial_startup or cannot_recover):
                 say(f"{worker} {exit_reason(code)} during startup; stopping")
-                self._code = code if code > 0 else Exit.FAILED
+                self._exit_code = code if code > 0 else Exit.FAILED
                 self._stop(self._grace_s)
                 return
             crashes = 1 if loop.time() - started_at >= STEADY_S else crashes + 1
@@ -281,30 +286,30 @@ class Supervisor:
             say(f"{worker} {exit_reason(code)}; restarting in {delay_s:g} s")
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
-                    await self._ending.wait()
+                    await self._shutdown_began.wait()
 
     async def _restart_on_request(self) -> None:
         """Run a rolling restart for each SIGHUP, until shutdown."""
-        await _first_of(self._all_serve, self._ending)
+        await _first_of(self._all_serve, self._shutdown_began)
         while True:
-            await _first_of(self._outdated, self._ending)
-            if self._ending.is_set():
+            await _first_of(self._restart_requested, self._shutdown_began)
+            if self._shutdown_began.is_set():
                 return
-            self._outdated.clear()
+            self._restart_requested.clear()
             try:
                 problem = await self._replace_all()
             except OSError as error:
                 problem = str(error)
-            if not self._ending.is_set() and not self._outdated.is_set():
+            if not self._shutdown_began.is_set() and not self._restart_requested.is_set():
                 failure = f"error: restart failed: {problem}; the remaining workers keep running"
                 say(failure if problem else "restart complete")
 
     async def _replace_all(self) -> str:
         """Replace the workers one at a time. Return the reason for stopping early, or an empty string."""
         for url in self._options.listen:
-            if Endpoint.parse(url).scheme in _UNSHARED:
+            if Endpoint.parse(url).scheme in _UNSHAREABLE_SCHEMES:
                 return f"two workers cannot share {url}; use a tcp:// or tls:// endpoint"
-        say(f"SIGHUP: restarting {self._counted()}, one at a time")
+        say(f"SIGHUP: restarting {self._worker_count_text()}, one at a time")
         self._has_unfinished_restart = True
         # Resolve the path again, because a symbolic link in it may now point to the new release.
         os.chdir(self._directory)
@@ -312,9 +317,9 @@ class Supervisor:
         # (`steering.py`). That index is only correct if all workers listen, so replace crashed workers first.
         listening = {worker.number for worker in self._workers if worker in self._group}
         for number in sorted(range(1, self._count + 1), key=lambda number: number in listening):
-            if self._outdated.is_set() or self._ending.is_set():
+            if self._restart_requested.is_set() or self._shutdown_began.is_set():
                 return "interrupted"
-            worker = await self._start(number, _REPLACEMENT)
+            worker = await self._start(number, is_replacement=True)
             if not await self._replacement_serves(worker):
                 return f"the new {worker} {exit_reason(await worker.ended())} during startup"
             if self._metrics:
@@ -334,7 +339,7 @@ class Supervisor:
     async def _replacement_serves(self, worker: WorkerProcess) -> bool:
         """Wait until a new worker is serving. Another SIGHUP stops it, because it may never become ready."""
         starting = asyncio.create_task(self._wait_until_serving(worker))
-        interrupted = asyncio.create_task(_first_of(self._outdated, self._stopping))
+        interrupted = asyncio.create_task(_first_of(self._restart_requested, self._stop_ordered))
         try:
             await asyncio.wait([starting, interrupted], return_when=asyncio.FIRST_COMPLETED)
             if starting.done() and starting.result():
@@ -359,40 +364,43 @@ class Supervisor:
             worker.kill()
             await worker.ended()
 
-    def _restart(self, names: Sequence[str]) -> None:
+    def _reload(self, names: Sequence[str]) -> None:
         """Shut down the workers gracefully after a source file changes, so that the supervisor restarts them."""
         say(f"{', '.join(names)} changed: restarting")
         for worker in self._workers:
-            worker.order(Order(drain_s=min(self._grace_s, RENEWAL_S)))
+            worker.order(Order(drain_s=min(self._grace_s, RELOAD_GRACE_S)))
 
-    async def _is_ending(self, code: int) -> bool:
+    async def _is_shutting_down(self, code: int) -> bool:
         """Return whether the supervisor is shutting down. Called after a worker exits with `code`.
 
         If the worker was stopped externally, this waits briefly in case the supervisor is about to be signalled too.
         """
-        # the worker was stopped externally, and the supervisor may be signalled next
         if code in (0, -signal.SIGTERM):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SIGNALLED_S):
-                    await self._ending.wait()
-        return self._ending.is_set()
+                    await self._shutdown_began.wait()
+        return self._shutdown_began.is_set()
 
-    async def _start(self, number: int, suffix: str = "") -> WorkerProcess:
-        """Start a worker. `suffix` is `_REPLACEMENT` in a rolling restart, and otherwise empty."""
+    async def _start(self, number: int, *, is_replacement: bool = False) -> WorkerProcess:
+        """Start a worker. In a rolling restart, a replacement runs alongside the old worker with its number."""
+        suffix = _REPLACEMENT if is_replacement else ""
         path = str(self._sockets / f"{number}{suffix}") if self._metrics else self._options.metrics
         # After a crash, a worker may use the last good settings. A rolling restart must report invalid ones instead.
-        has_crashed = number in self._served and not suffix
-        variables = {"RPCFW_WORKER_COPIES": self._copies, "RPCFW_WORKER_CRASHED": "1" if has_crashed else ""}
+        has_crashed = number in self._numbers_that_served and not is_replacement
+        variables = {
+            "RPCFW_WORKER_COPIES": self._config_copies,
+            "RPCFW_WORKER_CRASHED": "1" if has_crashed else "",
+        }
         options = dataclasses.replace(self._options, metrics=path, worker=number, variables=variables)
         # A worker receives connections as soon as it listens. If it may run a new release, it must become ready first,
         # so that it does not take connections from workers that can serve them.
-        is_suspect = self._has_unfinished_restart and self._group.has_ready_service
-        options.waits_until_ready = suffix == _REPLACEMENT or (has_crashed and is_suspect)
+        may_run_new_release = has_crashed and self._has_unfinished_restart
+        options.waits_until_ready = is_replacement or (may_run_new_release and self._group.has_ready_service)
         options.disabled_services = self._group.disabled_services()
         async with self._starting:
             worker = await WorkerProcess.start(number, options)
         self._workers.add(worker)
-        if self._stopping.is_set():
+        if self._stop_ordered.is_set():
             worker.order(Order(drain_s=self._grace_s))
         return worker
 
@@ -412,9 +420,9 @@ class Supervisor:
         worker.grace_s = status.grace_s
         if self._options.grace_s is None:
             self._grace_s = status.grace_s
-        if worker.number not in self._served:
-            self._served.add(worker.number)
-            if len(self._served) == self._count:
+        if worker.number not in self._numbers_that_served:
+            self._numbers_that_served.add(worker.number)
+            if len(self._numbers_that_served) == self._count:
                 if self._watch is None:
                     serving = "1 worker serves" if self._count == 1 else f"{self._count} workers serve"
                     say(f"{serving} (supervisor pid {os.getpid()})")
@@ -463,7 +471,11 @@ class Supervisor:
                     if self._kill_if_timed_out(worker, missed):
                         return
                     # with --reload, the worker may be paused in a debugger
-                    if missed == MAX_MISSED_HEARTBEATS and self._watch is None and not self._ending.is_set():
+                    if (
+                        missed == MAX_MISSED_HEARTBEATS
+                        and self._watch is None
+                        and not self._shutdown_began.is_set()
+                    ):
                         hangs = True
                         self._group.set_hanging(worker, hangs)
                         say(
@@ -479,7 +491,7 @@ class Supervisor:
                     hangs = False
                     self._group.set_hanging(worker, hangs)
                     say(f"{worker} is responding again")
-                if line:
+                if line:  # an empty line is only a heartbeat
                     self._group.update(worker, WorkerStatus.from_line(line))
         finally:
             reading.cancel()
@@ -490,7 +502,7 @@ class Supervisor:
         timeout_s = self._options.worker_timeout_s
         # The loop may have run for one more interval after its last heartbeat. During shutdown, the grace period
         # applies instead.
-        if timeout_s is None or (missed - 1) * HEARTBEAT_S < timeout_s or self._ending.is_set():
+        if timeout_s is None or (missed - 1) * HEARTBEAT_S < timeout_s or self._shutdown_began.is_set():
             return False
         say(f"{worker} has not responded for {timeout_s:g} s (--worker-timeout); killing it")
         worker.kill()
@@ -504,35 +516,35 @@ class Supervisor:
 
     def _signalled(self, number: signal.Signals) -> None:
         now = asyncio.get_running_loop().time()
-        if self._requested_at is None:
-            self._requested_at = now
-            if not self._ending.is_set():
-                self._ending.set()
+        if self._signalled_at is None:
+            self._signalled_at = now
+            if not self._shutdown_began.is_set():
+                self._shutdown_began.set()
                 notify(STOPPING)
-                draining = f"draining {self._counted()}, up to {self._grace_s:g} s"
+                draining = f"draining {self._worker_count_text()}, up to {self._grace_s:g} s"
                 say(f"{number.name}: {draining}; signal again to exit immediately")
-                self._leaving = asyncio.get_running_loop().create_task(self._leave())
-        elif is_force_request(number, now - self._requested_at):
-            say(f"{number.name} again: stopping {self._counted()} immediately")
-            self._requested_at = now
-            self._stopping.set()
+                self._deregistration = asyncio.get_running_loop().create_task(self._deregister_and_stop())
+        elif is_force_request(number, now - self._signalled_at):
+            say(f"{number.name} again: stopping {self._worker_count_text()} immediately")
+            self._signalled_at = now
+            self._stop_ordered.set()
             # An exit code means that an earlier signal already forced the shutdown, or that a worker failed.
-            if self._code:
+            if self._exit_code:
                 self._kill()
                 return
-            self._code = 128 + number
+            self._exit_code = 128 + number
             for worker in self._workers:
-                worker.order(Order(code=self._code))
-            asyncio.get_running_loop().call_later(HURRY_S, self._kill)
+                worker.order(Order(code=self._exit_code))
+            asyncio.get_running_loop().call_later(FORCED_EXIT_S, self._kill)
 
-    def _counted(self) -> str:
+    def _worker_count_text(self) -> str:
         return f"{len(self._workers)} worker{'' if len(self._workers) == 1 else 's'}"
 
     def _kill(self) -> None:
         for worker in self._workers:
             worker.kill()
 
-    async def _leave(self) -> None:
+    async def _deregister_and_stop(self) -> None:
         """Deregister from all registries, then stop the workers."""
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._grace_s
@@ -541,8 +553,8 @@ class Supervisor:
         self._stop(max(0.0, ends_at - loop.time()))
 
     def _stop(self, grace_s: float) -> None:
-        self._ending.set()
-        self._stopping.set()
+        self._shutdown_began.set()
+        self._stop_ordered.set()
         for worker in self._workers:
             worker.order(Order(drain_s=grace_s))
 
@@ -551,12 +563,12 @@ class Supervisor:
 
         Termination by SIGTERM is not a failure, because the worker may still have been starting.
         """
-        if code not in (0, -signal.SIGTERM) and not self._code:
+        if code not in (0, -signal.SIGTERM) and not self._exit_code:
             say(f"{worker} {exit_reason(code)} while draining")
-            self._code = Exit.FAILED
+            self._exit_code = Exit.FAILED
 
     async def _kill_overdue(self) -> None:
-        await self._stopping.wait()
+        await self._stop_ordered.wait()
         await asyncio.sleep(self._grace_s + LATE_S)
         for worker in self._workers:
             say(f"{worker} is still running after the grace period; killing it")

@@ -20,7 +20,7 @@ def notify(state: str) -> None:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.settimeout(_TIMEOUT_S)
-            # A leading @ stands for the zero byte of an address in Linux's abstract namespace.
+            # A leading @ represents the zero byte of an address in Linux's abstract namespace.
             sender.sendto(state.encode(), f"\0{address[1:]}" if address.startswith("@") else address)
     except OSError as error:
         say(f"warning: cannot send {state} to NOTIFY_SOCKET={address}: {error.strerror or error}")

@@ -45,8 +45,8 @@ class WorkerGroup:
         self.health = Health(())
         self.on_new_services: Callable[[], None] = lambda: None
         self._hanging: set[Hashable] = set()
-        # The reserved endpoints. `update` publishes them as `endpoints` once the first worker is serving.
-        self._endpoints: tuple[Endpoint, ...] = ()
+        # `update` publishes these as `endpoints` once the first worker is serving.
+        self._reserved_endpoints: tuple[Endpoint, ...] = ()
         self.listen_at(endpoints)
         self._statuses: dict[Hashable, WorkerStatus] = {}
         self._before_drain: list[Callable[[], Awaitable[None]]] = []
@@ -71,12 +71,12 @@ class WorkerGroup:
 
     def listen_at(self, endpoints: Sequence[str]) -> None:
         """Set the endpoints where the workers will listen."""
-        self._endpoints = tuple(Endpoint.parse(url) for url in endpoints)
+        self._reserved_endpoints = tuple(Endpoint.parse(url) for url in endpoints)
 
     def update(self, worker: Hashable, status: WorkerStatus) -> None:
         """Record the status that a worker has reported."""
         if not self.endpoints:
-            self.endpoints = self._endpoints
+            self.endpoints = self._reserved_endpoints
             self._offer(status.services)
         self._statuses[worker] = status
         self._update_services()

@@ -70,12 +70,13 @@ class WorkerProcess:
         """Read the next line from the worker's control socket, or return None if the worker has exited."""
         loop = asyncio.get_running_loop()
         while b"\n" not in self._rest:
-            with contextlib.suppress(OSError):
+            try:
                 part = await loop.sock_recv(self._link, 4096)
-                if part:
-                    self._rest += part
-                    continue
-            return None
+            except OSError:
+                return None
+            if not part:
+                return None
+            self._rest += part
         line, _, self._rest = self._rest.partition(b"\n")
         return line
 

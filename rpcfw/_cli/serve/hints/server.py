@@ -38,7 +38,7 @@ def hint_of(server: Server) -> str:
     if server.endpoint.is_grpc:  # gRPC has its own names for methods and parameters
         sample = shlex.join(["rpcfw", "describe", _address(server.endpoint)])
     tls = tls_options([str(endpoint) for endpoint in server.listen])
-    login = _login_options(server.middleware)
+    login = _credentials_hint(server.middleware)
     lines = [sample + tls + login]
     if not all(protocol.has_reflection for protocol in server._host.shared_protocols):
         lines = ["use a client that has the interface, because reflection is off"]
@@ -104,12 +104,12 @@ def tls_options(listen: Sequence[str]) -> str:
     return ""
 
 
-def _login_options(middleware: Iterable[Any]) -> str:
-    """Return the command line option that passes a bearer token, if the server uses token authentication.
+def _credentials_hint(middleware: Iterable[Any]) -> str:
+    """Return the text to append to the example command: the token option, a line of advice, or nothing.
 
     The option is required even for public methods, because the command line client fetches the schema first.
     """
-    middleware = list(_each(middleware))
+    middleware = list(_flattened(middleware))
     logins = [wrap for wrap in middleware if isinstance(wrap, Login)]
     authenticators = [authenticate for login in logins for authenticate in login.authenticators]
     if any(not isinstance(one, ClientCertificates) for one in authenticators):
@@ -120,10 +120,10 @@ def _login_options(middleware: Iterable[Any]) -> str:
     return "\nif the middleware requires authentication, add --token-file FILE or -m KEY=VALUE"
 
 
-def _each(middleware: Iterable[Any]) -> Iterator[Any]:
+def _flattened(middleware: Iterable[Any]) -> Iterator[Any]:
     for wrap in middleware:
         scoped = getattr(wrap, "scoped", None)  # set by `only_for`
-        yield from (wrap,) if scoped is None else _each(scoped)
+        yield from (wrap,) if scoped is None else _flattened(scoped)
 
 
 def _address(endpoint: Endpoint) -> str:
