@@ -178,7 +178,7 @@ class Client:
         # therefore reads the wrapper from `attach_rules` while the stack is built.
         context = contextvars.copy_context()
         context.run(attach_rules.set, None if self.rules is None else self.rules.without_timeouts)
-        handler = context.run(_stack, middleware or (), retry, bottom, rng)
+        handler = context.run(_chain_with_retry, middleware or (), retry, bottom, rng)
         if client_observers is not None:
             handler = client_observers.around_calls(handler)
         if self.rules is not None:
@@ -366,7 +366,7 @@ class Client:
                 f"{urls[0]!r} is a registry and cannot be combined with other endpoints or registries"
             )
         if urls:
-            self._own_registry = open_registry(self._take_keepalive(urls[0]))
+            self._own_registry = open_registry(self._extract_keepalive_options(urls[0]))
             return self._own_registry
         if not source:
             raise ValueError(
@@ -387,7 +387,7 @@ class Client:
                 )
         return endpoints
 
-    def _take_keepalive(self, url: str) -> str:
+    def _extract_keepalive_options(self, url: str) -> str:
         """Validate and store the gRPC keepalive options of a registry URL, and return the URL without them."""
         base, _, query = plain_url(url).partition("?")
         if "keepalive_" not in query or base.partition(":")[0] not in (*BUILT_IN, "rpcfw"):
@@ -399,7 +399,7 @@ class Client:
         return f"{base}?{query}" if query else base
 
 
-def _stack(
+def _chain_with_retry(
     middleware: Sequence[Middleware], retry: Retry | UnsetType | None, bottom: Handler, rng: random.Random
 ) -> Handler:
     """Build the client's middleware stack, with `Retry` as the innermost middleware."""

@@ -17,9 +17,9 @@ from rpcfw._core.metadata import add_metadata, pack_metadata
 from rpcfw._protocols.calls.stub import Caller
 from rpcfw.middleware.idempotency.keys import IdempotencyKeys
 
-_ONE_ENTRY = pack_metadata({REDIRECTS: "1"})
+_REDIRECT_METADATA = pack_metadata({REDIRECTS: "1"})
 """Encoded metadata that asks a follower to redirect the call to the leader."""
-_TWO_ENTRIES = b"\x82" + _ONE_ENTRY[1:]
+_REDIRECT_METADATA_PREFIX = b"\x82" + _REDIRECT_METADATA[1:]
 """The same entry after the msgpack header for a map of two entries (0x82). The second entry must be appended."""
 
 
@@ -58,9 +58,10 @@ class ReplicatedCaller:
         if self._follows_leader:
             if had_metadata:
                 metadata = add_metadata(call.metadata_bytes, {REDIRECTS: "1"})
-            elif call.metadata_bytes:  # join two maps of one entry each, which is faster than encoding them
-                metadata = _TWO_ENTRIES + call.metadata_bytes[1:]
+            elif call.metadata_bytes:
+                # The generated key is the only entry. Appending it without its map header is faster than encoding both.
+                metadata = _REDIRECT_METADATA_PREFIX + call.metadata_bytes[1:]
             else:
-                metadata = _ONE_ENTRY
+                metadata = _REDIRECT_METADATA
             call = msgspec.structs.replace(call, metadata_bytes=metadata)
         return self._send(call)

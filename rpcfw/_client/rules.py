@@ -43,7 +43,7 @@ class ClientView(NamedTuple):
                 instances[name] = [*(pool.listed | pool.nodes).values()]
             else:
                 continue
-            if names := {method for _, each in offers for method in each}:
+            if names := {method for _version, offered_methods in offers for method in offered_methods}:
                 methods[name] = names
         offered = (
             offered_by(self.sole)

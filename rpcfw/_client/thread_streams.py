@@ -91,18 +91,17 @@ class Feed:
 
     # Generators, database cursors and similar iterables are read in the calling thread, because they may not work in
     # another one. Iterables that may block indefinitely get a separate thread, so that the call can end while they
-    # wait. An iterable is assumed to block if it has a file descriptor or is an iterator implemented as a class.
+    # wait. An iterable is assumed to block if it has a file descriptor or a `__next__` method written in Python.
 
     def __init__(self, items: Iterable[Any], *, in_thread: bool = False) -> None:
         self._items = iter(items)
         # Keep stdin alive, because Python aborts if it closes stdin at exit while a thread is reading it.
         self._stdin = sys.stdin, sys.__stdin__
-        self._wanted: queue.SimpleQueue[tuple[asyncio.AbstractEventLoop, asyncio.Future[Any]] | None] = (
+        self._requests: queue.SimpleQueue[tuple[asyncio.AbstractEventLoop, asyncio.Future[Any]] | None] = (
             queue.SimpleQueue()
         )
-        # True if `__next__` is written in Python, and false for generators and for iterators written in C.
-        is_class = inspect.isfunction(getattr(type(self._items), "__next__", None))
-        self.is_callers = not (in_thread or is_class or hasattr(items, "fileno"))
+        has_python_next = inspect.isfunction(getattr(type(self._items), "__next__", None))
+        self.is_callers = not (in_thread or has_python_next or hasattr(items, "fileno"))
 
     async def items(self) -> AsyncIterator[Any]:
         """Yield the items of the sync iterable asynchronously, without blocking the event loop."""
@@ -111,9 +110,9 @@ class Feed:
             threading.Thread(target=self.serve, name="rpcfw-items", daemon=True).start()
         try:
             while True:
-                asked = loop.create_future()
-                self._wanted.put((loop, asked))
-                item = await asked
+                next_item = loop.create_future()
+                self._requests.put((loop, next_item))
+                item = await next_item
                 if item is _END:
                     return
                 yield item
@@ -122,42 +121,42 @@ class Feed:
 
     def end(self) -> None:
         """Make `serve()` stop reading from the iterable and return. Can be called from any thread."""
-        self._wanted.put(None)
+        self._requests.put(None)
 
     def serve(self) -> None:
         """Fetch the next item each time the event loop requests one, until `end` is called.
 
         This method runs in the thread that reads the iterable.
         """
-        while (wanted := self._wanted.get()) is not None:
-            loop, asked = wanted
+        while (request := self._requests.get()) is not None:
+            loop, next_item = request
             item, error = _END, None
             try:
                 item = next(self._items, _END)
             except Exception as raised:
                 error = raised
             except BaseException as raised:  # passing this on would stop the event loop too
-                _answer(loop, asked, None, RuntimeError(f"the stream was interrupted by {raised!r}"))
+                _answer(loop, next_item, None, RuntimeError(f"the stream was interrupted by {raised!r}"))
                 raise
-            if not _answer(loop, asked, item, error):
+            if not _answer(loop, next_item, item, error):
                 return
 
 
 def _answer(
-    loop: asyncio.AbstractEventLoop, asked: asyncio.Future[Any], item: Any, error: Exception | None
+    loop: asyncio.AbstractEventLoop, next_item: asyncio.Future[Any], item: Any, error: Exception | None
 ) -> bool:
     """Set a future's result or exception from another thread. Return False if the event loop is closed."""
     try:
-        loop.call_soon_threadsafe(_settle, asked, item, error)
+        loop.call_soon_threadsafe(_settle, next_item, item, error)
     except RuntimeError:
         return False
     return True
 
 
-def _settle(asked: asyncio.Future[Any], item: Any, error: Exception | None) -> None:
-    if asked.done():
+def _settle(next_item: asyncio.Future[Any], item: Any, error: Exception | None) -> None:
+    if next_item.done():
         return
     if error is None:
-        asked.set_result(item)
+        next_item.set_result(item)
     else:
-        asked.set_exception(error)
+        next_item.set_exception(error)

@@ -28,7 +28,7 @@ class SoleChannel(Channel):
     """A channel whose calls can wait for a connection until their deadline, instead of failing after one attempt."""
 
     _last_failure = ""
-    _waits = False  # the client's `wait_for_ready`, which a call can override
+    _waits_by_default = False  # the client's `wait_for_ready`, which a call can override
 
     @functools.cached_property
     def _closing(self) -> Notifier:
@@ -36,13 +36,13 @@ class SoleChannel(Channel):
 
     async def connected(self) -> PooledConnection:
         """Return a connection that accepts calls, waiting for the server if that is the client's default."""
-        return await (self._when_ready() if self._waits else super().connected())
+        return await (self._when_ready() if self._waits_by_default else super().connected())
 
-    def _is_waiting(self, call: Call) -> bool:
-        return self._waits if call.wait_for_ready is None else call.wait_for_ready
+    def _has_wait_for_ready(self, call: Call) -> bool:
+        return self._waits_by_default if call.wait_for_ready is None else call.wait_for_ready
 
     def _connect_for(self, call: Call) -> Awaitable[PooledConnection]:
-        return self._when_ready() if self._is_waiting(call) else super().connected()
+        return self._when_ready() if self._has_wait_for_ready(call) else super().connected()
 
     async def _when_ready(self) -> PooledConnection:
         """Return a connection that accepts calls, retrying for as long as the server is unavailable."""
@@ -64,7 +64,7 @@ class SoleChannel(Channel):
                 self._last_failure = ""
                 return connection
             # A client with `wait_for_ready` has a short backoff already. If only this call waits, shorten it here.
-            if not self._waits:
+            if not self._waits_by_default:
                 self._connector.retry_at = min(self.retry_at, loop.time() + MAX_BACKOFF_S)
             await self._closing.changes_before(max(self.retry_at, loop.time() + _SHORTEST_WAIT_S))
             if self._closed:
@@ -74,7 +74,7 @@ class SoleChannel(Channel):
         try:
             return await super()._connected_in_time(call)
         except RpcError as error:
-            if error.code is Code.DEADLINE_EXCEEDED and self._last_failure and self._is_waiting(call):
+            if error.code is Code.DEADLINE_EXCEEDED and self._last_failure and self._has_wait_for_ready(call):
                 error.message += f"; wait_for_ready is set, and the last attempt failed: {self._last_failure}"
             raise
 
@@ -87,4 +87,4 @@ class SoleChannel(Channel):
 class WaitingChannel(SoleChannel):
     """A channel whose calls wait for a connection by default."""
 
-    _waits = True
+    _waits_by_default = True

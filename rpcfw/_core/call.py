@@ -326,6 +326,7 @@ class _Retryable(RetryableHandler):
             if recover is None:
                 raise
             again = recover(call, began, error)
+        # Await the retry outside the `except` block, so that its errors are not chained to the first one.
         return await again
 
 
@@ -385,22 +386,22 @@ def _with_result_check(wrap: Middleware, handler: Handler, name: str) -> Handler
     """
     results: ContextVar[list[Any]] = ContextVar("rpcfw_results")
 
-    async def note(call: Call) -> Any:
+    async def record_result(call: Call) -> Any:
         result = await handler(call)
-        # The default discards the result if the middleware calls its handler outside the context that `watch` set up.
+        # The default discards the result if the middleware calls its handler outside the context of `check_result`.
         results.get([]).append(result)
         return result
 
-    wrapped = wrap(note)
+    wrapped = wrap(record_result)
 
-    async def watch(call: Call) -> None:
-        given: list[Any] = []
-        results.set(given)
+    async def check_result(call: Call) -> None:
+        inner_results: list[Any] = []
+        results.set(inner_results)
         await wrapped(call)
-        if any(result is not None for result in given):
+        if any(result is not None for result in inner_results):
             raise TypeError(f"{call.method.path}: {_no_result(name)}; use `return await handler(call)`")
 
-    return watch
+    return check_result
 
 
 def _no_result(name: str) -> str:
@@ -507,21 +508,17 @@ def metadata_values(name: str, metadata: Metadata | None = None) -> list[str | b
         context: Any = call.server_context
         metadata = call.metadata
         # Over HTTP and gRPC, the metadata joins repeated text headers, so read the separate values from the request.
-        # Here, `exchange` is that HTTP request, not `Call.exchange`.
-        exchange = getattr(context, "exchange", None)
-        is_header = exchange is not None and name in exchange.headers and not name.endswith("-bin")
-        # The header is outdated if middleware has changed the entry, so compare the entry with `context.metadata`, the
-        # metadata as it arrived. The last condition checks that the entry has the header's text. A missing entry is
-        # fine too, because headers such as content-type are not copied to the metadata.
-        if (
-            exchange
-            and is_header
-            and metadata.get(name) == unpack_metadata(context.metadata or _EMPTY_MSGPACK_MAP).get(name)
-            and metadata.get(name) in (None, exchange.headers[name])
-        ):
-            raw = getattr(exchange, "raw_headers", ())
-            sent = [value.decode(errors="replace") for key, value in raw if key == name.encode()]
-            return sent or [exchange.headers[name]]
+        # Keys that end with "-bin" are binary, and their headers are still encoded.
+        request = getattr(context, "exchange", None)
+        if request is not None and name in request.headers and not name.endswith("-bin"):
+            # `entry` is None for a header that is not copied to the metadata, such as content-type.
+            entry = metadata.get(name)
+            entry_on_arrival = unpack_metadata(context.metadata or _EMPTY_MSGPACK_MAP).get(name)
+            # If the entry was replaced, for example by middleware, its new value wins over the header.
+            if entry == entry_on_arrival and entry in (None, request.headers[name]):
+                raw = getattr(request, "raw_headers", ())
+                sent = [value.decode(errors="replace") for key, value in raw if key == name.encode()]
+                return sent or [request.headers[name]]
     return [*parts_of(metadata[name])] if name in metadata else []
 
 

@@ -104,11 +104,11 @@ class Cluster(RetryableHandler):
         self._pools: dict[str, Pool] = {}
         self._peers: dict[str, Peer] = {}
         self._silence = SilenceWatch(self._check_peers)
-        self._watching: dict[str, asyncio.Task[None]] = {}
+        self._watch_tasks: dict[str, asyncio.Task[None]] = {}
         self._leaving: set[asyncio.Task[None]] = set()
         self._ignored_addresses: set[str] = set()
-        self._checking: asyncio.Task[None] | None = None
-        self._problem = ""
+        self._registry_check_task: asyncio.Task[None] | None = None
+        self._reported_problem = ""
         self._closed = False
         self.counts: Counter[tuple[EventKind, str]] = Counter()
 
@@ -126,13 +126,13 @@ class Cluster(RetryableHandler):
         # calls that must wait for an available node.
         service, route = call.method.service, call.route
         pool = self._pools.get(service) or self._open(service)
-        # `named` is the target of a redirect, which may be a server that this client does not know.
-        named = route.pinned if route is not None and route.redirects else None
-        if named is not None and named not in pool.nodes:
+        # A redirect pins the call to its target, which may be a server that this client does not know.
+        redirect_address = route.pinned if route is not None and route.redirects else None
+        if redirect_address is not None and redirect_address not in pool.nodes:
             if self._redirect_targets is not None:
-                return self._redirect_targets.call(named, call, recover)
+                return self._redirect_targets.call(redirect_address, call, recover)
             if self._members is not None:
-                return self._call_new_member(self._members, named, call, recover)
+                return self._call_new_member(self._members, redirect_address, call, recover)
         return pool.call_with_routing(call, recover)
 
     async def _call_new_member(
@@ -175,10 +175,10 @@ class Cluster(RetryableHandler):
         """Close all connections and stop watching the registry. Calls in progress fail with UNAVAILABLE."""
         self._closed = True
         self._silence.close()
-        tasks = [*self._watching.values(), *self._leaving]
-        if self._checking is not None:
-            tasks.append(self._checking)
-        self._watching.clear()
+        tasks = [*self._watch_tasks.values(), *self._leaving]
+        if self._registry_check_task is not None:
+            tasks.append(self._registry_check_task)
+        self._watch_tasks.clear()
         for task in tasks:
             task.cancel()
         if tasks:
@@ -262,11 +262,11 @@ class Cluster(RetryableHandler):
             pool.update(Registration(service, endpoint, version="") for endpoint in self._source)
         else:
             loop = asyncio.get_running_loop()
-            self._watching[service] = loop.create_task(
+            self._watch_tasks[service] = loop.create_task(
                 self._watch(self._source, pool), name=f"rpcfw watch {service}", context=contextvars.Context()
             )
-            if self._checking is None:
-                self._checking = loop.create_task(
+            if self._registry_check_task is None:
+                self._registry_check_task = loop.create_task(
                     self._check_registry(self._source), name="rpcfw registry", context=contextvars.Context()
                 )
         return pool
@@ -311,10 +311,12 @@ class Cluster(RetryableHandler):
             )
 
     def _report_registry_state(self, registry: Registry) -> None:
-        if registry.problem != self._problem:
-            self._problem = registry.problem
+        if registry.problem != self._reported_problem:
+            self._reported_problem = registry.problem
             now = asyncio.get_running_loop().time()
-            self.emit(ClusterEvent(now, EventKind.REGISTRY, "", "", self._problem or "reachable again"))
+            self.emit(
+                ClusterEvent(now, EventKind.REGISTRY, "", "", self._reported_problem or "reachable again")
+            )
 
     def _check_peers(self, now: float, late_s: float) -> None:
         """Check whether each server is responding, and emit an event if that has changed.
@@ -366,19 +368,21 @@ class NodeHook(RetryableHandler):
         return self._cluster.call_with_routing(routed, recover)
 
     async def _send(self, node: Node, call: Call) -> Any:
-        # `waiting` is this method's share of `in_flight`. It drops to 0 once the node counts the call itself.
-        statistics, waiting = node.statistics, 1
+        # The balancer must see a call that waits in the hook, so count it as in flight until the node counts it.
+        statistics = node.statistics
+        statistics.in_flight += 1
+        is_counted_here = True
 
         def send(call: Call) -> Any:
-            nonlocal waiting
-            statistics.in_flight -= waiting
-            waiting = 0
+            nonlocal is_counted_here
+            if is_counted_here:
+                is_counted_here = False
+                statistics.in_flight -= 1
             return node.handler(call)
 
-        statistics.in_flight += 1  # the balancer must see a call that waits in the hook
         try:
             return await self._hook(send, node.address, call)
         finally:
-            statistics.in_flight -= waiting
-            # If the hook still calls `send` later, the call must not be subtracted a second time.
-            waiting = 0
+            if is_counted_here:  # the hook has ended without sending the call
+                is_counted_here = False
+                statistics.in_flight -= 1

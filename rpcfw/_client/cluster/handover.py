@@ -33,7 +33,7 @@ class Handover:
         self._budget = RetryBudget()
         self._answered = 0  # calls already deposited in the budget
 
-    def take(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
+    def move_calls(self, stalled: Iterable[Node], nodes: Collection[Node], now: float) -> None:
         """Abort the calls that are waiting on the `stalled` nodes, so that they can be resent to other nodes.
 
         `nodes` contains all nodes of the service, including the stalled ones.
@@ -51,13 +51,15 @@ class Handover:
                 return True
             return call.rules.routing.can_move(reachable, known, call)
 
-        def take(call: Call) -> bool:
-            """Return whether to resend a call that was already sent. If so, withdraw a token from the budget."""
-            may_move = call.method.idempotent and not (call.route is not None and call.route.moved)
-            return can_reroute(call) and may_move and self._budget.withdraw(now)
-
         def can_reroute(call: Call) -> bool:
             return call.method.service == self._service and not _is_bound(call) and has_target(call)
+
+        def approve_resend(call: Call) -> bool:
+            """Return whether to resend a call that was already sent. If so, withdraw a token from the budget."""
+            was_moved = call.route is not None and call.route.moved
+            return (
+                can_reroute(call) and call.method.idempotent and not was_moved and self._budget.withdraw(now)
+            )
 
         for node in stalled:
             if isinstance(node.channel, Channel):
@@ -65,7 +67,7 @@ class Handover:
                     # Fail the matching queued calls with `Unsent`.
                     connection.turn_away(can_reroute)
                     # Fail the matching calls that were already sent with `Abandoned`.
-                    connection.abandon(take)
+                    connection.abandon(approve_resend)
 
 
 def moved(call: Call, error: Abandoned, now: float) -> Call:

@@ -108,7 +108,7 @@ class KnownNodes:
         self._context: contextvars.Context | None = None
         self._panicking = False  # whether so many nodes are ejected that ejections are ignored
         self._has_listing = False  # whether the registry has answered at least once
-        self._descriptions_changed = False
+        self._registrations_changed = False
         self._closed = False
         self._node_changes = Notifier()  # truthy while a call is waiting for a node
         self._handover = Handover(service)
@@ -157,7 +157,7 @@ class KnownNodes:
             return
         if _restarted(node.registration, registration):
             self._forget_statistics_of(node)
-        self._descriptions_changed |= node.registration != registration
+        self._registrations_changed |= node.registration != registration
         node.describe(registration)
         node.unlisted_at = None
 
@@ -199,7 +199,7 @@ class KnownNodes:
             return
         make_node = WarmingNode if self._options.warm_up_s else Node
         node = make_node(
-            peer, registration, self._options, self._outlier, self._failed, self._breaker_changed
+            peer, registration, self._options, self._outlier, self._report_failure, self._breaker_changed
         )
         self.nodes[peer.address] = node
         self._changed_nodes[node] = None
@@ -223,12 +223,12 @@ class KnownNodes:
 
     def _forget_statistics_of(self, node: Node) -> None:
         # With one node fewer, the detector may restore others, to stay within its limit on ejected nodes.
-        back = self._outlier.forget(node.address) if self._outlier is not None else []
+        restored = self._outlier.forget(node.address) if self._outlier is not None else []
         node.reset()
         self._missing.forget(node.address)
         node.ejected = False
         self._changed_nodes[node] = None
-        self._apply(back)
+        self._apply(restored)
 
     def _refresh_soon(self) -> None:
         """Schedule an update of the list of nodes that can receive calls.
@@ -258,7 +258,7 @@ class KnownNodes:
         usable = self._without_stalled(self._without_ejected(self._index.available()), now)
         # While no node is ready, wait for the preferred nodes, so that a standby does not get the first calls just
         # because it connected sooner. Once a node is ready, calls continue while a new preferred node connects.
-        self._set_ready(self._index.preferred(usable, patient=not self._ready))
+        self._set_ready(self._index.preferred(usable, waits_for_connecting=not self._ready))
         self._schedule_refresh(now)
         self._node_changes.notify()
 
@@ -304,7 +304,7 @@ class KnownNodes:
         if len(responsive) == len(nodes) or not without(responsive, self._index.one_way):
             return nodes
         stalled = [node for node in nodes if node in self._index.stalled]
-        self._handover.take(stalled, self.nodes.values(), now)
+        self._handover.move_calls(stalled, self.nodes.values(), now)
         return responsive
 
     def _set_ready(self, ready: tuple[Node, ...]) -> None:
@@ -314,8 +314,8 @@ class KnownNodes:
         replying = without(ready, self._index.one_way) if is_mixed else ready
         # A balancer keeps its state while it receives the same tuple object. Keep the old tuples unless the nodes or
         # their registrations have changed.
-        if ready != self._ready or replying != self._replying or self._descriptions_changed:
-            self._ready, self._replying, self._descriptions_changed = ready, replying, False
+        if ready != self._ready or replying != self._replying or self._registrations_changed:
+            self._ready, self._replying, self._registrations_changed = ready, replying, False
         has_open_breaker = len(without(ready, self._index.guarded)) < len(ready)
         if not ready or is_mixed or self._options.routers or has_open_breaker:
             self._leave_fast_path()
@@ -348,7 +348,7 @@ class KnownNodes:
             kind = EventKind.EJECTED if decision.ejected else EventKind.RETURNED
             self._emit_event(kind, node.address, decision.why)
 
-    def _failed(self, node: Node, now: float) -> None:
+    def _report_failure(self, node: Node, now: float) -> None:
         """Report a failed call to the outlier detector, which may temporarily stop sending calls to the node."""
         if self._outlier is None or self.nodes.get(node.address) is not node:
             return  # the node was removed, and another may have its address

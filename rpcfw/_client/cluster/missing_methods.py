@@ -25,7 +25,7 @@ class MissingMethods(dict[str, set[str]]):
 class Reroute:
     """Decides whether a failed attempt is resent because its node lacks the method. Implements `MoreAttempts`."""
 
-    __slots__ = ("_call", "_is_last", "_missing", "_node", "_source")
+    __slots__ = ("_call", "_may_resend", "_missing", "_node", "_source")
 
     def __init__(
         self, missing: MissingMethods, node: Node, call: Call, source: RepeatableSource | None
@@ -34,24 +34,23 @@ class Reroute:
         self._node = node
         self._call = call
         self._source = source
-        # `_is_last` means that this object must not resend the call. A node that is known to lack the method is only
-        # selected if there is no other node, so resending would not help.
-        self._is_last = node.address in missing.get(call.method.path, ())
+        # A node that is known to lack the method is only selected if there is no other, so resending would not help.
+        self._may_resend = node.address not in missing.get(call.method.path, ())
 
     def wait_s(self, error: RpcError) -> float | None:
         """Record a missing method. Return 0 if the call should be resent, and None otherwise."""
-        call, is_consumed = self._call, self._source is not None and self._source.begun
-        if self._is_last or not self._node.lacks_method(error):
+        call, was_stream_read = self._call, self._source is not None and self._source.begun
+        if not self._may_resend or not self._node.lacks_method(error):
             return None
         # Resend at most once. `RepeatedReply` also passes the errors of the resent call to this object, but that call
         # has its own `Reroute`.
-        self._is_last = True
+        self._may_resend = False
         # The request stream may make calls of its own, and one of them may fail because another method is missing. This
         # call's local check runs before the stream is read, so a later local error says nothing about this node.
-        if is_consumed and error.origin is not Origin.REMOTE:
+        if was_stream_read and error.origin is not Origin.REMOTE:
             return None
         self._missing.setdefault(call.method.path, set()).add(self._node.address)
-        if is_consumed or (call.route is not None and call.route.pinned is not None):
+        if was_stream_read or (call.route is not None and call.route.pinned is not None):
             return None
         if call.route is not None:
             call.route.note(self._node.now(), "cluster", f"{self._node.address} lacks {call.method.path}")

@@ -33,6 +33,10 @@ _MAX_METHOD_BREAKERS = 4096
 """The maximum number of per-method circuit breakers for each node."""
 _PAUSE_WINDOW_S = 30.0
 """How long, in seconds, to keep ignoring the latency of calls that started before this process was suspended."""
+# Only a call that starts at or after a node's `_timed_from` affects its latency estimate. That is the end of this
+# process's last pause, or one of these values.
+_TIME_NO_CALLS = math.inf  # until the node's first reply
+_TIME_ALL_CALLS = -math.inf
 _CIRCUITS = (ConsecutiveFailures, FailureRatio)
 """Circuit breaker classes whose `enter()` call can be skipped in the closed state. Subclasses are not included."""
 _NO_BREAKER = Circuit(DEFAULT_RECOVERY, None)
@@ -65,7 +69,7 @@ class Node:
     # `fast_path.py` reads two of these attributes for unary calls. While `circuit` is closed, no breaker can reject a
     # call, so `begins` may be skipped. While `is_untimed` is true, `counted_from` must correct the call's start time.
 
-    __slots__ = ("_has_method_breakers", "_losses", "_on_breaker", "_on_failure", "_options",
+    __slots__ = ("_has_method_breakers", "_last_counted_loss", "_on_breaker", "_on_failure", "_options",
                  "_outlier", "_reported_s", "_reported_successes", "_timed_from", "address", "breaker",
                  "channel", "circuit", "ejected", "is_untimed", "method_breakers", "now", "peer",
                  "registration", "statistics", "unlisted_at", "weight")  # fmt: skip
@@ -95,7 +99,7 @@ class Node:
         self._has_method_breakers = options.method_breaker is not None
         self.channel = peer.channel
         self._reported_successes, self._reported_s = 0, 0.0  # successes already reported to outlier detection
-        self._losses = -1  # the last connection loss that was counted
+        self._last_counted_loss: int | None = None  # a value of `peer.losses`
         self.breaker: Breaker | None = None
         self.method_breakers: dict[MethodSpec, Breaker] = {}
         self.reset()
@@ -154,15 +158,17 @@ class Node:
     def reset(self) -> None:
         """Reset the statistics and breakers, for example after the server restarted."""
         self.statistics.forget()
-        # Only calls that start at or after `_timed_from` affect the latency. It is infinite until the first reply.
-        self.is_untimed, self._timed_from = True, math.inf
+        self.is_untimed, self._timed_from = True, _TIME_NO_CALLS
         make = self._options.breaker
         self.breaker = make() if make is not None else None
-        self.circuit = _NO_BREAKER if self.breaker is None else _ALWAYS_CHECK
         if self._has_method_breakers:
             self.circuit = _ALWAYS_CHECK
+        elif self.breaker is None:
+            self.circuit = _NO_BREAKER
         elif isinstance(self.breaker, Circuit) and type(self.breaker) in _CIRCUITS:
             self.circuit = self.breaker
+        else:
+            self.circuit = _ALWAYS_CHECK
         if self.breaker is not None:
             self._listen(self.breaker, "")
         self.method_breakers.clear()
@@ -194,7 +200,7 @@ class Node:
 
         Calls that started earlier are excluded from the latency estimate, because the server did not cause the delay.
         """
-        if self._timed_from != math.inf:
+        if self._timed_from != _TIME_NO_CALLS:
             self.is_untimed, self._timed_from = True, now
 
     def permits(self, call: Call, now: float) -> bool:
@@ -268,7 +274,7 @@ class Node:
             begun = self.counted_from(begun, now)
         statistics.in_flight -= 1
         statistics.succeeded(now, now - begun)
-        if passed:
+        if passed:  # saves creating an iterator for each call to a node without breakers
             for breaker, ticket in passed:
                 breaker.leave(now, ticket, False)
 
@@ -276,19 +282,17 @@ class Node:
         """Return the start time to use when calculating a call's latency."""
         # The first call to a node, and a call during which the client was suspended, have misleading latencies. They
         # get an artificial start time that makes their latency equal to the current estimate.
-        # Only calls that start at or after `_timed_from` keep their real start time. `_timed_from` is +inf until the
-        # first reply (no call qualifies), then -inf (every call does), or the time at which the last pause ended.
         if begun >= self._timed_from:
             # Older calls may still be running, so callers must keep using this method until the window has passed.
             self.is_untimed = now - self._timed_from < _PAUSE_WINDOW_S
             return begun
-        if self._timed_from == math.inf:  # the first call is slow: it checks schemas and fills caches
-            self.is_untimed, self._timed_from = False, -math.inf
+        if self._timed_from == _TIME_NO_CALLS:  # the first call is slow: it checks schemas and fills caches
+            self.is_untimed, self._timed_from = False, _TIME_ALL_CALLS
         return now - self.statistics.peak_s  # leaves the latency estimate unchanged
 
     def failed(self, begun: float, error: BaseException, passed: Passed) -> None:
         """Record a failed or cancelled call in the node's statistics and circuit breakers."""
-        failed = self._judge(error)
+        failed = self._is_node_failure(error)
         now, statistics = self.now(), self.statistics
         statistics.in_flight -= 1
         for breaker, ticket in passed:
@@ -341,7 +345,7 @@ class Node:
 
         breaker.on_change(changed)
 
-    def _judge(self, error: BaseException) -> bool | None:
+    def _is_node_failure(self, error: BaseException) -> bool | None:
         """Return whether an error counts as a node failure, or None if the error should be ignored.
 
         Also sets the `endpoint` of an `RpcError` to this node's address, unless it is already set.
@@ -362,9 +366,9 @@ class Node:
                 return None  # the call never reached the server, and the peer tracks reachability
             if error.code is Code.UNAVAILABLE and error.origin is Origin.CONNECTION and not self.peer.up:
                 # A lost connection counts as one failure, regardless of the number of calls in progress.
-                if self._losses == self.peer.losses:
+                if self._last_counted_loss == self.peer.losses:
                     return None
-                self._losses = self.peer.losses
+                self._last_counted_loss = self.peer.losses
         return self._options.is_failure(error)
 
     def _count_failure(self, now: float, latency_s: float) -> None:
@@ -399,7 +403,7 @@ class StreamedCall:
         self._node = node
         self._breakers = breakers
         self._begun = begun
-        self._latency_s = -1.0  # time to the first item; negative until it arrives
+        self._first_item_s: float | None = None  # the time to the first item, which is the stream's latency
 
     def began(self, failed: bool | None = False) -> None:
         """Report the call's outcome to the circuit breakers.
@@ -408,7 +412,7 @@ class StreamedCall:
         """
         now = self._node.now()
         if failed is False:
-            self._latency_s = now - self._node.counted_from(self._begun, now)
+            self._first_item_s = now - self._node.counted_from(self._begun, now)
         for breaker, ticket in self._breakers:
             breaker.leave(now, ticket, failed)
         self._breakers = ()
@@ -426,13 +430,13 @@ class StreamedCall:
         elif isinstance(error, GeneratorExit):
             failed = None
         else:
-            failed = node._judge(error)
-        if self._latency_s < 0:
+            failed = node._is_node_failure(error)
+        if self._first_item_s is None:
             self.began(failed)
         now, statistics = node.now(), node.statistics
         statistics.in_flight -= 1
         if failed:
             # A stream's duration is not a latency. Passing 0 leaves the node's `peak_s` unchanged.
             node._count_failure(now, 0.0)
-        elif self._latency_s >= 0:
-            statistics.succeeded(now, self._latency_s)
+        elif self._first_item_s is not None:
+            statistics.succeeded(now, self._first_item_s)

@@ -67,17 +67,17 @@ class NodeIndex:
         """Return the nodes that are neither connected nor known to be unreachable."""
         return [node for node in self.down if node.peer.is_connecting]
 
-    def preferred(self, usable: tuple[Node, ...], *, patient: bool) -> tuple[Node, ...]:
+    def preferred(self, usable: tuple[Node, ...], *, waits_for_connecting: bool) -> tuple[Node, ...]:
         """Return the usable nodes with the lowest priority value.
 
-        If `patient` is true, the result is empty while a node with a lower value is connecting for the first time.
+        With `waits_for_connecting`, the result is empty while a node with a lower value connects for the first time.
         """
         for _, group in sorted(self._by_priority.items()):
             if len(group) == len(self._is_available):  # all nodes have this priority
                 return usable
             if nodes := tuple(filter(group.__contains__, usable)):
                 return nodes
-            if patient and not all(node.peer.attempted for node in group):
+            if waits_for_connecting and not all(node.peer.attempted for node in group):
                 break
         return ()
 

@@ -33,7 +33,10 @@ logger = get_logger("rpcfw.cluster")
 
 _LOAD_METRICS = ("running", "lag_s", "uptime_s", "ping_s")
 _SHORTEST_WAIT_S = 0.001
-_MAX_NAMES = 64
+# The same backoff as for failed attempts in `native/client/connector.py`.
+_BACKOFF_FACTOR = 1.6
+_MIN_JITTER, _MAX_JITTER = 0.8, 1.2
+_MAX_UNHEALTHY_NAMES = 64
 """The maximum number of unhealthy service names to read from a heartbeat."""
 
 
@@ -86,19 +89,20 @@ class Peer:
         self._silence = Silence()
         self._rng = shared.rng
         self._first_backoff_s = shared.options.first_backoff_s
-        self._started_at = -math.inf
-        self._woke_at = -math.inf  # when this process resumed after a pause
+        self._server_started_at = -math.inf
+        self._resumed_at = -math.inf  # when this process resumed after a pause
         self._failing_since: float | None = None  # the first attempt since the last connection
         # The reason for a graceful close, such as an idle timeout. It is only set while the peer reconnects, so a
         # non-empty value also means that the DOWN event is postponed until reconnecting fails.
-        self._close_reason = ""
-        self._wakeup: asyncio.Future[float] | None = None
+        self._graceful_close_reason = ""
+        self._wakeup: asyncio.Future[bool] | None = None
         self._connection_task: asyncio.Task[None] | None = None
 
     def start(self, retries: RetryPacers) -> bool:
         """Start a background task that keeps the peer connected until `close` or `leave` is called.
 
-        Returns False if it is already running, or if the peer needs no connection.
+        Returns False if it is already running, or if the peer needs no connection. That is the case for a datagram
+        endpoint, and for a peer that lost its last node while this call was queued in a `Pacer`.
         """
         if self._connection_task is not None or not self.uses or not isinstance(self.channel, Channel):
             return False
@@ -116,10 +120,10 @@ class Peer:
         The factor rises from 0.1 to 1.
         """
         warm_up_s = self._options.warm_up_s
-        # `_started_at` is -inf until a heartbeat reports the server's uptime.
-        if not warm_up_s or self._started_at == -math.inf:
+        # `_server_started_at` is -inf until a heartbeat reports the server's uptime.
+        if not warm_up_s or self._server_started_at == -math.inf:
             return 1.0
-        return min(1.0, max(0.1, (now - self._started_at) / warm_up_s))
+        return min(1.0, max(0.1, (now - self._server_started_at) / warm_up_s))
 
     @property
     def stalled(self) -> bool:
@@ -129,7 +133,7 @@ class Peer:
     @property
     def is_connecting(self) -> bool:
         """Whether the first connection attempt, or the first one after a graceful close, is in progress."""
-        return not self.up and (not self.attempted or bool(self._close_reason))
+        return not self.up and (not self.attempted or bool(self._graceful_close_reason))
 
     def check(self, now: float, late_s: float) -> None:
         """Check whether the server has stopped responding, and send a ping if a reply is overdue.
@@ -137,19 +141,17 @@ class Peer:
         If this process was just paused, `late_s` is the length of the pause in seconds.
         """
         if late_s > CHECK_INTERVAL_S:
-            self._woke_at = now
+            self._resumed_at = now
         if isinstance(self.channel, Channel) and (connections := self.channel.connections):
             heard_at = max(connection.session.heard_at for connection in connections)
             has_calls = any(connection.pending for connection in connections)
             is_overdue = self._silence.check(now, heard_at, late_s, has_calls=has_calls)
-            if is_overdue and self._silence.may_ping(now, self._least_ping_s()):
+            if is_overdue and self._silence.may_ping(now, self._min_ping_interval_s()):
                 self._ping(connections, now)
 
     def unlist(self) -> None:
-        """Stop reconnecting to this server, because the service registry no longer lists it."""
-        # After a graceful close, the DOWN event is postponed until reconnecting fails. There will be no further
-        # attempt, so emit it now. The cluster then calls `leave`, which stops the background task.
-        if self._close_reason:
+        """Emit the DOWN event that a graceful close has postponed, if any, because the peer will not reconnect."""
+        if self._graceful_close_reason:
             self._went_down("no longer listed in the registry")
 
     async def leave(self) -> None:
@@ -171,44 +173,45 @@ class Peer:
 
     async def _stop(self) -> None:
         self.up = False
-        keeping, self._connection_task = self._connection_task, None
-        if keeping is not None:
-            keeping.cancel()
-            await asyncio.wait([keeping])
+        connection_task, self._connection_task = self._connection_task, None
+        if connection_task is not None:
+            connection_task.cancel()
+            await asyncio.wait([connection_task])
 
     async def _keep_connected(self, channel: Channel, retries: RetryPacers) -> None:
         """Keep the server connected and exchange heartbeats, reconnecting with exponential backoff."""
         loop = asyncio.get_running_loop()
-        longest_s = self._options.max_backoff_s
+        max_backoff_s = self._options.max_backoff_s
         short_lived = 0  # the number of consecutive connections that ended soon after they opened
         while True:
             try:
                 connection = await self._connect(channel, retries)
-                came_at = loop.time()
+                connected_at = loop.time()
                 self.attempted = True
                 if connection.usable:
                     self._came_up()
                 await self._exchange_heartbeats(channel, connection)
             except RpcError as error:
                 self._went_down(error.message)
-                # The backoff can exceed its maximum by 20% of jitter.
-                wait_s = min(max(0.0, channel.retry_at - loop.time()), longest_s * 1.2)
+                wait_s = min(max(0.0, channel.retry_at - loop.time()), max_backoff_s * _MAX_JITTER)
             except Exception as error:  # raised by a transport or detector, so keep trying
-                reason, wait_s = f"{type(error).__name__}: {error}", longest_s
+                reason, wait_s = f"{type(error).__name__}: {error}", max_backoff_s
                 if reason != self.reason:
                     logger.exception("unexpected error on the connection to %s", self.address)
                 for connection in channel.connections:
                     connection.session.abort(reason)
                 self._went_down(reason)
             else:
-                short_lived = short_lived + 1 if loop.time() - came_at < self._options.attempt_s else 0
+                short_lived = short_lived + 1 if loop.time() - connected_at < self._options.attempt_s else 0
                 # Reconnect at once after a lasting connection. Back off if the server keeps closing new ones.
                 if not short_lived or channel.connections:
                     continue
-                if self._close_reason and short_lived > 1:
+                if self._graceful_close_reason and short_lived > 1:
                     self._went_down("the connection was closed again after reconnecting")
-                # The factor and the jitter are the same as for failed attempts in `native/client/connector.py`.
-                backoff = Backoff(self._first_backoff_s, longest_s, 1.6, self._rng, jitter=(0.8, 1.2))
+                jitter = _MIN_JITTER, _MAX_JITTER
+                backoff = Backoff(
+                    self._first_backoff_s, max_backoff_s, _BACKOFF_FACTOR, self._rng, jitter=jitter
+                )
                 wait_s = backoff.delay_s(short_lived - 1)
             await asyncio.sleep(wait_s)
 
@@ -235,33 +238,35 @@ class Peer:
         session = connection.session
         detector = self._options.new_detector()
         silence = self._silence
-        is_slow = False  # whether the detector was replaced with one for the server's longer ping interval
-        longest_s = self._options.heartbeat_s * self._options.max_missed_heartbeats
+        has_replaced_detector = False
+        max_silence_s = self._options.heartbeat_s * self._options.max_missed_heartbeats
         # If this process was paused after the handshake, measure the server's silence from the end of that pause.
-        detector.heartbeat(max(session.heard_at, self._woke_at))
+        detector.heartbeat(max(session.heard_at, self._resumed_at))
 
-        def heard() -> None:
+        def on_pong() -> None:
             if connection.usable:  # otherwise this is the last heartbeat of a server that is shutting down
-                self._heard(session.peer_load)
+                self._apply_heartbeat(session.peer_load)
 
-        session.on_pong = heard
+        session.on_pong = on_pong
         # The fraction of the ping interval to wait. The first wait is random, to spread the peers' heartbeats.
         share = self._rng.uniform(0.5, 1.0)
         try:
             while connection.usable:
                 now = loop.time()
                 self._ping(channel.connections, now)
-                every_s = max(self._options.heartbeat_s, self._least_ping_s())
-                if not is_slow and every_s >= longest_s:  # the server allows too few pings for this detector
-                    is_slow, detector = True, self._options.new_detector(every_s)
-                following = now + every_s * share  # the time of the next ping
+                every_s = max(self._options.heartbeat_s, self._min_ping_interval_s())
+                # If the server allows pings this rarely, the detector would mark it as down between two of them.
+                if every_s >= max_silence_s and not has_replaced_detector:
+                    has_replaced_detector, detector = True, self._options.new_detector(every_s)
+                next_ping_at = now + every_s * share
                 share = 1.0
-                while connection.usable and now < following:
+                while connection.usable and now < next_ping_at:
                     # Always wait before deciding, however briefly: a process pause is only detected after a wait.
-                    at = max(min(following, detector.deadline()), now + _SHORTEST_WAIT_S)
-                    now = await self._until(at, connection)
+                    at = max(min(next_ping_at, detector.deadline()), now + _SHORTEST_WAIT_S)
+                    now = await self._sleep_until(at, connection)
                     heard_at = silence.heard(session.heard_at)
                     detector.heartbeat(heard_at)
+                    # The two tests agree for the built-in detectors, but a custom one may only meet one of them.
                     if detector.suspicion(now) >= 1.0 or detector.deadline() <= now:
                         self.was_silent = True
                         session.abort(f"no heartbeat for {loop.time() - heard_at:.1f} s")
@@ -271,31 +276,30 @@ class Peer:
     def _ping(self, connections: Iterable[PooledConnection], now: float) -> None:
         for connection in connections:  # there are several if `pool_size` > 1
             connection.session.beat()
-        self._silence.pinged(now, self._least_ping_s())
+        self._silence.pinged(now, self._min_ping_interval_s())
 
-    def _least_ping_s(self) -> float:
+    def _min_ping_interval_s(self) -> float:
         """Return the minimum interval between pings that the server allows."""
         # `SLOWER` adds a small margin, because network jitter can bring two pings closer together.
         return self.reported.get("ping_s", 0.0) * SLOWER
 
-    async def _until(self, at: float, connection: PooledConnection) -> float:
+    async def _sleep_until(self, at: float, connection: PooledConnection) -> float:
         """Sleep until the given time or until the connection becomes unusable, and return the current time."""
-        # If the timer fires slightly early, it is treated as on time, to avoid setting a second timer for the same
-        # instant.
         loop = asyncio.get_running_loop()
         while connection.usable and loop.time() < at:
             self._wakeup = wakeup = loop.create_future()
-            timer = loop.call_at(at, _wake, wakeup, at)
+            timer = loop.call_at(at, _wake, wakeup, True)
             try:
-                came = await wakeup
+                by_timer = await wakeup
             finally:
                 self._wakeup = None
                 timer.cancel()
-            if came == at:  # woken by the timer, not by `_channel_changed`
+            if by_timer:
+                # A timer can fire slightly early. Treat it as on time, to avoid a second timer for the same instant.
                 return max(loop.time(), at)
         return loop.time()
 
-    def _heard(self, load: Mapping[str, Any]) -> None:
+    def _apply_heartbeat(self, load: Mapping[str, Any]) -> None:
         """Update the server's load, instance ID, health and shutdown status from a heartbeat message.
 
         Values of an unexpected type are ignored.
@@ -307,11 +311,11 @@ class Peer:
         # Truncate the ID, because it appears in events and errors. A heartbeat without one keeps the previous ID.
         self.instance = (instance[:64] if isinstance(instance, str) else "") or before
         uptime_s = numbers.get("uptime_s")
-        self._started_at = now - uptime_s if uptime_s is not None else -math.inf
+        self._server_started_at = now - uptime_s if uptime_s is not None else -math.inf
         listed = load.get("unhealthy")
-        services = frozenset(map(str, listed[:_MAX_NAMES] if isinstance(listed, list) else ()))
+        services = frozenset(map(str, listed[:_MAX_UNHEALTHY_NAMES] if isinstance(listed, list) else ()))
         draining = load.get("draining") is True
-        changed = services != self.unhealthy
+        has_health_changed = services != self.unhealthy
         self.unhealthy = services
         was_draining, self.draining = self.draining, draining
         if before and before != self.instance:
@@ -321,7 +325,7 @@ class Peer:
         if draining and not was_draining:
             self.up, self.reason = False, "the server is shutting down"
             self._emit_event(EventKind.DRAINING, "the server is shutting down")
-        elif changed:
+        elif has_health_changed:
             names = ", ".join(sorted(services))
             self._emit_event(EventKind.HEALTH, f"unhealthy: {names}" if names else "all services are healthy")
         self._came_up()
@@ -330,25 +334,25 @@ class Peer:
         """Update whether the server is up or down, after one of its connections opened or stopped accepting calls."""
         wakeup = self._wakeup
         if wakeup is not None:
-            _wake(wakeup, -math.inf)
+            _wake(wakeup, by_timer=False)
         channel = self.channel
         assert isinstance(channel, Channel)
         if channel.connections:
-            if self._connection_task is not None:
+            if self._connection_task is not None:  # a peer that was stopped must stay down
                 self._came_up()
         elif self.up and channel.is_lost:
             self._went_down(channel.last_end or "the connection was lost")
         elif self.up:
             # The connection was idle or old, or the server is shutting down. Reconnecting will show whether it is up.
             self.up, self.reason = False, channel.last_end
-            self._close_reason = channel.last_end or "the connection was closed"
+            self._graceful_close_reason = channel.last_end or "the connection was closed"
             self._on_change(self, None)
         else:
             self.draining = False  # the draining server is gone
 
     def _came_up(self) -> None:
         if not self.up and not self.draining:
-            close_reason, self._close_reason = self._close_reason, ""
+            close_reason, self._graceful_close_reason = self._graceful_close_reason, ""
             self.up, self.reason, self.offered = True, "", offered_by(self.channel)
             # A graceful close emitted no DOWN event, so reconnecting after one emits no UP event.
             if close_reason:
@@ -358,7 +362,7 @@ class Peer:
             self.was_silent = False
 
     def _went_down(self, reason: str) -> None:
-        close_reason, self._close_reason = self._close_reason, ""
+        close_reason, self._graceful_close_reason = self._graceful_close_reason, ""
         reason = f"{close_reason}; {reason}" if close_reason else reason
         was_up = self.up or bool(close_reason)  # a graceful close has not been reported as a loss yet
         is_first_attempt = not self.attempted
@@ -389,6 +393,6 @@ def version_in(offered: Mapping[str, tuple[str, object]], service: str) -> str:
     return version
 
 
-def _wake(future: asyncio.Future[float], at: float) -> None:
+def _wake(future: asyncio.Future[bool], by_timer: bool) -> None:
     if not future.done():
-        future.set_result(at)
+        future.set_result(by_timer)

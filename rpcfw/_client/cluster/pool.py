@@ -7,7 +7,8 @@ has, the call settles for a less suitable node, or fails.
 
 A pinned call must go to one address, such as the target of a redirect. A `RuledCall` carries an operator's traffic
 rules. For a list of nodes, the rules report a penalty, which grows with each rule that none of those nodes satisfies.
-Such a rule is ignored, unless the operator has marked it as forced.
+Such a rule is ignored, unless the operator has marked it as forced. A canary rule sends a percentage of the calls to a
+group of servers, the canary.
 """
 
 # Most calls use `fast_path`. `call_with_routing` handles calls that are retried, routed or traced, and all calls while
@@ -20,7 +21,7 @@ import contextlib
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -48,6 +49,11 @@ _NO_CANARY = 100.0
 """A `RuledCall.draw` that never selects a canary, which requires a random draw below the canary's percentage."""
 
 
+class _CachedNodes(NamedTuple):
+    refreshes: int  # the value of `Pool._refreshes` when this entry was stored
+    nodes: RuledNodes
+
+
 class Pool(KnownNodes):
     """Distributes calls among the servers (nodes) that provide one service."""
 
@@ -56,8 +62,8 @@ class Pool(KnownNodes):
         if isinstance(owner.balancer, ClockAware):
             owner.balancer.use_clock(self._loop.time)
         self._selector = NodeSelector(service, owner.options, owner.balancer)
-        # (Is one-way, addresses that lack the method) -> (value of `_refreshes` when stored, candidates).
-        self._ruled: dict[tuple[bool, frozenset[str]], tuple[int, RuledNodes]] = {}
+        # The key is whether the method is one-way, and the addresses of the nodes that lack it.
+        self._candidate_cache: dict[tuple[bool, frozenset[str]], _CachedNodes] = {}
 
     def _has_wait_for_ready(self, call: Call) -> bool:
         return self._owner.wait_for_ready if call.wait_for_ready is None else call.wait_for_ready
@@ -66,8 +72,7 @@ class Pool(KnownNodes):
         """Wait until at least `count` nodes are available. Raise `RpcError` if the client is closed while waiting."""
         while len(self._ready) < count:
             if self._closed:
-                # `Retry` does not retry an error that has `waited_s`, whatever its value (`middleware/attempts.py`).
-                raise unavailable("this client was closed", {"waited_s": 0.0})
+                raise _closed_error()
             await self._node_changes.next_change()
 
     # Routing
@@ -89,6 +94,7 @@ class Pool(KnownNodes):
                     raise
                 again = recover(call, began, error)
                 break
+        # Await the retry outside the `except` block, so that its errors are not chained to the first one.
         return await again
 
     async def _call_at_one(self, call: Call) -> Any:
@@ -142,14 +148,15 @@ class Pool(KnownNodes):
             # `call` is never sent, so no middleware has added metadata to it. A router that requires metadata may
             # therefore fail, and is skipped.
             with contextlib.suppress(Exception):
-                nodes = nodes and router.route(nodes, call)
+                if nodes:
+                    nodes = router.route(nodes, call)
         return servers, {node.address for node in nodes}
 
     async def _wait_until_all_tried(self, call: Call, deadline: float) -> None:
         """Wait until each node is connected or has failed to connect, or until the time runs out."""
         timeout = self._new_timeout(call, deadline)
         while not self._all_tried(call) and not self._closed:
-            if timeout.is_over() and not self._extend(timeout):
+            if timeout.is_over() and not self._extend_if_rate_limited(timeout):
                 return
             await self._node_changes.changes_before(timeout.ends_at)
 
@@ -158,11 +165,11 @@ class Pool(KnownNodes):
             self._loop, math.inf if self._has_wait_for_ready(call) else self._options.wait_s, deadline
         )
 
-    def _extend(self, timeout: _NodeTimeout) -> bool:
-        """Restart a wait if the client has not yet tried all nodes. Return whether any time is left."""
-        return self._has_untried_nodes() and timeout.restart()
+    def _extend_if_rate_limited(self, timeout: _NodeTimeout) -> bool:
+        """Restart a wait if the client's own rate limit has delayed connecting. Return whether the wait continues."""
+        return self._is_connecting_rate_limited() and timeout.restart()
 
-    def _has_untried_nodes(self) -> bool:
+    def _is_connecting_rate_limited(self) -> bool:
         """Return whether the rate limit on new connections may be the reason why nodes are still connecting.
 
         A first attempt can take `attempt_s` after it leaves the queue, so a recently emptied queue counts too.
@@ -183,30 +190,38 @@ class Pool(KnownNodes):
             return await self._owner.send_to_node(node, call)  # retry on another connection
 
     async def _choose(self, call: Call) -> Node:
-        """Select the node for a call. Raise `RpcError` if no node becomes available before the timeout."""
+        """Select the node for a call, trying again after each change to the nodes.
+
+        When the wait times out, a last try with `may_wait=False` accepts a less suitable node. Raises `RpcError` if
+        there is none.
+        """
         timeout = self._new_timeout(call, call.deadline)
         may_wait = not timeout.is_over()
-        # A call waits for a canary for at most half of its time, which leaves the rest for another node.
-        halfway = (self._loop.time() + call.deadline) / 2
-        is_noted = False
+        # A call that is meant for a canary waits while the canary connects. It stops halfway to its deadline, so that
+        # another node still has time to answer.
+        canary_deadline = (self._loop.time() + call.deadline) / 2
+        is_first_wait = True
         while True:
             now = self._loop.time()
-            if now >= halfway:
+            if now >= canary_deadline:
                 call = _without_canary(call)
             if (node := self._choose_now(call, now, may_wait=may_wait)) is not None:
                 return node
-            may_wait = may_wait or self._extend(timeout)
-            self._check_may_wait(call, may_wait=may_wait)
-            if call.route is not None and not is_noted:
-                is_noted = True
-                call.route.note(
-                    now, "cluster", f"waiting for a node: {call.route.pinned or self._no_node_reason()}"
-                )
-            ends_at = timeout.ends_at
-            if now < halfway and isinstance(call, RuledCall):
-                ends_at = min(halfway, ends_at)
-            # A wait that ends with a change to the nodes never counts as timed out, even if the time is now over.
-            may_wait = await self._node_changes.changes_before(ends_at) or not timeout.is_over()
+
+            if not may_wait:
+                may_wait = self._extend_if_rate_limited(timeout)
+            self._raise_if_wait_is_over(call, may_wait=may_wait)
+            if is_first_wait and call.route is not None:
+                reason = call.route.pinned or self._no_node_reason()
+                call.route.note(now, "cluster", f"waiting for a node: {reason}")
+            is_first_wait = False
+
+            wake_at = timeout.ends_at
+            if isinstance(call, RuledCall) and now < canary_deadline:
+                wake_at = min(canary_deadline, wake_at)
+            has_changed = await self._node_changes.changes_before(wake_at)
+            if not has_changed:  # woken by the timeout, or only by `canary_deadline`
+                may_wait = not timeout.is_over()
 
     def _choose_now(self, call: Call, now: float, *, may_wait: bool) -> Node | None:
         """Return the node for a call, or None if the call should wait."""
@@ -219,7 +234,7 @@ class Pool(KnownNodes):
         try:
             return self._best_of(nodes, call, now, may_wait=may_wait)
         except RpcError:
-            if self._has_untried_nodes() and may_wait:
+            if self._is_connecting_rate_limited() and may_wait:
                 return None  # the routers may accept a node that is still connecting
             raise
 
@@ -245,15 +260,14 @@ class Pool(KnownNodes):
                 return None
         return self._selector.select(nodes, call, now)
 
-    def _check_may_wait(self, call: Call, *, may_wait: bool) -> None:
+    def _raise_if_wait_is_over(self, call: Call, *, may_wait: bool) -> None:
         """Raise `RpcError` unless a call without a node should keep waiting."""
         route = call.route
         if self._closed:
-            # `waited_s` prevents a retry.
-            raise unavailable("this client was closed", {"waited_s": 0.0})
+            raise _closed_error()
         if route is not None and route.pinned is not None:
             # A redirected call does not wait for an unreachable target, so that `Retry` can ask another node.
-            if not may_wait or (route.redirects and self._is_target_unreachable(route)):
+            if not may_wait or (route.redirects and self._is_target_unreachable(route.pinned)):
                 raise self._pinned_node_error(call, route)
         elif not may_wait:
             raise self._no_node_error(call)
@@ -263,7 +277,8 @@ class Pool(KnownNodes):
         routing = call.rules.routing
         assert routing is not None
         nodes = self._ruled_nodes(ready, call)
-        if len(nodes.reachable) < len(nodes.known):
+        has_unreachable_servers = len(nodes.reachable) < len(nodes.known)
+        if has_unreachable_servers:
             is_better_coming = self._seek_better_nodes(routing, nodes, call)
             if is_better_coming and may_wait:
                 return None
@@ -286,9 +301,9 @@ class Pool(KnownNodes):
     def _ruled_nodes(self, ready: Sequence[Node], call: Call) -> RuledNodes:
         """Return the candidates for a call. They are cached until the next refresh."""
         key = call.method.oneway, frozenset(self._missing.get(call.method.path, ()))
-        refresh, cached = self._ruled.get(key, (-1, None))
-        if cached is not None and refresh == self._refreshes:
-            return cached
+        cached = self._candidate_cache.get(key)
+        if cached is not None and cached.refreshes == self._refreshes:
+            return cached.nodes
         # The entries outside the subset that a rule could still add to it. Those in `extra` were already added.
         others = [
             each
@@ -296,11 +311,15 @@ class Pool(KnownNodes):
             if address not in self.nodes and address not in self._membership.extra
         ]
         nodes = RuledNodes(self.nodes.values(), others, ready, *key)
-        if cached is not None and cached.state == nodes.state:
-            nodes = cached  # balancers keep their position for as long as they receive the same list
+        if cached is not None and cached.nodes.state == nodes.state:
+            nodes = cached.nodes  # balancers keep their position for as long as they receive the same list
         # Drop the entries that no call has used since the previous refresh.
-        self._ruled = {each: entry for each, entry in self._ruled.items() if entry[0] >= self._refreshes - 1}
-        self._ruled[key] = self._refreshes, nodes
+        self._candidate_cache = {
+            each: entry
+            for each, entry in self._candidate_cache.items()
+            if entry.refreshes >= self._refreshes - 1
+        }
+        self._candidate_cache[key] = _CachedNodes(self._refreshes, nodes)
         return nodes
 
     def _seek_better_nodes(self, routing: CallRouting, nodes: RuledNodes, call: RuledCall) -> bool:
@@ -377,11 +396,11 @@ class Pool(KnownNodes):
             return _waited_until_deadline(message)
         return unavailable(message, {"waited_s": self._options.wait_s})
 
-    def _is_target_unreachable(self, route: CallRoute) -> bool:
+    def _is_target_unreachable(self, address: str) -> bool:
         """Return whether the target of a redirect is unknown or unreachable."""
-        node = self.nodes.get(route.pinned or "")
+        node = self.nodes.get(address)
         # The caller found no connected node at this address, so a finished connection attempt means that it is down.
-        return route.pinned is not None and (node is None or node.peer.attempted)
+        return node is None or node.peer.attempted
 
     def _pinned_node_error(self, call: Call, route: CallRoute) -> RpcError:
         """Create the error for a call that is pinned to an unavailable server."""
@@ -428,6 +447,11 @@ def _better_among(
     return [each for each in unconnected if not each.version and not each.endpoint.is_grpc]
 
 
+def _closed_error() -> RpcError:
+    # `Retry` does not retry an error that has `waited_s`, whatever its value (`middleware/attempts.py`).
+    return unavailable("this client was closed", {"waited_s": 0.0})
+
+
 def _waited_until_deadline(reason: str) -> RpcError:
     message = f"wait_for_ready is set, and the deadline expired; {reason}"
     error = RpcError(Code.DEADLINE_EXCEEDED, message, executed=False)
@@ -456,6 +480,7 @@ class _NodeTimeout:
     def is_over(self) -> bool:
         """Return whether the wait has timed out."""
         now = self._loop.time()
+        # A check this late means that the process was paused or its loop was blocked, so no node could connect.
         if self._may_restart_after_pause and now - self.ends_at > LATE_S:
             self._may_restart_after_pause = False
             self.restart()

@@ -52,6 +52,7 @@ class RedirectTargets:
             if recover is None:
                 raise
             again = recover(call, began, error)
+        # Await the retry outside the `except` block, so that its errors are not chained to the first one.
         return await again
 
     async def close(self) -> None:

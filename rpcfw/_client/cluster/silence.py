@@ -35,36 +35,44 @@ class Silence:
         stalled: whether a ping timed out and nothing has been received since.
     """
 
-    __slots__ = ("_asked_at", "_excused", "_heard_at", "_is_early", "_pinged_at", "_slowest_s", "stalled")
+    __slots__ = (
+        "_heard_at",
+        "_last_ping_at",
+        "_paused_s",
+        "_slowest_s",
+        "_unanswered_since",
+        "_was_last_ping_early",
+        "stalled",
+    )
 
     def __init__(self) -> None:
         self.stalled = False
-        self._asked_at = math.inf  # when the oldest unanswered ping was sent
-        self._pinged_at = -math.inf  # when the last ping was sent
-        self._is_early = False  # the last ping was sooner than the peer allows
+        self._unanswered_since = math.inf  # when the oldest unanswered ping was sent; inf if there is none
+        self._last_ping_at = -math.inf
+        self._was_last_ping_early = False  # sooner than the server allows
         self._slowest_s = 0.0  # the slowest recent response
         self._heard_at = -math.inf
-        self._excused = 0.0  # time since `_heard_at` during which this process was paused
+        self._paused_s = 0.0  # time since `_heard_at` during which this process was paused
 
     def pinged(self, now: float, least_s: float) -> None:
         """Record that a ping was sent. `least_s` is the server's minimum ping interval in seconds."""
-        self._is_early = now - self._pinged_at < least_s
-        self._pinged_at = now
-        self._asked_at = min(self._asked_at, now)
+        self._was_last_ping_early = now - self._last_ping_at < least_s
+        self._last_ping_at = now
+        self._unanswered_since = min(self._unanswered_since, now)
 
     def may_ping(self, now: float, least_s: float) -> bool:
         """Return whether a ping can be sent now without exceeding the server's rate limit for pings."""
         # Pings should be at least `least_s` seconds apart. One early ping is allowed, but two consecutive early pings
         # are not.
-        return not self._is_early or now - self._pinged_at >= least_s
+        return not self._was_last_ping_early or now - self._last_ping_at >= least_s
 
     def heard(self, at: float) -> float:
         """Record when data was last received, and return the time at which the server's silence began."""
         # If this process has been suspended since `at`, the result is later by the length of the suspension, because no
         # data could be read during that time.
         if at != self._heard_at:
-            self._heard_at, self._excused = at, 0.0
-        return at + self._excused
+            self._heard_at, self._paused_s = at, 0.0
+        return at + self._paused_s
 
     def check(self, now: float, heard_at: float, late_s: float, *, has_calls: bool) -> bool:
         """Mark the server as `stalled` if a ping has timed out, and return whether to send it a new ping.
@@ -78,20 +86,20 @@ class Silence:
         self.heard(heard_at)
         # Nothing could be read while this process was paused, so that time does not count against the server.
         if late_s and heard_at <= now - late_s:
-            self._excused += late_s
-            self._asked_at += late_s
-        if heard_at >= self._asked_at:  # the ping was answered
-            took_s = heard_at - self._asked_at
+            self._paused_s += late_s
+            self._unanswered_since += late_s
+        if heard_at >= self._unanswered_since:  # the ping was answered
+            took_s = heard_at - self._unanswered_since
             # The timeout below is twice the slowest recent answer, so that a busy server gets more time. An answer
             # within `CHECK_INTERVAL_S` (0.2 s) is ignored, because the minimum timeout (0.4 s) is already twice as
             # long. The peak decays with each answer.
             self._slowest_s = max(took_s if took_s > CHECK_INTERVAL_S else 0.0, self._slowest_s * _DECAY)
-            self._asked_at = math.inf
-        if self._asked_at == math.inf:  # no ping is outstanding
+            self._unanswered_since = math.inf
+        if self._unanswered_since == math.inf:  # no ping is outstanding
             self.stalled = False
-            return has_calls and now - heard_at - self._excused >= PING_AFTER_S
+            return has_calls and now - heard_at - self._paused_s >= PING_AFTER_S
         timeout_s = min(_MAX_PING_TIMEOUT_S, max(PING_TIMEOUT_S, 2 * self._slowest_s))
-        self.stalled = self.stalled or now - self._asked_at >= timeout_s
+        self.stalled = self.stalled or now - self._unanswered_since >= timeout_s
         return False
 
 
