@@ -24,11 +24,11 @@ def resolve_aliases(options: Any, **names: str) -> None:
     before = options.alias_values or [None] * len(names)
     for (older, name), previous in zip(names.items(), before, strict=True):
         value, older_value = getattr(options, name), getattr(options, older)
-        # The caller has set the alias if it is neither None nor the value that `dataclasses.replace` carried over.
-        if older_value not in (None, previous):
-            # The current name may have two values: its unchanged value, or the same value as the alias. The unchanged
-            # value is the default in a new object, and `previous` after `dataclasses.replace`.
-            if value not in (fields[name].default if previous is None else previous, older_value):
+        # `previous` is None in a new object. After `dataclasses.replace`, it is the value that both names had.
+        is_alias_given = older_value not in (None, previous)
+        if is_alias_given:
+            value_if_omitted = fields[name].default if previous is None else previous
+            if value not in (value_if_omitted, older_value):
                 raise TypeError(
                     f"{type(options).__name__}() got both {name} and its deprecated alias "
                     f"{older}={older_value!r}; pass only {name}"

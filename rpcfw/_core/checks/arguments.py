@@ -107,8 +107,7 @@ def explains_names(function: Callable[P, T]) -> Callable[P, T]:
         except TypeError:
             for name, value in kwargs.items():
                 if name not in known:
-                    # Find the one closest name. 0.6 is difflib's default for the minimum similarity.
-                    near = difflib.get_close_matches(name, known, 1, 0.6)
+                    near = difflib.get_close_matches(name, known, n=1)
                     fix = (
                         f"did you mean {near[0]}={shown(value)}?"
                         if near

@@ -43,20 +43,20 @@ def returns_nothing(function: object) -> bool:
 def _returns_nothing(code: CodeType) -> bool:
     if code.co_flags & _GENERATOR:
         return False
-    ends, before = 0, None
+    return_count, previous = 0, None
     for step in dis.get_instructions(code):
         if step.opname == "RETURN_VALUE":
-            is_none = before is not None and before.opname in _CONSTANT_LOADS and before.argval is None
+            is_none = previous is not None and previous.opname in _CONSTANT_LOADS and previous.argval is None
             # A jump can arrive here with another value, as in `return value or None`.
             if not is_none or step.is_jump_target:
                 return False
-            ends += 1
+            return_count += 1
         elif step.opname == "RETURN_CONST":  # Python 3.12 and 3.13
             if step.argval is not None:
                 return False
-            ends += 1
-        before = step
-    return ends > 0
+            return_count += 1
+        previous = step
+    return return_count > 0
 
 
 def definition_of(function: FunctionType | CodeType) -> ast.AST | None:

@@ -33,19 +33,16 @@ def check_numbers(options: Any, cls: Any, *, most: int = sys.maxsize, **for_none
             elif value is None and field.type != "int":
                 value = math.inf if field.type == "float" else None
             else:
-                value = _checked(field.name, value, most if field.type == "int" else None)
+                _check_non_negative(field.name, value)
+                if field.type == "int":
+                    value = most if value == math.inf else int(value)
             object.__setattr__(options, field.name, value)
 
 
-def _checked(name: str, value: Any, most: int | None) -> Any:
-    """Validate that an option is a non-negative number, and return its value."""
-    # If `most` is given, the value is converted to an int, and infinity is replaced with `most`.
+def _check_non_negative(name: str, value: Any) -> None:
     # These options accept False and True as 0 and 1, which `check_number` would reject.
     if not isinstance(value, bool):
         check_number(value, name)
     # Unlike `value < 0`, this also rejects NaN.
     if not value >= 0:
         raise ValueError(f"{name} must be non-negative, got {value!r}")
-    if most is None:
-        return value
-    return most if value == math.inf else int(value)

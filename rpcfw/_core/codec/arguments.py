@@ -167,10 +167,10 @@ def _plan(name: str, parameters: tuple[_Parameter, ...], reveal: bool, reducer: 
             encode = _without_copying(names, encode, write)
         encode = _reducing(names, nodes, reducer, encode, encode, reveal)
         has_arrays = any(node.holds(is_array) for node in nodes)
-        # This codec encodes requests (`reveal` is true) and the fields of declared errors (`reveal` is false). A
-        # request borrows its arrays until the call ends. An error is sent after the handler has returned, so its arrays
-        # must be copied.
-        return sending_arrays(encode, borrow=reveal) if has_arrays else encode
+        # This codec encodes requests and the fields of declared errors, and only requests reveal their secrets.
+        is_request = reveal
+        # An error is sent after the handler has returned, so its arrays must be copied.
+        return sending_arrays(encode, borrow=is_request) if has_arrays else encode
 
     decoders = lazy_decoders(lambda: decoders_of(node_of(record), is_arguments=True), *nodes)
     return ArgumentsPlan(
@@ -204,7 +204,7 @@ def _by_name(names: Sequence[str], values: Arguments) -> dict[str, object]:
 
 
 def _writer(record: type, write: Convert) -> Convert:
-    if records is None:
+    if records is None:  # the C extension is not in use
         return lambda values: write(record(*values))
     return functools.partial(records.encode_arguments, record, write)
 
@@ -213,20 +213,22 @@ def _reducing(
     names: Sequence[str],
     nodes: Sequence[Node],
     reducer: Reducer,
-    exact: Convert,
-    finish: Convert,
+    on_exact: Convert,
+    on_reduced: Convert,
     reveal: bool,
 ) -> Convert:
-    """Return a function that passes exact arguments to `exact`, and others to `finish` once they are reduced.
+    """Return a function that passes exact arguments to `on_exact`, and others to `on_reduced` once they are reduced.
 
     Arguments without classes in their types are not checked, because the receiver validates them.
     """
     if not any(map(reducer.may_change, nodes)):
-        return exact
+        return on_exact
     expected = [reducer.expected(node) if reducer.may_change(node) else None for node in nodes]
     steps = [reducer.of(node) if reducer.may_change(node) else same for node in nodes]
     # The arguments are exact if they are a tuple whose items match `expected` by position. None matches any value.
-    return if_exact({tuple: (POSITIONS, expected)}, exact, then(_each_argument(names, steps, reveal), finish))
+    return if_exact(
+        {tuple: (POSITIONS, expected)}, on_exact, then(_each_argument(names, steps, reveal), on_reduced)
+    )
 
 
 def _each_argument(names: Sequence[str], steps: Sequence[Convert], reveal: bool) -> Convert:

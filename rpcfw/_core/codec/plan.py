@@ -151,7 +151,8 @@ def lazy_decoders(build: Callable[[], Decoders], *nodes: Node) -> Decoders:
     # Building can wait if the types contain classes, and msgspec and pydantic are known to accept the types. An earlier
     # decoder proves that, so a large type that many methods share is only checked once at startup.
     is_checked = all(node in _decodable for node in nodes) or not any(map(_may_be_rejected, nodes))
-    if not is_checked or not any(node.holds(Record) for node in nodes):
+    can_wait = is_checked and any(node.holds(Record) for node in nodes)
+    if not can_wait:
         decoders = build()
         _decodable.update(nodes)
         return decoders
@@ -229,10 +230,10 @@ def reducer_for(stored: bool, names_members: bool) -> Reducer:
     return Reducer(Purpose.STORE if stored else Purpose.SEND, names_members)
 
 
-def _reducing(node: Node, reducer: Reducer, exact: Convert, finish: Convert, reveal: bool) -> Convert:
-    """Return a function that passes an exact value to `exact`, and any other value to `finish` once it is reduced."""
-    reduce = then(reducer.checker(node), reducer.of(node), finish)
-    return if_exact(reducer.expected(node), exact, revealing(reduce) if reveal else reduce)
+def _reducing(node: Node, reducer: Reducer, on_exact: Convert, on_reduced: Convert, reveal: bool) -> Convert:
+    """Return a function that passes an exact value to `on_exact`, and reduces any other value for `on_reduced`."""
+    reduce = then(reducer.checker(node), reducer.of(node), on_reduced)
+    return if_exact(reducer.expected(node), on_exact, revealing(reduce) if reveal else reduce)
 
 
 def binary_head(size: int) -> bytes:

@@ -42,12 +42,12 @@ _receiving: ContextVar[dict[bytes, Buffer] | None] = ContextVar("rpcfw_arrays_in
 
 def pack_array(array: ArrayType, value: object) -> dict[str, object]:
     """Return the fields to send for an array. Raises ValueError if it does not match its annotation."""
-    wire, held = array.encode(value), _sending.get()
-    if held is None or len(wire.data) < _LARGE_BYTES:
+    wire, data_by_token = array.encode(value), _sending.get()
+    if data_by_token is None or len(wire.data) < _LARGE_BYTES:
         return {"data": wire.data, "dtype": wire.dtype, "shape": wire.shape}
     # The data must not come last. A large binary value at the end of a message is received into a read-only `bytes`
     # object, and the array must be writable.
-    return {"_pad": b"", "data": _hold(held, wire.data), "dtype": wire.dtype, "shape": wire.shape}
+    return {"_pad": b"", "data": _hold(data_by_token, wire.data), "dtype": wire.dtype, "shape": wire.shape}
 
 
 def unpack_array(array: ArrayType, value: object) -> object:
@@ -58,8 +58,8 @@ def unpack_array(array: ArrayType, value: object) -> object:
         wire = msgspec.convert(value, NdArray)
     except msgspec.ValidationError as error:
         raise ValueError(f"invalid array: {error}") from None
-    if (held := _receiving.get()) and wire.data.startswith(_PREFIX):
-        data: Any = held.pop(wire.data)
+    if (data_by_token := _receiving.get()) and wire.data.startswith(_PREFIX):
+        data: Any = data_by_token.pop(wire.data)
         wire = dataclasses.replace(wire, data=data)
     return array.decode(wire)
 
@@ -74,20 +74,20 @@ def sending_arrays(encode: Convert, *, borrow: bool = False) -> Convert:
     """
 
     def encode_in_parts(value: object) -> Encoded:
-        held: dict[bytes, Buffer] = {}
-        previous = _sending.set(held)
+        data_by_token: dict[bytes, Buffer] = {}
+        previous = _sending.set(data_by_token)
         try:
             encoded: Encoded = encode(value)
         finally:
             _sending.reset(previous)
-        if not held:
+        if not data_by_token:
             return encoded
         if not borrow:
-            held = {token: _copied(data) for token, data in held.items()}
+            data_by_token = {token: _copied(data) for token, data in data_by_token.items()}
         # An encoder may return large `bytes` arguments as additional buffers, to avoid copying them. Only the first
         # buffer contains tokens.
         first, *rest = [encoded] if isinstance(encoded, bytes) else encoded
-        return _with_data(bytes(first), held) + rest
+        return _with_data(bytes(first), data_by_token) + rest
 
     return encode_in_parts
 
@@ -96,18 +96,18 @@ def receiving_arrays(decode: Convert) -> Convert:
     """Wrap a decoder so that large arrays share the memory of the message."""
 
     def decode_in_place(message: Buffer) -> object:
-        # If an enclosing decoder still holds tokens, a new `held` would hide them from `unpack_array`.
+        # If an enclosing decoder still holds tokens, a new `data_by_token` would hide them from `unpack_array`.
         if len(message) < _LARGE_BYTES or _receiving.get():
             return decode(message)
-        held: dict[bytes, Buffer] = {}
-        rest = _without_data(memoryview(message), held)
-        previous = _receiving.set(held)
+        data_by_token: dict[bytes, Buffer] = {}
+        rest = _without_data(memoryview(message), data_by_token)
+        previous = _receiving.set(data_by_token)
         try:
             value = decode(rest)
         finally:
             _receiving.reset(previous)
         # A token is left if the receiver does not declare that value as an array.
-        return decode(bytes(message)) if held else value
+        return decode(bytes(message)) if data_by_token else value
 
     return decode_in_place
 
@@ -130,9 +130,9 @@ def _copied(data: Buffer) -> Buffer:
     return copy.data
 
 
-def _hold(held: dict[bytes, Buffer], data: Buffer) -> bytes:
+def _hold(data_by_token: dict[bytes, Buffer], data: Buffer) -> bytes:
     token = _PREFIX + next(_numbers).to_bytes(8, "big")
-    held[token] = data
+    data_by_token[token] = data
     return token
 
 
@@ -140,9 +140,9 @@ def _short_binary(value: bytes) -> bytes:
     return _BIN8 + bytes([len(value)]) + value
 
 
-def _with_data(message: bytes, held: dict[bytes, Buffer]) -> list[Buffer]:
+def _with_data(message: bytes, data_by_token: dict[bytes, Buffer]) -> list[Buffer]:
     """Split a message at its tokens, and insert the data that they represent."""
-    token_bytes = len(next(iter(held)))
+    token_bytes = len(next(iter(data_by_token)))
     # Each array was encoded as `"_pad": b"", "data": <prefix><number>`. Splitting removes everything from `b""` through
     # the prefix, so each piece starts with a number. The loop writes the real padding and data in each gap.
     before, *pieces = message.split(_short_binary(b"") + _DATA_KEY + _BIN8 + bytes([token_bytes]) + _PREFIX)
@@ -150,7 +150,7 @@ def _with_data(message: bytes, held: dict[bytes, Buffer]) -> list[Buffer]:
     size = 0
     number_bytes = token_bytes - len(_PREFIX)
     for piece in pieces:
-        data = held[_PREFIX + piece[:number_bytes]]
+        data = data_by_token[_PREFIX + piece[:number_bytes]]
         head = _DATA_KEY + _BIN32 + len(data).to_bytes(4, "big")
         # The sum is the data's offset without padding. Pad it to the next multiple of `_ALIGNMENT`.
         padding = -(size + len(before) + len(_short_binary(b"") + head)) % _ALIGNMENT
@@ -161,31 +161,30 @@ def _with_data(message: bytes, held: dict[bytes, Buffer]) -> list[Buffer]:
     return [*parts, before]
 
 
-def _without_data(message: memoryview, held: dict[bytes, Buffer]) -> Buffer:
+def _without_data(message: memoryview, data_by_token: dict[bytes, Buffer]) -> Buffer:
     """Replace the data of large arrays with tokens. A malformed message is left for the decoder to reject."""
     pieces: list[Buffer] = []
-    # The offsets of the previous three values. Before an array's data, they are "_pad", the padding and "data".
-    starts = (0, 0, 0)
-    at = copied = 0
+    # The offsets of the previous three values, named for their roles if the current value is an array's data.
+    padding_key_at = padding_at = data_key_at = 0
+    at = copied_up_to = 0
     for _ in range(len(message) // _BYTES_PER_STEP):
         if len(message) - at < _LARGE_BYTES:
             break
         start = at
-        # `width` is the size of the length field, and `values` is only nonzero for a list or a map.
-        width, size, values = LAYOUTS[message[start]]
-        content = start + 1 + width
-        size += int.from_bytes(message[start + 1 : content], "big")
+        length_bytes, size, is_container = LAYOUTS[message[start]]
+        content_at = start + 1 + length_bytes
+        size += int.from_bytes(message[start + 1 : content_at], "big")
         # Step into a list or a map, and over any other value.
-        at = content if values else content + size
+        at = content_at if is_container else content_at + size
         # Match a large, complete binary value under the key "data" that follows the key "_pad". The length of that key
         # is compared first, so that `bytes` never copies a large value.
         if (
-            _LARGE_BYTES <= size <= len(message) - content
-            and message[starts[2] : start + 1] == _DATA_KEY + _BIN32
-            and starts[1] - starts[0] == len(_PADDING_KEY)
-            and bytes(message[starts[0] : starts[1]]) == _PADDING_KEY
+            _LARGE_BYTES <= size <= len(message) - content_at
+            and message[data_key_at : start + 1] == _DATA_KEY + _BIN32
+            and padding_at - padding_key_at == len(_PADDING_KEY)
+            and bytes(message[padding_key_at:padding_at]) == _PADDING_KEY
         ):
-            pieces += message[copied:start], _short_binary(_hold(held, message[content:at]))
-            copied = at
-        starts = (starts[1], starts[2], start)
-    return b"".join((*pieces, message[copied:])) if pieces else message
+            pieces += message[copied_up_to:start], _short_binary(_hold(data_by_token, message[content_at:at]))
+            copied_up_to = at
+        padding_key_at, padding_at, data_key_at = padding_at, data_key_at, start
+    return b"".join((*pieces, message[copied_up_to:])) if pieces else message

@@ -20,7 +20,7 @@ Schema = dict[str, Any]
 """A pydantic core schema."""
 
 # "strict_schema" describes the same value as the "lax_schema" next to it, which is searched.
-_NO_SCHEMA = ("config", "metadata", "serialization", "default", "strict_schema")
+_UNSEARCHED_KEYS = ("config", "metadata", "serialization", "default", "strict_schema")
 """The keys of a core schema that `nested_schemas` does not search."""
 
 
@@ -82,7 +82,7 @@ def nested_schemas(schema: object) -> Iterator[Schema]:
             pending += reversed(part)
         elif isinstance(part, dict) and isinstance(part.get("type"), str):
             yield part
-            pending += [inner for key, inner in reversed(part.items()) if key not in _NO_SCHEMA]
+            pending += [inner for key, inner in reversed(part.items()) if key not in _UNSEARCHED_KEYS]
         elif isinstance(part, dict):  # it maps names of fields to schemas
             pending += reversed(part.values())
 

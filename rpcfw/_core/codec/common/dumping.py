@@ -71,7 +71,7 @@ def _restore_items(originals: list[object], dumped: Sequence[object]) -> list[ob
     sources = sources_of(originals, dumped)
     if len(sources) == len(dumped):
         return list(map(restore, sources, dumped))
-    # A serializer has changed the length of the list, so it is unknown which secret each mask stands for.
+    # A serializer has changed the length of the list, so it is unknown which secret each mask replaces.
     # The mask of an empty secret is "", which hides nothing and would match any empty string.
     masks = {mask_of(each) for each in sources if _is_secret(each)} - {""}
     return [lost_secret() if type(item) is str and item in masks else item for item in dumped]
@@ -106,9 +106,9 @@ def sources_of(originals: list[object], dumped: Sequence[object]) -> list[object
     # would then swap the items. A field whose output counts up from 0 or 1 is therefore only used if the other fields
     # do not identify the items.
     numberings = [[str(number) for number in range(first, first + len(dumped))] for first in (0, 1)]
-    others = [(before, after) for before, after in columns if after not in numberings]
-    if _identifies(others, originals):
-        columns = others
+    without_numberings = [(before, after) for before, after in columns if after not in numberings]
+    if _identifies(without_numberings, originals):
+        columns = without_numberings
     if _is_in_order(columns):
         return originals
     keys_before = zip(*(before for before, _ in columns), strict=True)

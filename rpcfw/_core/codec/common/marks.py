@@ -1,4 +1,4 @@
-"""Tells the receiver of a pydantic model which fields the sender did not set.
+"""Marks the fields of a pydantic model that the sender did not set.
 
 Such a field is sent with its value like any other, but its name is encoded as msgpack's str 32, which encoders
 otherwise use only for text of 64 KiB or more. Other receivers read an ordinary map.
@@ -32,7 +32,7 @@ _PREFIX_BYTES = PREFIX.encode()
 
 
 class _MarkedName(enum.Enum):
-    """Base class for dict keys that tell the receiver that a pydantic field was not set explicitly."""
+    """Base class for dict keys that mark a pydantic field as unset."""
 
     # The keys are enum members because msgspec encodes an enum as its value, and `msgspec.Raw` is not hashable.
 
@@ -139,34 +139,34 @@ def expose_marks(data: bytes) -> bytes | None:
     """
     pieces: list[bytes] = []
     outer: list[tuple[int, bool]] = []
-    at = copied = 0
-    # `left` counts the values that remain in the current container. `outer` has the state of the enclosing ones.
-    left, in_map = 1, False
+    at = copied_up_to = 0
+    # The state of the current container. `outer` has the same pair for each enclosing one.
+    values_left, in_map = 1, False
     try:
-        while left or outer:
-            if not left:
-                left, in_map = outer.pop()
+        while values_left or outer:
+            if not values_left:
+                values_left, in_map = outer.pop()
                 continue
-            left -= 1
+            values_left -= 1
             start, head = at, data[at]
-            width, size, values = LAYOUTS[head]
-            at += 1 + width
-            if width:
+            length_bytes, size, values_per_element = LAYOUTS[head]
+            at += 1 + length_bytes
+            if length_bytes:
                 size += int.from_bytes(data[start + 1 : at], "big")
-            if values:
-                outer.append((left, in_map))
-                left, in_map = size * values, values == 2
+            if values_per_element:
+                outer.append((values_left, in_map))
+                values_left, in_map = size * values_per_element, values_per_element == 2
                 continue
             # Keys and values alternate in a map, so an odd number remains after a key. A marked key is rewritten as a
             # str 16 (0xDA) that starts with the prefix.
-            if head == _MARK[0] and size < 256 and in_map and left & 1:
-                longer = (size + len(_PREFIX_BYTES)).to_bytes(2, "big")
-                pieces += (data[copied:start], b"\xda", longer, _PREFIX_BYTES)
-                copied = at
+            if head == _MARK[0] and size < 256 and in_map and values_left & 1:
+                new_length = (size + len(_PREFIX_BYTES)).to_bytes(2, "big")
+                pieces += (data[copied_up_to:start], b"\xda", new_length, _PREFIX_BYTES)
+                copied_up_to = at
             at += size
     except IndexError:
         return None
-    return b"".join((*pieces, data[copied:])) if pieces else None
+    return b"".join((*pieces, data[copied_up_to:])) if pieces else None
 
 
 def is_marked(key: object) -> bool:

@@ -76,7 +76,7 @@ def packer_of(model: Model, skipped: frozenset[str] = frozenset(), *, writes_ext
     # Register a model that needs no conversion, so that the C extension reads later instances without this packer.
     if not written and not model.shape.allows_extra and not skipped and len(_direct) < _MAX_CACHED:
         _direct.setdefault(model.cls, _direct_model(model))
-    return _Packer(model, dict(written), writes_extra).pack
+    return _Packer(model, written, writes_extra).pack
 
 
 class _Packer:
@@ -84,8 +84,8 @@ class _Packer:
 
     def __init__(self, model: Model, written: dict[str, str], writes_extra: bool) -> None:
         self._serialize: Callable[..., Any] = functools.partial(dump, model.cls.__pydantic_serializer__)
-        self._read = dict.fromkeys(field.name for field in model.fields if field.name not in written)
-        self._by_mode = {
+        self._direct_fields = dict.fromkeys(field.name for field in model.fields if field.name not in written)
+        self._written_by_mode = {
             mode: {name for name in written if written[name] == mode} for mode in written.values()
         }
         self._allows_extra = model.shape.allows_extra
@@ -98,7 +98,7 @@ class _Packer:
         }
         # These fields contain models that pydantic serializes as JSON text. `pack` removes the unset fields of those
         # models from the text.
-        self._texts = {
+        self._unset_removers = {
             field.name: UnsetRemover(field.node)
             for field in model.fields
             if field.name in written.keys() - self._customized and holds_json_models(field.node)
@@ -107,24 +107,24 @@ class _Packer:
     def pack(self, value: Any) -> object:
         state = value.__dict__
         extra = value.__pydantic_extra__ if self._allows_extra else None
-        if not self._by_mode and not extra and state.keys() == self._read.keys():
+        if not self._written_by_mode and not extra and state.keys() == self._direct_fields.keys():
             return state
         packed = {}
-        for name in self._read:
+        for name in self._direct_fields:
             field = state[name] if name in state else getattr(value, name, _MISSING)  # an ORM may load it now
             if field is not _MISSING:
                 packed[name] = field
-        for mode, names in self._by_mode.items():
+        for mode, names in self._written_by_mode.items():
             # pydantic does not validate defaults, so an unset field may have the wrong type, as in `url: AnyUrl =
-            # None`. Unset fields that are None (`empty`) therefore bypass the serializer. Other defaults are
+            # None`. Unset fields that are None therefore bypass the serializer. Other defaults are
             # serialized, so pydantic's type warnings are disabled if any field is unset.
             unset = names - getattr(value, "__pydantic_fields_set__", names) - self._customized
-            empty = {name: None for name in unset if state.get(name, _MISSING) is None}
-            packed |= empty | self._serialize(
-                value, mode=mode, include=names - empty.keys(), warnings=not unset
+            unset_nones = {name: None for name in unset if state.get(name, _MISSING) is None}
+            packed |= unset_nones | self._serialize(
+                value, mode=mode, include=names - unset_nones.keys(), warnings=not unset
             )
-        for name in self._texts.keys() & packed.keys():
-            packed[name] = self._texts[name].remove(getattr(value, name), packed[name])
+        for name in self._unset_removers.keys() & packed.keys():
+            packed[name] = self._unset_removers[name].remove(getattr(value, name), packed[name])
         # An extra value may be an instance of a subclass of its declared type. Serialize the extra values with
         # pydantic, so that only the fields of the declared type are sent.
         if extra and self._converts_extra:
@@ -192,7 +192,8 @@ def _other_packer(cls: type) -> Convert:
     if isinstance(node, Foreign) and node.described:
         return functools.partial(dump, adapter_of(node).serializer, mode=node.described.mode)
     custom = next(filter(None, map(custom_of, cls.__mro__)), None)
-    if custom is None or isinstance(custom, MessageType):  # the receiver could not tell a message from bytes
+    # Without a declared type, the receiver could not distinguish a serialized protobuf message from `bytes`.
+    if custom is None or isinstance(custom, MessageType):
         raise NotImplementedError(f"objects of type {cls.__module__}.{cls.__qualname__} cannot be serialized")
     return custom.encode
 
@@ -218,7 +219,7 @@ def _hook(*, reveal: bool, prefixes: bool = False, may_encode: bool = False) -> 
     def pack(value: object) -> object:
         return packer(type(value))(value)
 
-    if records is None:
+    if records is None:  # the C extension is not in use
         return pack
     known = _direct_with_prefixes if prefixes else _direct
     return functools.partial(records.fields_of_model, known, pack, msgspec.Raw if may_encode else None)

@@ -217,23 +217,25 @@ def check_price(
         recount: Returns the counts of the result of `decode`.
         is_json: Whether the message is JSON.
     """
-    # The message is decoded twice, and each pass must fit the limit. The first check covers the caller's typed
-    # decoding. The second covers the untyped `decode` below, whose values are cheaper because pydantic is not involved.
-    for_containers = price_of_counts(model, counts._replace(values=0))
-    for_counts = price_of_counts(model, counts, is_json=is_json)
-    check_prices([for_counts])
-    check_prices([for_containers, counts.values * _UNTYPED_VALUE_BYTES])  # before `decode` creates them
+    # The message is decoded twice: without a type here, and then with its type by the caller. Each must fit the limit.
+    typed_price = price_of_counts(model, counts, is_json=is_json)
+    containers_price = price_of_counts(model, counts._replace(values=0))
+    untyped_price = containers_price + counts.values * _UNTYPED_VALUE_BYTES
+    check_prices([typed_price])
+    check_prices([untyped_price])
     message = decode()
 
     def prices() -> Iterable[int]:
-        yield for_counts
+        yield typed_price
         yield from prices_of(model, message, is_json=is_json)
         # If a map repeats a key, only the last value is left. The typed decoder would create all of them.
-        left = recount(message)
-        yield model.at_most(counts.containers - left.containers, counts.values - left.values)
-        # The position of the hidden containers is unknown, and each union around them may validate them once for each
-        # of its members. So assume the worst case for the whole message.
-        if model.branches > 1 and counts.containers > left.containers:
+        decoded_counts = recount(message)
+        yield model.at_most(
+            counts.containers - decoded_counts.containers, counts.values - decoded_counts.values
+        )
+        # The position of such overwritten containers is unknown, and each union around them may validate them once for
+        # each of its members. So assume the worst case for the whole message.
+        if model.branches > 1 and counts.containers > decoded_counts.containers:
             yield model.at_most(*counts)
 
     check_prices(prices())

@@ -15,7 +15,7 @@ import decimal
 import enum
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.codec.limits.fail_fast import fails_fast
 from rpcfw._core.hints.shape import REQUIRED, Field, Shape, class_kind_of
@@ -65,6 +65,20 @@ RETRY_BYTES = 1536
 """The price of validating a value against another member of a recursive union."""
 
 
+class EntryCosts(NamedTuple):
+    """The costs of each key and each value of a map."""
+
+    key: Cost
+    value: Cost
+
+
+class FieldCost(NamedTuple):
+    """The cost of a field's value, and the part of its record's `Cost.defaults` that is saved if it is present."""
+
+    value: Cost
+    saved: int
+
+
 @dataclasses.dataclass(eq=False)
 class Cost:
     """The price of a value of one type, and the costs of its parts.
@@ -75,13 +89,13 @@ class Cost:
         items: The cost of the items of a list.
         entries: The costs of the keys and values of a dict, or of the unknown fields of a model.
         shape: The fields of a record.
-        fields: The cost of each field by name and by alias, and how much of `defaults` is saved if it is present.
+        fields: The cost of each field by name and by alias.
         defaults: The price of omitting all fields.
         required: For each required field, the keys that provide it in JSON.
         tags: The allowed values of a record's Literal and enum fields, by name and by alias.
         members: The members of a union.
-        named: The members of an untagged union, by their names on the wire.
-        plain: The classes of values that a union accepts as they are.
+        members_by_name: The members of an untagged union, by their names on the wire.
+        free_classes: The classes of values that a union accepts as they are, and that therefore have no price.
         branches: How many members of a recursive union pydantic may try on the same value.
         per_comma: The price of each comma in a string. `limits/protobuf.py` sets this for a `FieldMask`, whose JSON
             is a string such as "a,b" that is decoded as a list.
@@ -90,15 +104,15 @@ class Cost:
     size: int = 0
     enum: type[enum.Enum] | None = None
     items: Cost | None = None
-    entries: tuple[Cost, ...] = ()
+    entries: EntryCosts | None = None
     shape: Shape | None = None
-    fields: dict[object, tuple[Cost, int]] = dataclasses.field(default_factory=dict)
+    fields: dict[object, FieldCost] = dataclasses.field(default_factory=dict)
     defaults: int = 0
     required: list[tuple[str, ...]] = dataclasses.field(default_factory=list)
     tags: dict[str, Sequence[object]] = dataclasses.field(default_factory=dict)
     members: tuple[Cost, ...] = ()
-    named: dict[str, Cost] = dataclasses.field(default_factory=dict)
-    plain: tuple[type, ...] = ()
+    members_by_name: dict[str, Cost] = dataclasses.field(default_factory=dict)
+    free_classes: tuple[type, ...] = ()
     branches: int = 1
     per_comma: int = 0
     # This is true while the cost is being built, so a part that refers back to it becomes recursive too.
@@ -106,9 +120,9 @@ class Cost:
 
     def parts(self) -> tuple[Cost, ...]:
         """Return the members of a union, or the costs of the contents of a collection."""
-        return (*self.members, *self.entries, *filter(None, [self.items]))
+        return (*self.members, *(self.entries or ()), *filter(None, [self.items]))
 
-    def unknown(self, values: Sequence[object]) -> Iterator[int]:
+    def prices_of_new_members(self, values: Sequence[object]) -> Iterator[int]:
         """Yield the price of the members that `enum` creates for unknown numbers, one chunk of `values` at a time."""
         if self.enum is None:
             return
@@ -154,7 +168,7 @@ class CostModel:
         self.branches = 1
         self.splits_strings = False
         self._known: dict[object, Cost] = {}
-        self._open: list[object] = []  # the keys of the enclosing types, to detect recursion
+        self._enclosing: list[object] = []  # the keys of the enclosing types, to detect recursion
         self.root = self._cost(node, repeats=False)
 
     def at_most(self, containers: int, values: int, unknown: int | None = None) -> int:
@@ -184,28 +198,28 @@ class CostModel:
         # The key omits metadata that does not change the price, so `int` and `Annotated[int, "note"]` share a cost. A
         # wire type may come from the metadata, so a node with a wire type keeps its metadata in the key.
         key = (node if _wire_of(node) else node.bare, is_tagged, least)
-        repeats = repeats or key in self._open
+        repeats = repeats or key in self._enclosing
         if (key, repeats) in self._known:
             return self._known[key, repeats]
         cost = self._known[key, repeats] = Cost()
-        self._open.append(key)
+        self._enclosing.append(key)
         if isinstance(node, Union):
             self._fill_union(cost, node, repeats, is_tagged)
         else:
             self._fill(cost, node, repeats)
-        self._open.pop()
+        self._enclosing.pop()
         if least:
             cost.size = max(cost.size, least)
-            cost.plain = ()
-        self._note_highest(cost, node, repeats)
+            cost.free_classes = ()  # the constraint or hook also runs for the scalars of a union
+        inner = [*cost.parts(), *(field.value for field in cost.fields.values())]
+        cost.is_recursive = any(each.is_recursive for each in inner)
+        self._raise_highest_prices(cost, node, repeats)
         return cost
 
-    def _note_highest(self, cost: Cost, node: Node, repeats: bool) -> None:
-        """Complete a cost, and raise the highest prices that `at_most` uses."""
-        inner = [*cost.parts(), *(each for each, _ in cost.fields.values())]
-        cost.is_recursive = any(each.is_recursive for each in inner)
-        # A cost that has parts, but no alternative members, belongs to a list, a map or a record.
-        if repeats and inner and not cost.members:
+    def _raise_highest_prices(self, cost: Cost, node: Node, repeats: bool) -> None:
+        """Raise the highest prices that `at_most` uses, so that they cover a new cost."""
+        is_container = (cost.items or cost.entries or cost.fields) and not cost.members
+        if repeats and is_container:
             self.per_container = max(self.per_container, cost.size + cost.defaults)
         elif repeats:
             self.per_value = max(self.per_value, cost.size)
@@ -231,7 +245,9 @@ class CostModel:
             case Record() if node.shape.is_wrapper:
                 # A `RootModel` is priced as a small object, plus its root as the only member.
                 cost.size = _OBJECT_BYTES // 2
-                cost.members = (self._cost(node.children[0], repeats, _has_discriminator(node, "root")),)
+                cost.members = (
+                    self._cost(node.children[0], repeats, _field_has_discriminator(node, "root")),
+                )
             case Record():
                 self._fill_record(cost, node, repeats)
             case Positions():
@@ -242,10 +258,12 @@ class CostModel:
                 _fill_fields(cost, Shape(tuple(fields), "array"), costs, keeps_errors=not self.fails_fast)
             case Entries():
                 cost.size = _CONTAINER_BYTES
-                cost.entries = (self._cost(node.key, True), self._cost(node.value, True))
+                cost.entries = EntryCosts(
+                    self._cost(node.key, repeats=True), self._cost(node.value, repeats=True)
+                )
             case Items():
                 cost.size = _CONTAINER_BYTES
-                cost.items = self._cost(node.item, True)
+                cost.items = self._cost(node.item, repeats=True)
             case _:
                 cost.size = _OBJECT_BYTES
 
@@ -253,13 +271,13 @@ class CostModel:
         members = [child for child in node.children if child.cls is not type(None)]
         cost.members = tuple(self._cost(member, repeats, is_tagged) for member in members)
         # `inner is declared` holds for a member without `Annotated` metadata, an alias or a NewType.
-        plain = [child.cls for child in node.children if child.inner is child.declared]
-        cost.plain = tuple(cls for cls in (type(None), bool, int, float, str) if cls in plain)
-        if float in cost.plain:
-            cost.plain += (int,)
+        unannotated = [child.cls for child in node.children if child.inner is child.declared]
+        cost.free_classes = tuple(cls for cls in (type(None), bool, int, float, str) if cls in unannotated)
+        if float in cost.free_classes:
+            cost.free_classes += (int,)
         if is_untagged(node):
             costs = [self._cost(member, repeats) for member in node.bare.members]
-            cost.named = dict(zip(member_names(node.bare), costs, strict=True))
+            cost.members_by_name = dict(zip(member_names(node.bare), costs, strict=True))
             self.per_container = max(self.per_container, HOOK_BYTES)
         if not self.has_models or is_tagged:
             return
@@ -267,10 +285,12 @@ class CostModel:
         are_lists = [bool(member.items) for member in cost.members if member.is_recursive]
         cost.branches = max(1, are_lists.count(True), are_lists.count(False))
         self.branches = max(self.branches, cost.branches)
-        # For a class, `entries[1]` is the cost of an unknown field. Each member reports its own error for such a field.
-        forbidden = [member.entries[1] for member in cost.members if member.shape and member.entries]
-        for each in forbidden:
-            each.size = max(each.size, len(forbidden) * _ERROR_BYTES)
+        # Each class that checks unknown fields reports its own error for the same field.
+        unknown_field_costs = [
+            member.entries.value for member in cost.members if member.shape and member.entries
+        ]
+        for each in unknown_field_costs:
+            each.size = max(each.size, len(unknown_field_costs) * _ERROR_BYTES)
             self.per_value = max(self.per_value, each.size)
 
     def _fill_record(self, cost: Cost, node: Record, repeats: bool) -> None:
@@ -278,12 +298,15 @@ class CostModel:
         # Set the shape first. A union among the fields may refer back to this cost, and must see that it is a class.
         cost.shape = node.shape
         costs = [
-            self._cost(field.node, repeats, _has_discriminator(node, field.name)) for field in node.fields
+            self._cost(field.node, repeats, _field_has_discriminator(node, field.name))
+            for field in node.fields
         ]
         # pydantic can stop at the first invalid item of a list, but not at the first invalid field. So a model that
         # contains itself collects the errors of all levels.
-        is_tree = is_pydantic and any(node.bare in child.walk() for child in node.children)
-        _fill_fields(cost, node.shape, costs, keeps_errors=is_tree or not self.fails_fast, copies=is_pydantic)
+        contains_itself = is_pydantic and any(node.bare in child.walk() for child in node.children)
+        _fill_fields(
+            cost, node.shape, costs, keeps_errors=contains_itself or not self.fails_fast, copies=is_pydantic
+        )
         by_name = isinstance(node, Model) and node.cls.model_config.get("validate_by_name")
         for field in node.fields:
             if isinstance(field.node, Choice):
@@ -293,7 +316,7 @@ class CostModel:
                     (*field.aliases, field.name) if by_name or not field.aliases else field.aliases
                 )
         if price := _unknown_field_bytes(node):
-            cost.entries = (Cost(is_recursive=False), Cost(price, is_recursive=False))
+            cost.entries = EntryCosts(Cost(is_recursive=False), Cost(price, is_recursive=False))
             self.per_value = max(self.per_value, price)
         if is_table(node):
             cost.size += _TABLE_BYTES
@@ -337,7 +360,7 @@ def _declares_discriminator(node: Node) -> bool:
     return any(getattr(note, "discriminator", None) for note in node.notes)
 
 
-def _has_discriminator(node: Record, name: str) -> bool:
+def _field_has_discriminator(node: Record, name: str) -> bool:
     return isinstance(node, PydanticClass) and bool(vars(node.cls)["__pydantic_fields__"][name].discriminator)
 
 
@@ -369,15 +392,15 @@ def _fill_fields(
     cost.size = _CONTAINER_BYTES + (len(costs) + slow_fields) * per_field
     for field, inner in zip(shape.fields, costs, strict=True):
         is_required = field.default is REQUIRED
-        absent = _default_bytes(field.default if copies else None, field.factory, inner)
+        price_if_absent = _default_bytes(field.default if copies else None, field.factory, inner)
         if is_required and keeps_errors:
-            absent = _ERROR_BYTES
-        cost.defaults += absent
+            price_if_absent = _ERROR_BYTES
+        cost.defaults += price_if_absent
         # `saved` is subtracted from the price if the field's key is present. A format accepts either the name or the
         # aliases, so a field with aliases may still get its default, and saves nothing. A required field has no
         # default, and any of its keys saves the price of the error for a missing field.
-        saved = 0 if field.aliases and not is_required else absent
-        cost.fields |= dict.fromkeys((field.name, *field.aliases), (inner, saved))
+        saved = 0 if field.aliases and not is_required else price_if_absent
+        cost.fields |= dict.fromkeys((field.name, *field.aliases), FieldCost(inner, saved))
 
 
 def _default_bytes(default: object, factory: Callable[[], object] | None, cost: Cost) -> int:

@@ -48,10 +48,20 @@ _ANY_MEMBER = "any"
 """The label of the fallback for a value without a known tag, which tries all members of the union."""
 _RECORDS = ("model-fields", "dataclass-args", "typed-dict", "named-tuple")
 """The types that have fields."""
-_CHECKED = (*_COLLECTIONS, *_NOT_MAPS, *_RECORDS, "date", "time", "datetime", "timedelta", "uuid", "decimal")
+_REJECTING_MISSING = (
+    *_COLLECTIONS,
+    *_NOT_MAPS,
+    *_RECORDS,
+    "date",
+    "time",
+    "datetime",
+    "timedelta",
+    "uuid",
+    "decimal",
+)
 """The types that reject a `_Missing` without running the user's code."""
 _PRESENT = "<present>"
-"""The only tag of the union with which `_fill` rejects a `_Missing`. It is removed from the paths of errors."""
+"""The only tag of the union in `_add_failing_default`. It is removed from the paths of errors."""
 _SMALL_JSON_BYTES = 16 * 1024
 _MAX_COPIED_BYTES = 1 << 20
 """The amount of JSON text that errors may copy."""
@@ -61,17 +71,18 @@ _MAX_WRAPPERS = 8
 """The depth at which `_rejects_missing` stops, because a schema may be recursive."""
 _MAX_NARROW_MEMBERS = 3
 """A union with more members is *wide*, and reports only one error in a large document."""
-_NO_MEMBER = {
+_MERGED_UNION_ERROR = {
     "custom_error_type": "union",
     "custom_error_message": "Input should match a member of the union",
 }
 _MAX_RENAMED_ERRORS = 10_000
+"""The number of errors above which `json_validator` raises pydantic's error without applying `_renamed`."""
 
 
 def fails_fast(node: Node) -> bool:
     """Return whether the copy of a type's validator limits the errors of all parts of the type."""
     try:
-        return _copy_of(node).is_complete
+        return _copy_of(node).limits_all_errors
     except (RuntimeError, TypeError):  # pydantic cannot build the model yet
         return False
 
@@ -79,7 +90,7 @@ def fails_fast(node: Node) -> bool:
 def copies_json(node: Node) -> bool:
     """Return whether the error for each missing field holds a copy of its JSON object, even with `json_validator`."""
     try:
-        return not _copy_of(node).is_possible
+        return not _copy_of(node).is_copyable
     except (RuntimeError, TypeError):  # pydantic cannot build the model yet
         return True
 
@@ -102,8 +113,9 @@ def guarded_validator(node: Node, guard: Convert, *, reads_dicts: bool) -> Calla
     """
     copy = _SchemaCopy(adapter_of(node), guard=guard)
     # If a model has its own `__init__`, pydantic passes a dict to that method, which runs the original validator
-    # without the guard. A custom `__init__` makes `is_complete` false, so dict rows require `is_complete`.
-    return copy.build().validate_python if (copy.is_complete if reads_dicts else copy.is_possible) else None
+    # without the guard. Such a model makes `limits_all_errors` false.
+    is_guarded = copy.limits_all_errors if reads_dicts else copy.is_copyable
+    return copy.build().validate_python if is_guarded else None
 
 
 def adapter_validator(adapter: TypeAdapter[Any]) -> Convert:
@@ -118,23 +130,25 @@ def json_validator(node: Node) -> Convert:
     # field gets a `_Missing` as its default, which fails with a small error.
     from pydantic_core import ValidationError
 
-    small = _copy_of(node)
-    validate_small = small.build().validate_json
-    small_bytes = min(_SMALL_JSON_BYTES, _MAX_COPIED_BYTES // max(1, small.most_missing))
+    ordinary_copy = _copy_of(node)
+    validate_small = ordinary_copy.build().validate_json
+    small_bytes = min(_SMALL_JSON_BYTES, _MAX_COPIED_BYTES // max(1, ordinary_copy.most_missing))
     # Above `small_bytes`, required fields get the `_Missing` default. The error for each member of a union can hold a
     # copy of the input too, so above `detailed_bytes`, a wide union also reports only one error.
-    detailed_bytes = _MAX_COPIED_BYTES // small.most_members if small.most_members else sys.maxsize
+    detailed_bytes = (
+        _MAX_COPIED_BYTES // ordinary_copy.most_members if ordinary_copy.most_members else sys.maxsize
+    )
     small_bytes = min(small_bytes, detailed_bytes)
 
     @functools.cache
-    def large(merges_errors: bool) -> SchemaValidator:
+    def large_validator(merges_errors: bool) -> SchemaValidator:
         return _SchemaCopy(adapter_of(node), is_large_json=True, merges_errors=merges_errors).build()
 
     def validate(data: bytes) -> object:
         if len(data) <= small_bytes:
             return validate_small(data)
         try:
-            return large(len(data) > detailed_bytes).validate_json(data)
+            return large_validator(len(data) > detailed_bytes).validate_json(data)
         except ValidationError as error:
             problems = error.errors(include_url=False) if error.error_count() <= _MAX_RENAMED_ERRORS else []
             if not any(type(each["input"]) is _Missing or _PRESENT in each["loc"] for each in problems):
@@ -188,8 +202,8 @@ class _SchemaCopy:
     """A copy of a validator's core schema. The original schema and its classes are not modified.
 
     Attributes:
-        is_possible: Whether the schema can be copied at all.
-        is_complete: Whether the copy limits the errors of all parts of the schema.
+        is_copyable: Whether the schema can be copied at all.
+        limits_all_errors: Whether the copy limits the errors of all parts of the schema.
         most_missing: The highest number of missing fields whose errors can have a copy of the same JSON value.
         most_members: The number of members of the widest union, or 0 if all unions are narrow.
     """
@@ -204,10 +218,10 @@ class _SchemaCopy:
     ) -> None:
         from pydantic_core import SchemaValidator
 
-        self.is_possible = self.is_complete = False
+        self.is_copyable = self.limits_all_errors = False
         self.most_missing = self.most_members = 0
         self._validator: Any = adapter.validator
-        self._is_changed = False
+        self._needs_build = False
         self._is_large_json = is_large_json
         self._merges_errors = merges_errors
         self._guard = guard
@@ -224,7 +238,7 @@ class _SchemaCopy:
         configs = [{**part["config"], "title": ""} for part in nested_schemas(schema) if "config" in part]
         shared = [self._resolved(each) for each in schema.get("definitions", ())]
         if all("config" in each for each in shared) or all(each == configs[0] for each in configs):
-            self.is_possible = self.is_complete = True
+            self.is_copyable = self.limits_all_errors = True
             self._schema = self._copied(schema, self._config or {})
             if _may_be_recursive(shared):
                 self.most_missing *= _MAX_NESTED_RECORDS
@@ -233,10 +247,10 @@ class _SchemaCopy:
         """Return a validator for the copy, or the original validator if they would be the same."""
         from pydantic_core import SchemaValidator
 
-        if self._is_changed:
+        if self._needs_build:
             # By default, pydantic would reuse the original validator of each model instead of reading the copy.
             self._validator = SchemaValidator(self._schema, self._config, _use_prebuilt=False)
-            self._is_changed = False
+            self._needs_build = False
         validator: SchemaValidator = self._validator
         return validator
 
@@ -249,10 +263,10 @@ class _SchemaCopy:
             return {key: self._copied(part, config) for key, part in schema.items()}
         # A user's wrap validator may need all errors.
         if kind == "function-wrap" and not _is_built_into_pydantic(schema):
-            self.is_complete = False
+            self.limits_all_errors = False
             return schema
         if schema.get("custom_init"):  # for a dict, the model's own validator runs instead of the copy
-            self.is_complete = False
+            self.limits_all_errors = False
             if not self._guard:
                 return schema
         config = schema.get("config", config)
@@ -265,31 +279,32 @@ class _SchemaCopy:
         """Change the copy of one schema, whose parts have already been copied."""
         kind = copy["type"]
         if kind in _COLLECTIONS:
-            copy["fail_fast"] = self._is_changed = True
+            copy["fail_fast"] = True
+            self._needs_build = True
         elif kind in _RECORDS:
-            self._fill_required(copy, config)
+            self._visit_required_fields(copy, config)
         elif kind == "dataclass" and is_pydantic_dataclass(copy["cls"]):
             # This change is unrelated to limiting errors. `receive.models` passes decoded dicts to this validator, but
             # a strict dataclass only accepts instances. So allow dicts for the class; its fields remain strict.
             copy["strict"] = False
-            self._is_changed = True
+            self._needs_build = True
         elif kind == "union":
             return self._tagged(self._with_one_error(copy))
         if self._guard and kind in _ITERATED:
-            self._is_changed = True
+            self._needs_build = True
             function = {"type": "no-info", "function": self._guard}
             # Move "ref" to the wrapper, so that references to this schema pass through the guard too.
             outer = {"ref": copy.pop("ref")} if "ref" in copy else {}
             return {"type": "function-before", "function": function, "schema": copy, **outer}
         return copy
 
-    def _fill_required(self, record: Schema, config: Schema) -> None:
+    def _visit_required_fields(self, record: Schema, config: Schema) -> None:
         for name, field in field_schemas(record).items():
             is_required = field.get("required", record.get("total", True)) and field.get("init", True)
             if is_required and field["schema"]["type"] != "default":
                 self.most_missing += 1
                 if self._is_large_json:
-                    self._fill(field, _Missing(name, _reported_path(name, field, config)))
+                    self._add_failing_default(field, _Missing(name, _reported_path(name, field, config)))
 
     def _with_one_error(self, union: Schema) -> Schema:
         """Return a wide union that reports one error instead of one for each member, if this copy should."""
@@ -298,12 +313,12 @@ class _SchemaCopy:
         self.most_members = max(self.most_members, len(union["choices"]))
         if not self._merges_errors or "custom_error_type" in union:
             return union
-        self._is_changed = True
-        return union | _NO_MEMBER
+        self._needs_build = True
+        return union | _MERGED_UNION_ERROR
 
-    def _fill(self, field: Schema, missing: _Missing) -> None:
+    def _add_failing_default(self, field: Schema, missing: _Missing) -> None:
         """Give a required field a default that fails validation."""
-        self._is_changed = True
+        self._needs_build = True
         schema = field["schema"]
         if not self._rejects_missing(schema):
             # A type such as `Any` would accept the `_Missing`, so wrap the type in a union whose discriminator rejects
@@ -326,7 +341,7 @@ class _SchemaCopy:
         elif kind == "enum":  # its `_missing_` method may accept any value
             return bool(schema["cls"]._missing_.__qualname__ == "Enum._missing_")
         else:
-            return kind in _CHECKED
+            return kind in _REJECTING_MISSING
         return depth < _MAX_WRAPPERS and all(self._rejects_missing(part, depth + 1) for part in parts)
 
     def _tagged(self, union: Schema) -> Schema:
@@ -338,9 +353,9 @@ class _SchemaCopy:
         others = [each for each in choices if self._resolved(each)["type"] != "model"]
         tag = self._common_tag(models)
         if tag is None or any(self._resolved(each)["type"] not in _NOT_MAPS for each in others):
-            self.is_complete = False
+            self.limits_all_errors = False
             return union
-        self._is_changed = True
+        self._needs_build = True
         outer = {"ref": union.pop("ref")} if "ref" in union else {}
         if self._is_large_json and not others and all(self._requires_text(each, tag.name) for each in models):
             # Let pydantic read the tag itself. A discriminator function would receive the rest of the document as
@@ -349,9 +364,9 @@ class _SchemaCopy:
             paths = [[tag.alias], [tag.name]]
             return {"type": "tagged-union", "choices": by_value, "discriminator": paths, **outer}
         titles = [self._resolved(each)["cls"].__name__ for each in models]
-        # Labels appear in the paths of errors, so prefer the class names. Use numbers if two classes share a name or
-        # one is named like `_ANY_MEMBER`; either duplicate makes the set smaller.
-        labels = titles if len({*titles, _ANY_MEMBER}) > len(titles) else range(len(titles))
+        # Labels appear in the paths of errors, so prefer class names to numbers.
+        are_unique = len(set(titles)) == len(titles) and _ANY_MEMBER not in titles
+        labels = titles if are_unique else range(len(titles))
         members = {**dict(zip(labels, models, strict=True)), _ANY_MEMBER: union}
         return {"type": "tagged-union", "choices": members, "discriminator": tag.reader(labels), **outer}
 
@@ -365,10 +380,13 @@ class _SchemaCopy:
         literals = [self._literals(each) for each in models]
         if not literals:
             return None
-        for names in literals[0]:
-            pairs = [(value, place) for place, own in enumerate(literals) for value in own.get(names, ())]
-            if all(names in own for own in literals) and len(dict(pairs)) == len(pairs):
-                return _Tag(*names, dict(pairs))
+        for name_and_alias in literals[0]:
+            pairs = [
+                (value, place) for place, own in enumerate(literals) for value in own.get(name_and_alias, ())
+            ]
+            is_in_every_model = all(name_and_alias in own for own in literals)
+            if is_in_every_model and len(dict(pairs)) == len(pairs):  # no two models share a value
+                return _Tag(*name_and_alias, dict(pairs))
         return None
 
     def _requires_text(self, model: Schema, name: str) -> bool:

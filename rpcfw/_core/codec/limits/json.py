@@ -42,7 +42,7 @@ _COPIED_VALUE_BYTES, _COPIED_CONTAINER_BYTES = 48, 128
 """The prices of a value and of an array or object in pydantic's copy of a JSON object."""
 _SLICE_BYTES = 256 * 1024
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
-_STEPS = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 """Translates each opening bracket to 1 and each closing one to -1, as signed bytes. Their running sum is the depth."""
 
 
@@ -56,22 +56,24 @@ def check_json(data: bytes, model: CostModel | None = None) -> None:
     model = model or cost_model(node_of(Any))
     if len(data) <= GUARDED_BYTES:
         # This is an upper bound on the containers, because it includes the brackets inside strings.
-        suspects = data.count(b"[") + data.count(b"{")
-        if suspects <= MAX_DEPTH and not may_exceed(model, MessageCounts(suspects, len(data))):
+        opening_brackets = data.count(b"[") + data.count(b"{")
+        if opening_brackets <= MAX_DEPTH and not may_exceed(
+            model, MessageCounts(opening_brackets, len(data))
+        ):
             return
     containers, commas, depth = _measure(data)
     # A container has at most one more value than commas, so this is an upper bound on the values.
-    counts = at_most = MessageCounts(containers, containers + commas)
+    counts = worst_case = MessageCounts(containers, containers + commas)
     # A protobuf `FieldMask` is a string that is split at its commas, which may be escaped as \u002c or \u002C.
     if model.splits_strings:
-        at_most = MessageCounts(containers, containers + data.count(b",") + data.count(b"\\u002"))
+        worst_case = MessageCounts(containers, containers + data.count(b",") + data.count(b"\\u002"))
     with _reporting_limits():
         # The commas alone are a lower bound on the values, so a document within `max_values` is never rejected here.
         check_counts(model, MessageCounts(containers, commas), "arrays and objects")
-        # Check a cheap estimate from the counts first. Only if the worst case, `at_most`, may exceed the limit does
+        # Check a cheap estimate from the counts first. Only if the worst case may exceed the limit does
         # `check_price` parse the document to price its actual values.
         check_prices([price_of_counts(model, counts, is_json=True)])
-        if depth <= MAX_DEPTH and may_exceed(model, at_most, is_json=True):
+        if depth <= MAX_DEPTH and may_exceed(model, worst_case, is_json=True):
             # Unlike msgspec, `json.loads` accepts NaN, as pydantic does.
             check_price(model, counts, lambda: json.loads(data), _recount, is_json=True)
     if depth > MAX_DEPTH:
@@ -99,21 +101,21 @@ def checking_copies(node: Node, parse: Convert) -> Convert:
     model = cost_model(node)
     fields = [field for part in node.walk() if isinstance(part, Record) for field in part.fields]
     # The worst case: one copy for each required field, at every level of nesting if the type is recursive.
-    copies = sum(field.default is REQUIRED for field in fields) * (
+    most_copies = sum(field.default is REQUIRED for field in fields) * (
         MAX_DEPTH if model.root.is_recursive else 1
     )
     # No byte costs more than "[", so a document of up to this size is always within the limit.
-    unchecked = MIN_DECODED_BYTES // max(1, copies * _copy_price(b"["))
+    unchecked = MIN_DECODED_BYTES // max(1, most_copies * _copy_price(b"["))
 
     def prices(data: bytes) -> Iterator[int]:
         message = json.loads(data)
         yield from prices_of(model, message, is_json=True, copy_price=_copy_price_of)
         # If an object repeats a key, `json.loads` only keeps the last value, but pydantic validates the others too.
         if _recount(message) != _counts(data):
-            yield copies * max(0, _copy_price(data) - _copy_price(msgspec.json.encode(message)))
+            yield most_copies * max(0, _copy_price(data) - _copy_price(msgspec.json.encode(message)))
 
     def parse_checked(data: bytes) -> object:
-        if len(data) > unchecked and copies * _copy_price(data) > MIN_DECODED_BYTES:
+        if len(data) > unchecked and most_copies * _copy_price(data) > MIN_DECODED_BYTES:
             with _reporting_limits():
                 check_prices(prices(data))
         return parse(data)
@@ -143,7 +145,7 @@ def _measure_in_python(data: bytes) -> tuple[int, int, int]:
     structure = _structure(data)
     containers = structure.count(b"[") + structure.count(b"{")
     # An invalid document can have any number of closing brackets, but is rejected at the first surplus one.
-    steps = structure.translate(_STEPS, b",")[: 2 * containers]
+    steps = structure.translate(_DEPTH_CHANGES, b",")[: 2 * containers]
     return containers, structure.count(b","), max(itertools.accumulate(array.array("b", steps)), default=0)
 
 
@@ -156,10 +158,10 @@ def _structure(data: bytes) -> bytes:
     if data.find(b"\\") >= 0:  # searching for one byte is much faster than `replace`
         data = data.replace(b"\\\\", b"").replace(b'\\"', b"")
     # Removing two adjacent quotes does not change what is inside a string, and leaves far fewer parts to split.
-    marks = data.translate(None, _NOT_STRUCTURE).replace(b'""', b"")
+    punctuation = data.translate(None, _NOT_STRUCTURE).replace(b'""', b"")
     outside, in_string = [], 0
-    for start in range(0, len(marks), _SLICE_BYTES):  # in slices, to bound the size of the list
-        parts = marks[start : start + _SLICE_BYTES].split(b'"')
+    for start in range(0, len(punctuation), _SLICE_BYTES):  # in slices, to bound the size of the list
+        parts = punctuation[start : start + _SLICE_BYTES].split(b'"')
         # The parts alternate between outside and inside a string. `in_string` is 1 if the slice starts inside one.
         outside.append(b"".join(parts[in_string::2]))
         in_string ^= (len(parts) - 1) % 2

@@ -57,15 +57,15 @@ def guarding_large(model: CostModel, decode: Convert) -> Convert:
     return decode
 
 
-def _guarded(model: CostModel, decode: Convert, sizes: range) -> Convert:
-    least, end = sizes.start, sizes.stop  # `in` is slower than two comparisons
+def _guarded(model: CostModel, decode: Convert, checked_sizes: range) -> Convert:
+    least, end = checked_sizes.start, checked_sizes.stop  # `in` is slower than two comparisons
 
     def decode_guarded(data: Buffer) -> object:
         if least <= len(data) < end:
             check_msgpack(model, bytes(data))
         return decode(data)
 
-    return decode_guarded if sizes else decode
+    return decode_guarded if checked_sizes else decode
 
 
 def check_msgpack(model: CostModel, data: bytes) -> None:
@@ -81,8 +81,8 @@ def check_msgpack(model: CostModel, data: bytes) -> None:
     # `_known_numbers`, so the count of those other bytes is an upper bound on the new members.
     unknown = size - _occurrences(data, _known_numbers(model)) if model.enums else 0
     # Counting the bytes that could start a container is much faster than parsing the message.
-    suspects = container_heads(data) if model.per_container else 0
-    if not may_exceed(model, MessageCounts(suspects, size), unknown):
+    possible_containers = container_heads(data) if model.per_container else 0
+    if not may_exceed(model, MessageCounts(possible_containers, size), unknown):
         return
     counts = count_msgpack(data)
     check_counts(model, counts, "lists and maps")
@@ -111,15 +111,15 @@ def _known_numbers(model: CostModel) -> bytes:
 
 
 @functools.cache
-def _runs() -> re.Pattern[bytes]:
+def _scalars_pattern() -> re.Pattern[bytes]:
     """Return a regular expression that matches consecutive msgpack scalars, so that they can be skipped quickly."""
     # The regex does not match strings or binary values longer than 15 bytes (31 for fixstr). The caller must skip them.
     one_of = "[{}]".format
     # The alternatives are one-byte values, values of a fixed size, fixstr, and short values with a length field.
     kinds = [one_of(r"\x00-\x7f\xe0-\xff\xc0\xc2\xc3") + "++"]
-    kinds += [one_of(_escaped(heads)) + f".{{{size}}}" for heads, size in _FIXED.items()]
+    kinds += [one_of(_escaped(heads)) + f".{{{size}}}" for heads, size in _FIXED_SIZE.items()]
     kinds += [_escaped(bytes((0xA0 | size,))) + f".{{{size}}}" for size in range(32)]
-    for heads_of, (width, extra) in _COUNTED.items():
+    for heads_of, (width, extra) in _LENGTH_PREFIXED.items():
         short = (_escaped(size.to_bytes(width, "big")) + f".{{{size + extra}}}" for size in range(16))
         kinds.append(f"{one_of(_escaped(heads_of))}(?:{'|'.join(short)})")
     return re.compile(f"(?:{'|'.join(kinds)})++".encode(), re.DOTALL)
@@ -129,16 +129,16 @@ def _escaped(data: bytes) -> str:
     return "".join(f"\\x{byte:02x}" for byte in data)
 
 
-_FIXED = {
+_FIXED_SIZE = {
     b"\xcc\xd0": 1, b"\xcd\xd1\xd4": 2, b"\xd5": 3, b"\xca\xce\xd2": 4, b"\xd6": 5, b"\xcb\xcf\xd3": 8, b"\xd7": 9,
     b"\xd8": 17,
 }  # fmt: skip
 """First bytes of numbers and small extensions, with the number of bytes that follow."""
-_COUNTED = {
+_LENGTH_PREFIXED = {
     b"\xc4\xd9": (1, 0), b"\xc5\xda": (2, 0), b"\xc6\xdb": (4, 0), b"\xc7": (1, 1), b"\xc8": (2, 1), b"\xc9": (4, 1)
 }  # fmt: skip
 """First bytes of strings, binary values and extensions, with the length field's size and any extra bytes."""
-_SIZES = {head: sizes for heads, sizes in _COUNTED.items() for head in heads}
+_LENGTH_PREFIXED_BY_HEAD = {head: sizes for heads, sizes in _LENGTH_PREFIXED.items() for head in heads}
 
 
 def count_msgpack(data: bytes, max_containers: int | None = None) -> MessageCounts:
@@ -149,14 +149,14 @@ def count_msgpack(data: bytes, max_containers: int | None = None) -> MessageCoun
     max_containers = max_containers or LIMITS.most_containers
     position = containers = values = 0
     size = len(data)
-    run = _runs().match
+    match_scalars = _scalars_pattern().match
     while position < size and containers <= max_containers:
-        if passed := run(data, position):
-            position = passed.end()
+        if scalars := match_scalars(data, position):
+            position = scalars.end()
             continue
         head = data[position]
-        if head in _SIZES:
-            width, extra = _SIZES[head]
+        if head in _LENGTH_PREFIXED_BY_HEAD:
+            width, extra = _LENGTH_PREFIXED_BY_HEAD[head]
             length = int.from_bytes(data[position + 1 : position + 1 + width], "big")
             position += 1 + width + extra + length
         elif head in _CONTAINER_HEADS:

@@ -41,19 +41,19 @@ def prices_of(
     while level:
         below = _Level(list)
         for cost, values in level.items():
-            yield from cost.unknown(values)
-            if cost.plain:
-                values = [each for each in values if type(each) not in cost.plain]
+            yield from cost.prices_of_new_members(values)
+            if cost.free_classes:
+                values = [each for each in values if type(each) not in cost.free_classes]
             yield len(values) * cost.size
             if cost.per_comma:
                 yield cost.per_comma * sum(each.count(",") for each in values if type(each) is str)
-            if cost.named and not is_json:
+            if cost.members_by_name and not is_json:
                 unnamed = _pass_named(cost, values, below)
                 yield (len(values) - len(unnamed)) * HOOK_BYTES
                 values = unnamed
             if cost.members:
-                # Validators that fail fast also select a member by its tag, so `fails_fast` serves as `reads_tags`.
-                yield _pass_to_members(cost, values, below, model.fails_fast)
+                # Validators that fail fast also select a member by its tag; see `fail_fast`.
+                yield _pass_to_members(cost, values, below, reads_tags=model.fails_fast)
             elif cost.items:
                 for each in values:
                     if type(each) is list:
@@ -70,8 +70,8 @@ def _pass_named(union: Cost, values: list[object], below: _Level) -> list[object
     unnamed = []
     for each in values:
         match named_member(each):
-            case (name, content) if name in union.named:
-                below[union.named[name]].append(content)
+            case (name, content) if name in union.members_by_name:
+                below[union.members_by_name[name]].append(content)
             case _:
                 unnamed.append(each)
     return unnamed
@@ -80,10 +80,10 @@ def _pass_named(union: Cost, values: list[object], below: _Level) -> list[object
 def _pass_to_members(union: Cost, values: list[object], below: _Level, reads_tags: bool) -> int:
     """Add the values of a union to each member that may validate them, and return the price of the retries."""
     attempts = 0
-    for member, some in _by_member(union, values, reads_tags):
-        below[member] += some
+    for member, member_values in _by_member(union, values, reads_tags):
+        below[member] += member_values
         if union.branches > 1 and member.is_recursive:
-            attempts += list(map(type, some)).count(list if member.items else dict)
+            attempts += list(map(type, member_values)).count(list if member.items else dict)
     # A retry is an attempt to validate the same value as a further member.
     retries = max(0, attempts - len(values))
     return retries * RETRY_BYTES * (_TAGGED_RETRY_FACTOR if reads_tags else 1)
@@ -93,23 +93,25 @@ def _by_member(union: Cost, values: list[object], reads_tags: bool) -> Iterator[
     """Yield each member of a union with the values that it may validate."""
     records = [member for member in union.members if member.shape]
     # pydantic tries every member of an untagged union. Without `reads_tags`, it also does so for a recursive union.
-    tries_all = union.named or (union.branches > 1 and not reads_tags)
-    # `records` lists the classes that only get their matching values. If pydantic tries all members, or there is no
-    # choice between classes, empty the list so that every member gets every value.
+    tries_all = union.members_by_name or (union.branches > 1 and not reads_tags)
     if tries_all or len(records) < 2:
-        records = []
-    taken: set[int] = set()
+        for member in union.members:
+            yield member, values
+        return
+    matched_ids: set[int] = set()
     for member in union.members:
         if member not in records:
             yield member, values
             continue
         # pydantic validates the other fields of a class even if one is missing. If the union has several recursive
         # members, that work multiplies, so only a wrong tag rules a member out.
-        some = [each for each in values if _may_match(member, each, needs_fields=union.branches == 1)]
-        taken.update(map(id, some))
-        yield member, some
+        member_values = [
+            each for each in values if _may_match(member, each, needs_fields=union.branches == 1)
+        ]
+        matched_ids.update(map(id, member_values))
+        yield member, member_values
     # A value that matches no class is priced for all of them.
-    unmatched = [each for each in values if id(each) not in taken] if records else []
+    unmatched = [each for each in values if id(each) not in matched_ids]
     for member in records:
         yield member, unmatched
 
@@ -139,8 +141,7 @@ def _pass_fields(cost: Cost, values: list[object], below: _Level) -> int:
     """Add the contents of some records or dicts to the level below, and return the price of their absent fields."""
     price = 0
     columns = collections.defaultdict[object, list[object]](list)
-    # `entries` holds the cost of the keys, followed by that of the values.
-    has_priced_keys = cost.entries and not cost.shape and (cost.entries[0].size or cost.entries[0].enum)
+    key_cost = cost.entries.key if cost.entries and not cost.shape else None
     for value in values:
         if (row := _as_row(cost.shape, value)) is None:
             continue
@@ -150,9 +151,9 @@ def _pass_fields(cost: Cost, values: list[object], below: _Level) -> int:
             if key in cost.fields:
                 columns[key].append(part)
             elif cost.entries:
-                below[cost.entries[1]].append(part)
-        if has_priced_keys:
-            below[cost.entries[0]] += row
+                below[cost.entries.value].append(part)
+        if key_cost and (key_cost.size or key_cost.enum):
+            below[key_cost] += row
     for key, column in columns.items():
         inner, saved = cost.fields[key]
         price -= len(column) * saved

@@ -31,7 +31,15 @@ from rpcfw._core.codec.limits.bounds import (
     price_of_counts,
     unchecked_bytes,
 )
-from rpcfw._core.codec.limits.costs import FIELD_BYTES, RETRY_BYTES, Cost, CostModel, cost_model
+from rpcfw._core.codec.limits.costs import (
+    FIELD_BYTES,
+    RETRY_BYTES,
+    Cost,
+    CostModel,
+    EntryCosts,
+    FieldCost,
+    cost_model,
+)
 from rpcfw._core.codec.limits.prices import prices_of
 from rpcfw._core.custom_types.messages import all_fields, json_name
 from rpcfw._core.tree import Node, node_of, per_node
@@ -60,7 +68,7 @@ _MASK_PATH_BYTES = 256
 def _untyped_json(per_comma: int) -> Cost:
     """Return the cost of any JSON value."""
     cost = Cost(_JSON_VALUE_BYTES, per_comma=per_comma)
-    cost.members = (Cost(items=cost), Cost(entries=(Cost(), cost)))
+    cost.members = (Cost(items=cost), Cost(entries=EntryCosts(Cost(), cost)))
     return cost
 
 
@@ -101,14 +109,16 @@ def size_guard(descriptor: Descriptor, declared: object = Any) -> SizeGuard:
 
     def check(data: bytes) -> None:
         try:
-            if guard.is_suspect(len(data)):
+            if guard.may_exceed_limits(len(data)):
                 guard.check(data, _Totals())
         except LimitError as error:
             raise MessageTooLarge(str(error)) from None
 
-    # A small message can only need much memory if its type has lists of messages, pydantic models, repeated scalars
-    # that have a price (such as decimals), or enums that create a member for each unknown number.
-    can_expand = guard.has_lists or guard.model.has_models or guard.model.per_value or guard.model.enums
+    # A small message can only need much memory if its type nests many messages, or has pydantic models, repeated
+    # scalars that have a price (such as decimals), or enums that create a member for each unknown number.
+    can_expand = (
+        guard.nests_many_messages or guard.model.has_models or guard.model.per_value or guard.model.enums
+    )
     # `sys.maxsize` means that no message of this type needs the check, so `parser_of` omits it.
     return unchecked_bytes(guard.model) if can_expand else sys.maxsize, check
 
@@ -118,13 +128,13 @@ class _Totals:
     """The running totals for all protobuf messages in one request or reply.
 
     Attributes:
-        suspects: The number of bytes that could start a nested message. Only counted for types with proto2 groups.
+        possible_starts: The number of bytes that could start a nested message, if the type has proto2 groups.
         problem: The text of the LimitError, once a limit is exceeded.
     """
 
     messages: int = 0
     price: int = 0
-    suspects: int = 0
+    possible_starts: int = 0
     problem: str = ""
 
     def add(self, prices: Iterable[int]) -> None:
@@ -146,29 +156,33 @@ class _Guard:
         level = {descriptor}
         for _ in range(_SHALLOW_DEPTH):
             level = {inner for each in level for inner in _nested(each).values()}
-        # A deep or recursive type can hold many messages too, so it is treated like one with lists.
-        self.has_lists = bool(level) or any(field.is_repeated for field in fields)
+        is_deep = bool(level)
+        self.nests_many_messages = is_deep or any(field.is_repeated for field in fields)
         self.model = _widened(cost_model(node or node_of(Any)), fields, FIELD_BYTES)
         self._descriptor = descriptor
         # This is empty unless the type has proto2 groups, which `check` must count in another way.
-        self._tags = _first_bytes(fields) if any(field.type == field.TYPE_GROUP for field in fields) else b""
+        self._start_bytes = (
+            _first_bytes(fields) if any(field.type == field.TYPE_GROUP for field in fields) else b""
+        )
         self._root = functools.cache(
-            lambda: _Rearranger(FIELD_BYTES).cost(descriptor, _contents([self.model.root]))
+            lambda: _MessageCosts(FIELD_BYTES).cost(descriptor, _contents([self.model.root]))
         )
 
-    def is_suspect(self, size: int) -> bool:
+    def may_exceed_limits(self, size: int) -> bool:
         """Return whether a message of some size may exceed a limit."""
         containers = size // _MIN_MESSAGE_BYTES
-        if not self.has_lists:  # it can only have a few messages, however large its strings are
+        if not self.nests_many_messages:  # a large size then comes from strings or other scalars
             containers = min(containers, LIMITS.free_containers)
         return may_exceed(self.model, MessageCounts(containers, size))
 
     def check(self, data: bytes, totals: _Totals) -> None:
-        if self._tags:  # groups cannot be split, so the bytes that could start one are counted instead
-            totals.suspects += len(data) - len(bytes(data).translate(None, self._tags))
-            counts = MessageCounts(totals.suspects, 0)
+        if self._start_bytes:  # groups cannot be split, so the bytes that could start one are counted instead
+            totals.possible_starts += len(data) - len(bytes(data).translate(None, self._start_bytes))
+            counts = MessageCounts(totals.possible_starts, 0)
             check_counts(self.model, counts, "nested messages")
-            check_prices([totals.suspects * self.model.per_container, price_of_counts(self.model, counts)])
+            check_prices(
+                [totals.possible_starts * self.model.per_container, price_of_counts(self.model, counts)]
+            )
         totals.add(self._prices(data, totals))
 
     def _prices(self, data: bytes, totals: _Totals) -> Iterator[int]:
@@ -181,16 +195,16 @@ class _Guard:
         level = {(self._descriptor, self._root(), 1): [data]}
         for _ in range(_MAX_DEPTH):
             below = collections.defaultdict[tuple["Descriptor", Cost, int], list[bytes]](list)
-            for (descriptor, cost, tries), group in level.items():
+            for (descriptor, cost, tries), payloads in level.items():
                 # Containers and values have separate limits, and a message that becomes a record counts toward both.
                 # For example, 100 models in a list are 100 values here, and 100 of `totals.messages` below.
                 if cost.shape:
-                    values += len(group)
-                yield len(group) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
+                    values += len(payloads)
+                yield len(payloads) * (tries * cost.size + (tries - 1) * RETRY_BYTES)
                 # Parsing the joined occurrences of a message merges them.
-                for split, items in _splitter(descriptor).FromString(b"".join(group)).ListFields():
+                for split, items in _splitter(descriptor).FromString(b"".join(payloads)).ListFields():
                     field = _by_number(descriptor)[split.number]
-                    part, _ = cost.fields[split.number]
+                    part = cost.fields[split.number].value
                     if field in _nested(descriptor):
                         totals.messages += len(items)
                     elif field.message_type is None:
@@ -206,21 +220,21 @@ class _Guard:
                         below[field.message_type, part, tries * branches] += items
                     else:
                         yield len(items) * part.size
-                        yield from part.unknown(items)
-                yield from _prices_of_defaults(descriptor, cost, group)
+                        yield from part.prices_of_new_members(items)
+                yield from _prices_of_defaults(descriptor, cost, payloads)
             level = below
 
 
-def _prices_of_defaults(descriptor: Descriptor, cost: Cost, group: list[bytes]) -> Iterator[int]:
+def _prices_of_defaults(descriptor: Descriptor, cost: Cost, payloads: list[bytes]) -> Iterator[int]:
     # If the defaults cost little, assume that all fields are absent instead of parsing each message.
-    # That overestimates the price of this group by at most an eighth of the limit.
-    if len(group) * cost.defaults <= LIMITS.decoded_bytes // 8:
-        yield len(group) * cost.defaults
+    # That overestimates the price of these messages by at most an eighth of the limit.
+    if len(payloads) * cost.defaults <= LIMITS.decoded_bytes // 8:
+        yield len(payloads) * cost.defaults
         return
     split = _splitter(descriptor).FromString
-    for message in group:
+    for message in payloads:
         present = split(message).ListFields()
-        yield cost.defaults - sum(cost.fields[field.number][1] for field, _ in present)
+        yield cost.defaults - sum(cost.fields[field.number].saved for field, _ in present)
 
 
 def _first_bytes(fields: Iterable[FieldDescriptor]) -> bytes:
@@ -284,8 +298,8 @@ def _json_costs(types: Node, descriptor: Descriptor) -> CostModel:
     fields = _all_nested(descriptor)
     model = _widened(cost_model(types), fields, _JSON_FIELD_BYTES)
     # `types` is a tuple type, so `root.fields` has the cost of each type that was passed to `json_costs`.
-    held = _contents(cost for cost, _ in model.root.fields.values())
-    model.root = _UNTYPED.get(descriptor.full_name) or _Rearranger(_JSON_FIELD_BYTES).cost(descriptor, held)
+    held = _contents(field.value for field in model.root.fields.values())
+    model.root = _UNTYPED.get(descriptor.full_name) or _MessageCosts(_JSON_FIELD_BYTES).cost(descriptor, held)
     names = {each.full_name for each in (descriptor, *fields.values())}
     untyped = [cost for name, cost in _UNTYPED.items() if name in names]
     model.per_value = max(model.per_value, _JSON_VALUE_BYTES if untyped else _JSON_SCALAR_BYTES)
@@ -372,7 +386,7 @@ def _contents(costs: Iterable[Cost]) -> frozenset[Cost]:
     return frozenset(found)
 
 
-class _Rearranger:
+class _MessageCosts:
     """Converts the costs of a Python type to costs with the structure of its protobuf messages.
 
     In the result, `Cost.fields` has each field under its number for the binary format, and under its names for JSON.
@@ -398,22 +412,20 @@ class _Rearranger:
         cost.branches = max(each.branches for each in expected) if records else 1
         self._known[descriptor, expected] = cost
         for field in _by_number(descriptor).values():
-            # `own` has a pair for each matching record: this field's cost, and the price of its default, which is saved
-            # if the field is present.
-            own = [fields[field.number] for fields in records.values() if field.number in fields]
+            field_costs = [fields[field.number] for fields in records.values() if field.number in fields]
             # If no record has this field, the message is a wrapper, so the field may hold any other expected type.
-            inner = _contents([each for each, _ in own] or expected - records.keys())
-            saved = min((saved for _, saved in own), default=0)
+            inner = _contents([each.value for each in field_costs] or expected - records.keys())
+            saved = min((each.saved for each in field_costs), default=0)
             # Protobuf creates an empty list for an absent repeated field, even if the class has no default for it.
-            if field.is_repeated and own and not saved:
+            if field.is_repeated and field_costs and not saved:
                 cost.size += _COLLECTION_BYTES
             part = self.cost(field.message_type, inner) if field.message_type else _costliest_scalar(inner)
-            cost.fields[field.number] = part, saved
+            cost.fields[field.number] = FieldCost(part, saved)
             in_json = _in_json(field, part, is_map_value=_is_map_entry(descriptor))
             # `saved` is subtracted from the price if the field is present. A document that uses both names of a field
             # must not get that discount twice.
             saved_in_json = saved if field.name == field.json_name else 0
-            cost.fields |= dict.fromkeys((field.name, json_name(field)), (in_json, saved_in_json))
+            cost.fields |= dict.fromkeys((field.name, json_name(field)), FieldCost(in_json, saved_in_json))
         return cost
 
 
@@ -429,14 +441,14 @@ def _in_json(field: FieldDescriptor, cost: Cost, *, is_map_value: bool) -> Cost:
         if field.is_repeated or is_map_value:
             cost = Cost(max(cost.size, _JSON_SCALAR_BYTES), cost.enum)
     elif _is_map_entry(field.message_type):
-        value, _ = cost.fields.get("value", (Cost(), 0))
-        return Cost(entries=(Cost(), value))
+        value, _ = cost.fields.get("value", FieldCost(Cost(), 0))
+        return Cost(entries=EntryCosts(Cost(), value))
     else:
         cost = _UNTYPED.get(field.message_type.full_name, cost)
     return Cost(items=cost) if field.is_repeated else cost
 
 
-def _fields_of(descriptor: Descriptor, cost: Cost) -> dict[int, tuple[Cost, int]] | None:
+def _fields_of(descriptor: Descriptor, cost: Cost) -> dict[int, FieldCost] | None:
     """Return the costs of a record's fields by number, or None if a message is not that record."""
     if cost.shape is None or len(descriptor.fields) < len(cost.shape.fields):
         return None

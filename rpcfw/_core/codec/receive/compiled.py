@@ -12,7 +12,6 @@ import datetime
 import enum
 import functools
 import inspect
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import msgspec
@@ -36,7 +35,7 @@ _TIMESTAMP = 64
 _decode_timestamp = msgspec.msgpack.Decoder(datetime.datetime).decode
 MAX_FIELDS = 64
 """The maximum number of fields in a class, because `records.c` tracks them in a 64-bit mask."""
-_MAX_PLACES = 1000
+_MAX_NODES = 1000
 """The maximum number of nodes in a `Shape` tree.
 
 A class appears once for each field that uses it, so the tree could otherwise grow exponentially.
@@ -44,7 +43,7 @@ A class appears once for each field that uses it, so the tree could otherwise gr
 
 
 class Shape(NamedTuple):
-    """A description of a type's fields and items, which tells the C extension how to decode it.
+    """A description of a type's fields and items, from which the C extension builds a decoder.
 
     Attributes:
         scalars: The bit flags of the allowed scalar types.
@@ -72,10 +71,9 @@ def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) ->
     """
     if choice.records is None or node.holds(is_untagged):
         return decode
-    # Each part of the shape takes one item from `places`. If none is left, the type is too large.
-    places = iter(range(_MAX_PLACES))
+    budget = _Budget()
     try:
-        shape = _shape_of_arguments(node, places) if is_arguments else _shape_of(node, (), places)
+        shape = _shape_of_arguments(node, budget) if is_arguments else _shape_of(node, (), budget)
     except _UnsupportedError:
         return decode
     parts = [part for _, part in shape.fields] if is_arguments else [shape]
@@ -85,26 +83,27 @@ def quick_decoder(node: Node, decode: Convert, *, is_arguments: bool = False) ->
     quick: Convert = choice.records.Decoder(shape, decode)
     if (trial := _without_user_code(shape)) == shape:
         return quick
-    # If the C decoder gives up halfway, `decode` starts again, and the user's validators would run twice. So a trial
+    # If the C decoder fails halfway, `decode` starts again, and the user's validators would run twice. So a trial
     # run without the validators first shows whether the C decoder can handle the message. Only messages of up to
     # `GUARDED_BYTES` (64 KiB) are decoded twice in this way. A message of 1 MiB, for example, goes straight to
     # `decode`.
-    fits = choice.records.Decoder(trial, lambda data: None)
-    return lambda data: decode(data) if len(data) > GUARDED_BYTES or fits(data) is None else quick(data)
+    try_decode = choice.records.Decoder(trial, lambda data: None)
+    return lambda data: decode(data) if len(data) > GUARDED_BYTES or try_decode(data) is None else quick(data)
 
 
 class _AfterValidator(functools.partial[object]):
-    """A user's validator as `Shape.validate`. `before` is the part that runs no user code."""
+    """A user's validator as `Shape.validate`. `built_in_part` is the validation that precedes it."""
 
-    before: Convert | None = None
+    built_in_part: Convert | None = None
 
 
 def _without_user_code(shape: Shape) -> Shape:
     """Return a shape that accepts the same messages if the user's validators do."""
+    validate = shape.validate
     return shape._replace(
         item=shape.item and _without_user_code(shape.item),
         fields=tuple((name, _without_user_code(part)) for name, part in shape.fields),
-        validate=shape.validate.before if isinstance(shape.validate, _AfterValidator) else shape.validate,
+        validate=validate.built_in_part if isinstance(validate, _AfterValidator) else validate,
     )
 
 
@@ -115,7 +114,7 @@ def model_shape(model: Model) -> Shape | None:
     `_protocols/protobuf/compiled.py` uses the shape to decode the model from protobuf.
     """
     try:
-        shape = _ModelReader(iter(range(_MAX_PLACES))).shape_of(model)
+        shape = _ModelReader(_Budget()).shape_of(model)
     except _UnsupportedError:
         return None
     return shape if _without_user_code(shape) == shape else None
@@ -125,32 +124,47 @@ class _UnsupportedError(Exception):
     """Raised when the C extension cannot decode a type, so the regular decoder must be used."""
 
 
-def _shape_of_arguments(node: Node, places: Iterator[int]) -> Shape:
+class _Budget:
+    """Limits the size of one `Shape` tree."""
+
+    def __init__(self) -> None:
+        self._nodes = 0
+
+    def count_node(self) -> None:
+        self._nodes += 1
+        if self._nodes > _MAX_NODES:
+            raise _UnsupportedError
+
+
+def _shape_of_arguments(node: Node, budget: _Budget) -> Shape:
     assert isinstance(node, Record)
     is_positional = len(node.cls.__match_args__) == len(node.fields)
     if not is_positional or len(node.fields) > MAX_FIELDS:
         raise _UnsupportedError
-    fields = tuple((field.name, _shape_of(field.node, (), places)) for field in node.fields)
+    fields = tuple((field.name, _shape_of(field.node, (), budget)) for field in node.fields)
     return Shape(cls=node.cls, fields=fields, is_arguments=True)
 
 
-def _shape_of(node: Node, within: tuple[Node, ...], places: Iterator[int]) -> Shape:
-    """Describe a type for the C extension's decoder. `within` holds the classes around it."""
-    if next(places, None) is None or node.wrapped or node in within:  # a wrapper may add constraints
+def _shape_of(node: Node, enclosing: tuple[Node, ...], budget: _Budget) -> Shape:
+    """Describe a type for the C extension's decoder. `enclosing` holds the classes around it."""
+    budget.count_node()
+    if node.wrapped or node in enclosing:  # a wrapper may add constraints
         raise _UnsupportedError
     match node:
         case Scalar() if node.cls in _SCALARS:
             return Shape(_SCALARS[node.cls])
         case Items() if node.cls is list:
-            return Shape(item=_shape_of(node.item, within, places))
+            return Shape(item=_shape_of(node.item, enclosing, budget))
         case Union():
-            return _union_of([_shape_of(child, within, places) for child in node.children])
+            return _union_of([_shape_of(child, enclosing, budget) for child in node.children])
         case Model():
-            return _ModelReader(places).shape_of(node)
+            return _ModelReader(budget).shape_of(node)
         case Record(class_kind="dataclass", arguments=()) if not isinstance(
             node, PydanticClass
         ) and is_simple(node.cls):
-            fields = [(field.name, _shape_of(field.node, (*within, node), places)) for field in node.fields]
+            fields = [
+                (field.name, _shape_of(field.node, (*enclosing, node), budget)) for field in node.fields
+            ]
             return Shape(cls=node.cls, fields=tuple(fields))
     raise _UnsupportedError
 
@@ -196,21 +210,23 @@ _CONSTRAINTS = frozenset(
     {"gt", "ge", "lt", "le", "multiple_of", "allow_inf_nan", "min_length", "max_length", "pattern"}
 )
 """The core schema keys that may reject a value, but never change it."""
-_ANYWHERE = frozenset({"type", "schema", "ref", "metadata", "serialization", "strict"})
+_COMMON_KEYS = frozenset({"type", "schema", "ref", "metadata", "serialization", "strict"})
 """The keys that are harmless in every kind of core schema."""
-_HARMLESS = {
-    **dict.fromkeys((*_SCALAR_KINDS, "nullable"), _ANYWHERE),
-    "union": _ANYWHERE | {"choices"},
-    "list": _ANYWHERE | {"items_schema"},
-    "dict": _ANYWHERE | {"keys_schema", "values_schema"},
-    "function-after": _ANYWHERE | {"function"},
-    "default": _ANYWHERE | {"default", "default_factory", "default_factory_takes_data", "validate_default"},
-    "definitions": _ANYWHERE | {"definitions"},
-    "definition-ref": _ANYWHERE | {"schema_ref"},
-    "model": _ANYWHERE | {"cls", "config", "custom_init", "frozen", "generic_origin", "root_model"},
-    "model-fields": _ANYWHERE | {"computed_fields", "fields", "model_name"},
-    "model-field": _ANYWHERE | {"frozen", "serialization_alias", "serialization_exclude", "validation_alias"},
-    "config": _ANYWHERE
+_HARMLESS_KEYS = {
+    **dict.fromkeys((*_SCALAR_KINDS, "nullable"), _COMMON_KEYS),
+    "union": _COMMON_KEYS | {"choices"},
+    "list": _COMMON_KEYS | {"items_schema"},
+    "dict": _COMMON_KEYS | {"keys_schema", "values_schema"},
+    "function-after": _COMMON_KEYS | {"function"},
+    "default": _COMMON_KEYS
+    | {"default", "default_factory", "default_factory_takes_data", "validate_default"},
+    "definitions": _COMMON_KEYS | {"definitions"},
+    "definition-ref": _COMMON_KEYS | {"schema_ref"},
+    "model": _COMMON_KEYS | {"cls", "config", "custom_init", "frozen", "generic_origin", "root_model"},
+    "model-fields": _COMMON_KEYS | {"computed_fields", "fields", "model_name"},
+    "model-field": _COMMON_KEYS
+    | {"frozen", "serialization_alias", "serialization_exclude", "validation_alias"},
+    "config": _COMMON_KEYS
     | {"title", "extra_fields_behavior", "from_attributes", "revalidate_instances", "validate_default"}
     | {"hide_input_in_errors", "serialize_by_alias", "validate_by_alias", "validate_by_name"},
 }
@@ -224,11 +240,11 @@ class _ModelReader:
     Models with other validators, and unrecognized schemas, are left to pydantic.
     """
 
-    def __init__(self, places: Iterator[int]) -> None:
-        self._places = places
+    def __init__(self, budget: _Budget) -> None:
+        self._budget = budget
         self._definitions: dict[str, Schema] = {}
         self._is_strict = False
-        self._conversions = 0
+        self._conversions = 0  # the number of parts so far whose type is in `_CONVERTED_KINDS`
         self._has_dicts_or_validators = False
         self._has_plain_defaults = True
 
@@ -252,48 +268,51 @@ class _ModelReader:
             raise _UnsupportedError
         return shape
 
-    def _shape_in(self, schema: Schema, within: tuple[str, ...]) -> Shape:
-        """Convert a core schema. `within` holds the names of the definitions around it, to detect recursion."""
-        if next(self._places, None) is None:
-            raise _UnsupportedError
+    def _shape_in(self, schema: Schema, enclosing: tuple[str, ...]) -> Shape:
+        """Convert a core schema. `enclosing` holds the names of the definitions around it, to detect recursion."""
+        self._budget.count_node()
         if schema.get("type") in (*_CONVERTED_KINDS, "literal") or not _CONSTRAINTS.isdisjoint(schema):
-            return self._validated_shape(schema, within)
+            return self._validated_shape(schema, enclosing)
         match _checked(schema):
             case {"type": kind} if kind in _SCALAR_KINDS:
                 return Shape(_SCALAR_KINDS[kind])
             case {"type": "model"}:
-                return self._shape_of_fields(schema, within)
+                return self._shape_of_fields(schema, enclosing)
             case {"type": "list", "items_schema": items}:
-                return Shape(item=self._shape_in(items, within))
-            case {"keys_schema": keys, "values_schema": values} if self._shape_in(keys, within) == Shape(
+                return Shape(item=self._shape_in(items, enclosing))
+            case {"keys_schema": keys, "values_schema": values} if self._shape_in(keys, enclosing) == Shape(
                 _SCALARS[str]
             ):
                 self._has_dicts_or_validators = True
-                return Shape(_DICT, self._shape_in(values, within))
+                return Shape(_DICT, self._shape_in(values, enclosing))
             case {"function": {"type": "no-info", "function": function}}:
                 self._has_dicts_or_validators = True
-                return self._followed_by(function, self._shape_in(schema["schema"], within))
+                return self._followed_by(function, self._shape_in(schema["schema"], enclosing))
             case {"type": "union"}:
-                parts = [self._shape_in(member, within) for member in member_schemas(schema)]
+                parts = [self._shape_in(member, enclosing) for member in member_schemas(schema)]
                 if not any(map(_is_validated, parts)):  # otherwise, pydantic would try the other members too
                     return _union_of(parts)
-            case {"schema_ref": name} if name not in within:
-                return self._shape_in(self._definitions[name], (*within, name))
+            case {"schema_ref": name} if name not in enclosing:
+                return self._shape_in(self._definitions[name], (*enclosing, name))
             case {"type": "nullable"}:
-                return _union_of([Shape(_SCALARS[type(None)]), self._shape_in(schema["schema"], within)])
-            case {"type": "default" | "definitions"}:
-                conversions = self._conversions
-                # `_conversions` counts the parts in `_CONVERTED_KINDS`, so it grows if the inner type has one. A
-                # default that fails `_keeps_default` is never supported. A default that only fails `_has_plain_default`
-                # is supported unless the model has dicts or validators, which `shape_of` checks at the end.
-                inner = self._shape_in(schema["schema"], within)
-                if schema["type"] == "default" and not _has_plain_default(schema, inner):
-                    self._has_plain_defaults = False
-                if _keeps_default(schema, is_converted=self._conversions > conversions):
-                    return inner
+                return _union_of([Shape(_SCALARS[type(None)]), self._shape_in(schema["schema"], enclosing)])
+            case {"type": "definitions"}:
+                return self._shape_in(schema["schema"], enclosing)
+            case {"type": "default"}:
+                return self._shape_with_default(schema, enclosing)
         raise _UnsupportedError
 
-    def _validated_shape(self, schema: Schema, within: tuple[str, ...]) -> Shape:
+    def _shape_with_default(self, schema: Schema, enclosing: tuple[str, ...]) -> Shape:
+        """Describe a field that has a default. If the field is unset, the C decoder receives that default as data."""
+        conversions_before = self._conversions
+        shape = self._shape_in(schema["schema"], enclosing)
+        if not _has_plain_default(schema, shape):
+            self._has_plain_defaults = False  # `shape_of` decides once it has seen the whole model
+        if not _default_keeps_type(schema, is_converted=self._conversions > conversions_before):
+            raise _UnsupportedError
+        return shape
+
+    def _validated_shape(self, schema: Schema, enclosing: tuple[str, ...]) -> Shape:
         """Describe a scalar or a list that the C decoder passes to a pydantic validator."""
         from pydantic_core import SchemaValidator
 
@@ -304,9 +323,9 @@ class _ModelReader:
             self._conversions += 1
             shape = Shape(_CONVERTED_KINDS[kind])
         elif kind == "literal":
-            shape = _union_of([_shape_of(node_of(type(tag)), (), self._places) for tag in schema["expected"]])
+            shape = _union_of([_shape_of(node_of(type(tag)), (), self._budget) for tag in schema["expected"]])
         elif kind in (*_SCALAR_KINDS, "list"):
-            shape = self._shape_in({key: schema[key] for key in schema.keys() - _CONSTRAINTS}, within)
+            shape = self._shape_in({key: schema[key] for key in schema.keys() - _CONSTRAINTS}, enclosing)
         else:
             raise _UnsupportedError
         # The C decoder has already created the items of a list, so pydantic only checks the list itself.
@@ -320,7 +339,7 @@ class _ModelReader:
 
         return shape._replace(validate=validate_datetime if kind == "datetime" else validate)
 
-    def _shape_of_fields(self, schema: Schema, within: tuple[str, ...]) -> Shape:
+    def _shape_of_fields(self, schema: Schema, enclosing: tuple[str, ...]) -> Shape:
         from pydantic_core import SchemaValidator
 
         cls, fields = schema["cls"], _checked(schema["schema"]).get("fields", {})
@@ -341,7 +360,7 @@ class _ModelReader:
             or not all(inspect.ismemberdescriptor(getattr(cls, name, None)) for name in _empty_state())
         ):
             raise _UnsupportedError
-        shapes = tuple((name, self._shape_in(_checked(fields[name])["schema"], within)) for name in fields)
+        shapes = tuple((name, self._shape_in(_checked(fields[name])["schema"], enclosing)) for name in fields)
         # The only set in a model's state is `model_fields_set`, which starts with all fields.
         state = tuple(
             (getattr(cls, name), set(fields) if isinstance(part, set) else part)
@@ -359,7 +378,7 @@ class _ModelReader:
             raise _UnsupportedError
         first = shape.validate
         validate = _AfterValidator(then(first or same, function))
-        validate.before = first.before if isinstance(first, _AfterValidator) else first
+        validate.built_in_part = first.built_in_part if isinstance(first, _AfterValidator) else first
         return shape._replace(validate=validate)
 
 
@@ -384,7 +403,7 @@ def _serializes_defaults(cls: type) -> bool:
 
 def _checked(schema: Schema) -> Schema:
     """Return a core schema if the C decoder supports all of its options, and raise `_UnsupportedError` otherwise."""
-    if not schema.keys() <= _HARMLESS.get(schema.get("type", ""), frozenset()):
+    if not schema.keys() <= _HARMLESS_KEYS.get(schema.get("type", ""), frozenset()):
         raise _UnsupportedError
     return schema
 
@@ -395,8 +414,8 @@ def _is_validated(shape: Shape) -> bool:
     return shape.validate is not None or any(map(_is_validated, parts))
 
 
-def _keeps_default(schema: Schema, *, is_converted: bool) -> bool:
-    """Return whether a field's default, if any, keeps its type if it is sent and then decoded like any other value."""
+def _default_keeps_type(schema: Schema, *, is_converted: bool) -> bool:
+    """Return whether a field's default keeps its type if it is sent and then decoded like any other value."""
     default, factory = schema.get("default"), schema.get("default_factory")
     # If a field is declared as a list, a default that is a tuple or a set would arrive as a list.
     if factory in (tuple, set, frozenset):

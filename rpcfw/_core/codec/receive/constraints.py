@@ -35,8 +35,6 @@ from rpcfw._core.tree.traits import (
 from rpcfw._core.tree.unions import is_untagged
 
 _CONSTRAINT_PACKAGES = ("annotated_types", "pydantic", "pydantic_core")
-_OWN = Reach.OUTSIDE_CLASSES
-"""Limits a search to a type and its items, without the fields of classes."""
 NodeTest = Callable[[Node], bool]
 
 
@@ -65,12 +63,12 @@ def constraints_validator(node: Node, is_complete: NodeTest) -> Convert:
     Raises:
         TypeError: pydantic cannot build a validator for the constraints.
     """
-    if not node.holds(has_constraints, _OWN):
+    if not node.holds(has_constraints, Reach.OUTSIDE_CLASSES):
         return same
-    readable = _readable(node, is_complete)
-    notes = [note for part in node_of(readable).walk(_OWN) for note in part.notes]
+    annotation = _rules_annotation(node, is_complete)
+    notes = [note for part in node_of(annotation).walk(Reach.OUTSIDE_CLASSES) for note in part.notes]
     has_rules = any(_is_rule(note) and not isinstance(note, _Instance) for note in notes)
-    return _validator(readable, node) if has_rules else same
+    return _validator(annotation, node) if has_rules else same
 
 
 def with_validators(node: Node, convert: Convert, applied: Node | None = None) -> Convert:
@@ -115,59 +113,66 @@ class InputValidator:
         from pydantic import BeforeValidator
 
         # msgspec enforces its own constraints, and selects the member of a union.
-        self._plain = node.bare.annotated([note for note in node.notes if isinstance(note, msgspec.Meta)])
+        self._msgspec_node = node.bare.annotated(
+            [note for note in node.notes if isinstance(note, msgspec.Meta)]
+        )
         rules = [note for note in node.notes if _is_rule(note) and not is_instance_of(note, "Discriminator")]
         # The converter is built on first use, because the type may be recursive.
-        self._converter = functools.cache(functools.partial(converter_of, self._plain))
-        self._is_simple = not node.bare.holds(_runs_code, _OWN)
-        self._is_serialized = bool(serializers_of(node, is_json=False))
+        self._converter = functools.cache(functools.partial(converter_of, self._msgspec_node))
+        self._converts_without_user_code = not node.bare.holds(_runs_code, Reach.OUTSIDE_CLASSES)
+        self._has_serializer = bool(serializers_of(node, is_json=False))
         # A scalar that only has a serializer needs no validation if the data already has its class.
-        self._is_unchecked = not rules and self._plain.declared in (int, str, bool)
-        # Whether `_typed` converts the data before validators see it. For example, a date arrives as text in msgpack,
-        # but a validator expects the date that the sender passed. JSON is only converted if it holds a custom type.
-        self._has_typed_form = node.holds(Custom, _OWN) or (self._is_simple and not is_json)
+        self._is_scalar_without_rules = not rules and self._msgspec_node.declared in (int, str, bool)
+        # A date arrives as text in msgpack, but a validator expects the date that the sender passed. JSON is only
+        # converted if it holds a custom type.
+        self._converts_before_validators = node.holds(Custom, Reach.OUTSIDE_CLASSES) or (
+            self._converts_without_user_code and not is_json
+        )
         # JSON must match the type strictly, unless a validator has read it first and may have returned another type.
-        is_lax = not is_json or takes_input(node)
+        allows_coercion = not is_json or takes_input(node)
         # Only one library applies lax rules, such as reading "1" as 1. If pydantic can do so, msgspec stays strict and
-        # `_convert_output` passes rejected values on to pydantic. Otherwise, `_is_lax` makes msgspec lax.
-        self._pydantic_decides = is_lax and self._is_simple and _pydantic_agrees(self._plain, is_json=is_json)
-        self._is_lax = is_lax and not self._pydantic_decides
+        # `_convert_output` passes rejected values on to pydantic.
+        self._pydantic_decides = (
+            allows_coercion
+            and self._converts_without_user_code
+            and _pydantic_agrees(self._msgspec_node, is_json=is_json)
+        )
+        self._is_msgspec_lax = allows_coercion and not self._pydantic_decides
         self._unset = UnsetFieldsAnywhere()
-        self._unmark = same if is_json else self._unset.of(node.bare)
+        self._drop_defaults = same if is_json else self._unset.of(node.bare)
         self._may_keep_marks = not is_json and node.holds(is_untagged)
         # pydantic runs "before" validators from last to first, so a conversion in front of the user's first one
         # receives their final output. Earlier constraints stay next to the type, where pydantic applies them natively.
         # At index 0, `min_length=2` on a string would report "2 items" instead of "2 characters".
         first = next((place for place, note in enumerate(rules) if is_input_validator(note)), len(rules))
         rules.insert(first, BeforeValidator(self._convert_output))
-        readable = _readable(node.bare, _runs_code)  # `_convert_output` validates the other parts
-        self._validate = _validator(Annotated[(readable, *rules)], node, allow_inf_nan=not is_json)
+        annotation = _rules_annotation(node.bare, _runs_code)  # `_convert_output` validates the other parts
+        self._validate = _validator(Annotated[(annotation, *rules)], node, allow_inf_nan=not is_json)
 
     def validate(self, data: object) -> object:
         """Return the value for some data. Raises ValueError."""
-        if self._is_unchecked and type(data) is self._plain.cls:
+        if self._is_scalar_without_rules and type(data) is self._msgspec_node.cls:
             return data
-        # `_unmark` drops the unset fields that validation can restore from defaults. `without_marks` then strips any
-        # remaining marks from the names. `data` keeps all marks for `forget_unset`.
-        pruned = self._unmark(data)
+        # Drop the unset fields that validation restores from defaults. `data` keeps all marks for `forget_unset`.
+        pruned = self._drop_defaults(data)
         given = without_marks(pruned)
         try:
-            value = self._validate(given if self._is_serialized else self._typed(given))
+            value = self._validate(given if self._has_serializer else self._typed(given))
         # The data may not be the serializer's output, because earlier releases and stored values skip serializers. So
         # try again with the data converted to the declared type.
         except Exception:
-            if not self._is_serialized or (original := self._typed(given)) is given:
+            if not self._has_serializer or (original := self._typed(given)) is given:
                 raise
             value = self._validate(original)
         # These unset fields stayed in the input, so pydantic has wrongly recorded them as set.
-        unset = self._unset.validated
-        # `_unmark` skips the named members of untagged unions, so their unset fields are still marked in `pruned`.
+        unset = self._unset.kept_names
+        # The named members of untagged unions were not pruned, so their unset fields still have marks.
         forget_unset(value, data, unset | marked_names(pruned) if self._may_keep_marks else unset)
         return value
 
     def _typed(self, data: object) -> object:
         """Return the data as the declared type if validators expect that and it is valid, and otherwise unchanged."""
-        if self._has_typed_form:
+        if self._converts_before_validators:
             with contextlib.suppress(ValueError):
                 return self._converter()(data)
         return data
@@ -178,15 +183,15 @@ class InputValidator:
         # msgspec does not accept every value that it creates, such as a Flag, so convert the value to built-in data.
         # Datetimes stay objects: as text, a zone such as Europe/Paris would become a fixed offset. `reveal` keeps
         # the values of secrets instead of masking them.
-        if self._is_simple:
+        if self._converts_without_user_code:
             with contextlib.suppress(NotImplementedError, TypeError):
                 data = data_converter(datetime.datetime, reveal=True)(value)
         try:
-            return self._converter(is_lax=self._is_lax)(data)
+            return self._converter(is_lax=self._is_msgspec_lax)(data)
         except ValueError as error:
             if self._pydantic_decides:  # pydantic accepts more than msgspec, such as "on" for True
                 return value
-            raise _InnerError(explain_conversion(error, data, self._plain)) from None
+            raise _InnerError(explain_conversion(error, data, self._msgspec_node)) from None
 
 
 def _runs_code(node: Node) -> bool:
@@ -196,7 +201,7 @@ def _runs_code(node: Node) -> bool:
 
 def _pydantic_agrees(node: Node, *, is_json: bool) -> bool:
     """Return whether pydantic alone can decide whether a value is valid, once msgspec has rejected it."""
-    for part in node.walk(_OWN):
+    for part in node.walk(Reach.OUTSIDE_CLASSES):
         if part.cls in (bytes, bytearray) or any(isinstance(note, msgspec.Meta) for note in part.notes):
             return False
         # `is_json` also covers text from a URL, and pydantic does not accept the text "1" for `Literal[1]`.
@@ -224,17 +229,17 @@ class _Instance:
         return is_instance_schema(self._cls)
 
 
-def _readable(node: Node, is_complete: NodeTest, aliases: tuple[Node, ...] = ()) -> object:
+def _rules_annotation(node: Node, is_complete: NodeTest, aliases: tuple[Node, ...] = ()) -> object:
     """Return an annotation for which pydantic only enforces the metadata of a type and its items."""
     if is_complete(node) or node in aliases:
         return Any
     if isinstance(node, Record) and not node.wrapped:
         return dict if node.class_kind == "typed dict" else Annotated[Any, _Instance(node.cls)]
     around = (*aliases, node) if node.is_alias else aliases
-    return rewritten(node, lambda part: _readable(part, is_complete, around))
+    return rewritten(node, lambda part: _rules_annotation(part, is_complete, around))
 
 
-def _validator(readable: Any, node: Node, *, allow_inf_nan: bool = True) -> Convert:
+def _validator(annotation: Any, node: Node, *, allow_inf_nan: bool = True) -> Convert:
     from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
     from pydantic_core import SchemaError
 
@@ -242,7 +247,7 @@ def _validator(readable: Any, node: Node, *, allow_inf_nan: bool = True) -> Conv
     if not allow_inf_nan:
         config["allow_inf_nan"] = False
     try:
-        validate = adapter_validator(TypeAdapter(readable, config=config))
+        validate = adapter_validator(TypeAdapter(annotation, config=config))
     except (PydanticUserError, SchemaError) as error:
         problem = " ".join(str(error).split())
         raise TypeError(

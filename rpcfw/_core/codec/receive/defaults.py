@@ -54,16 +54,16 @@ class UnsetFields(SchemaWalker):
     """Removes the marks from the data of a model, and the unset fields that have their default.
 
     Attributes:
-        validated: The names of the unset fields that have been left in some data. Pass them to `forget_unset`.
+        kept_names: The names of the unset fields that have been left in some data. Pass them to `forget_unset`.
     """
 
-    def __init__(self, schema: Schema, validated: set[str] | None = None) -> None:
+    def __init__(self, schema: Schema, kept_names: set[str] | None = None) -> None:
         super().__init__(schema)
-        self.validated = set[str]() if validated is None else validated
+        self.kept_names = set[str]() if kept_names is None else kept_names
         self._defaults: dict[tuple[int, bool], _Default] = {}
         # Collect the classes that are members of unions, because `_default_of` must keep their tags in the data.
         unions = (part for part in nested_schemas(schema) if "choices" in part)
-        self._members = {
+        self._union_classes = {
             self.resolve(each)[1].get("cls") for union in unions for each in member_schemas(union)
         }
 
@@ -72,7 +72,7 @@ class UnsetFields(SchemaWalker):
 
         def validate_marked(data: object) -> object:
             result = validate(self.convert(data))
-            forget_unset(result, data, self.validated)
+            forget_unset(result, data, self.kept_names)
             return result
 
         return validate_marked
@@ -91,7 +91,7 @@ class UnsetFields(SchemaWalker):
             if name != key:  # the field is marked as unset
                 if owner["type"] == "model" and self._is_default(owner["cls"], name, fields[name], part):
                     continue
-                self.validated.add(name)
+                self.kept_names.add(name)
             given[name] = self._walk(fields[name]["schema"], part)
         return given
 
@@ -100,17 +100,18 @@ class UnsetFields(SchemaWalker):
         # received value is empty, to recognize a default such as `lambda: []`, and its result is cached.
         is_empty = isinstance(value, str | bytes | list | dict | None) and value in _EMPTY
         default = self._default_of(model, name, field, calls_factory=is_empty)
-        # Two cases need no further comparison. A default without forms varies, so the result is False. If the value
-        # equals one of the forms, the result is True.
-        if not default.forms or value in default.forms:
-            return bool(default.forms)
+        if not default.forms:
+            return False
+        if value in default.forms:
+            return True
         comparable = _comparable(value, default.value)
         return any(_matches(comparable, form) for form in default.forms)
 
     def _default_of(self, model: type, name: str, field: Schema, *, calls_factory: bool) -> _Default:
         key = id(field), calls_factory
         if key not in self._defaults:
-            is_tag = model in self._members and literal_values(field)  # a union needs it to select the model
+            # A union needs the tag to select the model.
+            is_tag = model in self._union_classes and literal_values(field)
             self._defaults[key] = (
                 _Default() if is_tag else _read_default(model, name, field["schema"], calls_factory)
             )
@@ -262,17 +263,19 @@ def _forget_fields(result: object, data: dict[object, object], names: set[str]) 
 
 def _paired_items(result: object, data: list[Any]) -> _Pairs:
     if isinstance(result, set | frozenset):
-        by_content = {_content(item): item for item in data}
-        return [(item, by_content.get(_content(item))) for item in result]
+        by_content = {_content_key(item): item for item in data}
+        return [(item, by_content.get(_content_key(item))) for item in result]
     if isinstance(result, list | tuple):
-        return _moved(result, data) or (zip(result, data, strict=True) if len(result) == len(data) else ())
+        return _paired_if_reordered(result, data) or (
+            zip(result, data, strict=True) if len(result) == len(data) else ()
+        )
     if isinstance(result, msgspec.Struct):  # its tag is first, and defaults at its end may be omitted
         fields = data if result.__struct_config__.tag is None else data[1:]
         return zip(msgspec.structs.astuple(result), fields, strict=False)
     return ()
 
 
-def _moved(models: Iterable[object], data: list[Any]) -> list[tuple[object, object]]:
+def _paired_if_reordered(models: Iterable[object], data: list[Any]) -> list[tuple[object, object]]:
     """Pair models with their data by their scalar fields, if a validator has reordered or removed some of them.
 
     An empty list means that the order is unchanged, or that the models cannot be paired in this way.
@@ -294,7 +297,7 @@ def _moved(models: Iterable[object], data: list[Any]) -> list[tuple[object, obje
     return []
 
 
-def _content(item: object) -> bytes:
+def _content_key(item: object) -> bytes:
     """Return a key that is equal for an item of a set and for the data that it was created from."""
     return encode_revealing(without_marks(msgspec.msgpack.decode(encode_revealing(item))))
 
@@ -303,12 +306,12 @@ class UnsetFieldsAnywhere(Walker):
     """Applies `UnsetFields` to the data of the models in any type."""
 
     def __init__(self) -> None:
-        self.validated: set[str] = set()
+        self.kept_names: set[str] = set()
 
     def of(self, node: Node) -> Convert:
         """Return the function for a type."""
         if isinstance(node, Model):
-            return UnsetFields(schema_of(node.bare), self.validated).convert
+            return UnsetFields(schema_of(node.bare), self.kept_names).convert
         return self.inside(node) if holds_messages(node) else same
 
     def union(self, node: Union) -> Convert:

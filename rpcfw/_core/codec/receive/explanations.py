@@ -27,7 +27,9 @@ from rpcfw._core.tree.traits import holds_secrets
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\]]*)\]")
 """Matches one step of a path: ``.name`` or ``[index]``."""
-_AT = re.compile(r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL)
+_PROBLEM_AND_PATHS = re.compile(
+    r"(?P<what>.*?)(?P<where>(?: - at (?:`\$[^`]*`|`key` in `\$[^`]*`))*)$", re.DOTALL
+)
 """Splits a msgspec error message into the problem and its suffixes, such as " - at `$.items[3]`"."""
 _MAX_PATH_LENGTH = 1 << 16
 _MAX_SEARCHED_BYTES = 1 << 20
@@ -35,7 +37,7 @@ _MAX_SHOWN_CHOICES = 12
 _MAX_SHOWN_ERRORS = 5
 _MAX_LISTED_ERRORS = 10_000
 _SEARCH_PRICE = 32
-"""The estimated memory that `_rationed` charges for each byte that it decodes again, besides the decoded values."""
+"""The memory that `_with_search_budget` charges for each byte that it decodes again, besides the decoded values."""
 _ANY_KEY = "..."
 """The placeholder that msgspec uses for a dict key in an error path."""
 
@@ -85,7 +87,7 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
         case LimitError():
             return MessageTooLarge(str(error))
         case msgspec.ValidationError():
-            return _explain_msgspec(error, data, _rationed(decode, node), node)
+            return _explain_msgspec(error, data, _with_search_budget(decode, node), node)
     if problems := _pydantic_problems(error):
         places = [f"{_dotted(problem['loc']) or 'the value'}: {problem['msg']}" for problem in problems]
         values = [shown(problem["input"]) for problem in problems]
@@ -93,7 +95,7 @@ def explain_decoding(error: Exception, data: Buffer, decode: Convert, node: Node
         return MessageError(text, "; ".join(places))
     unexplained = MessageError(f"failed to decode the message: {_without_path(error)}")
     if not isinstance(error, ValueError | ArithmeticError | msgspec.MsgspecError):
-        unexplained.failure = error
+        unexplained.failure = error  # a validator has crashed instead of rejecting its input
     return unexplained
 
 
@@ -193,7 +195,7 @@ def skip_known(value: object) -> None:
         raise NotImplementedError(f"objects of type {type(value).__qualname__} cannot be serialized")
 
 
-def _rationed(decode: Convert, node: Node) -> Convert:
+def _with_search_budget(decode: Convert, node: Node) -> Convert:
     """Wrap a decoder to limit the work of searching for an invalid value.
 
     It raises LookupError once the estimated memory, or *price*, of all its messages exceeds half the limit for one.
@@ -213,13 +215,14 @@ def _rationed(decode: Convert, node: Node) -> Convert:
 
 
 def _without_path(error: Exception) -> str:
-    match = _AT.match(str(error))
+    match = _PROBLEM_AND_PATHS.match(str(error))
     return match["what"] if match else str(error)
 
 
 def _path_of(message: str) -> str:
     """Extract the field path from the end of a msgspec error message."""
-    match = _AT.match(message[-_MAX_PATH_LENGTH:])  # pydantic's part of the message can take megabytes
+    # pydantic's part of the message can take megabytes.
+    match = _PROBLEM_AND_PATHS.match(message[-_MAX_PATH_LENGTH:])
     pieces = re.findall(r"`\$([^`]*)`", match["where"]) if match else []
     # A value that was decoded in several stages has several paths, innermost first.
     return "".join(reversed(pieces)).removeprefix(".")

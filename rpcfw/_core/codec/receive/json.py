@@ -60,43 +60,47 @@ def json_reader(node: Node, explain_overflow: Callable[..., MessageError], *, is
     parse = checking_copies(node, parse)
     literals = Literals(node)
     # Corrects literals that the parser would misread, such as 1.10 for a Decimal. None if the type has no such case.
-    rewrite = literals.before
+    rewrite = literals.before_decoding
     costs = cost_model(node)
-    unchecked = unchecked_bytes(costs)
+    max_unchecked_bytes = unchecked_bytes(costs)
     has_secrets = holds_secrets(node)
 
-    def reported(problem: MessageError) -> MessageError:
+    def without_secrets(problem: MessageError) -> MessageError:
         if not has_secrets:
             return problem
         without_value = MessageError(problem.summary)
         without_value.failure = problem.failure
         return without_value
 
-    def decode(data: bytes, is_first: bool = True) -> object:
+    def decode(data: bytes, may_retry: bool = True) -> object:
         # In `coarse`, every digit is "0" and "{" is "[", so simple searches find long numbers and count containers.
         coarse = data.translate(COARSE)
         # Each level of nesting takes at least one byte, so the brackets of a shorter document need not be counted.
-        if len(data) > unchecked or (len(data) > MAX_DEPTH and coarse.count(b"[") > MAX_DEPTH):
+        if len(data) > max_unchecked_bytes or (len(data) > MAX_DEPTH and coarse.count(b"[") > MAX_DEPTH):
             check_json(data, costs)
         # Seven digits in a row may be a time such as 23:59:59.9999999, which `rewrite` truncates before msgspec can
         # round it up. They may also be part of an integer that exceeds 64 bits, which is checked below. `find` is
         # faster than `in`, which first tries to convert its operand to an integer.
-        has_digits = coarse.find(b"0000000") >= 0
+        has_seven_digits = coarse.find(b"0000000") >= 0
         try:
-            value = parse(data if rewrite is None else rewrite(data, coarse, has_digits))
+            value = parse(data if rewrite is None else rewrite(data, coarse, has_seven_digits))
         except Exception as error:
             error = abridged(error)  # under the same name, so that the long error is freed
             # JSON Schema counts 2.0 as an integer, but msgspec does not. Rewrite such numbers and try once more.
-            if is_first and "got `float`" in str(error) and (rewritten := literals.after(data)) is not data:
-                return decode(rewritten, False)
-            raise reported(_explain(error, data, parse, node)) from None
+            if (
+                may_retry
+                and "got `float`" in str(error)
+                and (rewritten := literals.after_failure(data)) is not data
+            ):
+                return decode(rewritten, may_retry=False)
+            raise without_secrets(_explain(error, data, parse, node)) from None
         if is_arguments:
             value = msgspec.structs.astuple(value)
-        if has_digits and _LONG_NUMBER in coarse:  # apply the native format's integer range
+        if has_seven_digits and _LONG_NUMBER in coarse:  # apply the native format's integer range
             try:
                 _check_range(value)
             except OverflowError as error:
-                raise reported(explain_overflow(error, value)) from None
+                raise without_secrets(explain_overflow(error, value)) from None
         return value
 
     return counting_messages(node, decode)

@@ -64,7 +64,9 @@ _NOT_FINITE = (rb'nan[01]*+[",\\\x80-\xff]', rb'inf(?:inity)?[",\\\x80-\xff]', r
 _NANOSECONDS = (rb":[01][01]\.[01]{7}",)
 """Seconds with more than six decimal places."""
 _FRACTION = re.compile(rb"\.\d++(?:[\s,\]}]|$)").search
+"""Searches untranslated JSON for a number that ends in a fraction, such as 1.5."""
 _WHOLE_FLOAT = re.compile(rb"(?:\.0|e\+?\d+)(?:[,\]}]|$)").search
+"""Searches msgspec's output for a float such as 2.0 or 1e16."""
 _EXCESS_DIGITS = re.compile(r"(?<=:\d\d\.\d{6})\d+")
 _TIMES = (datetime.datetime, datetime.time)
 
@@ -78,30 +80,30 @@ class Literals:
     """Rewrites the JSON documents of one type.
 
     Attributes:
-        before: Rewrites a document if necessary, before it is decoded. It is None if that is never necessary.
+        before_decoding: Rewrites a document if necessary. It is None if that is never necessary.
             It takes the document, its translation with `COARSE`, and whether it has seven digits in a row.
-        after: Rewrites a document in which the decoder found a float in place of an integer.
+        after_failure: Rewrites a document in which the decoder found a float in place of an integer.
     """
 
     def __init__(self, node: Node) -> None:
         types = [node, *wire_types(node)]
-        outside = [part for each in types for part in each.walk(Reach.OUTSIDE_MODELS)]
+        outside_models = [part for each in types for part in each.walk(Reach.OUTSIDE_MODELS)]
         # The target differs from the declared type if msgspec decodes a substitute, which rpcfw then converts.
         has_hooks = (
             node.holds(Custom) or node.holds(PydanticClass) or target_of(node).type is not node.declared
         )
-        # If decoding runs no user code, integers are only rewritten `after` an attempt has failed. Otherwise that must
-        # happen `before`, because a second attempt would run validators twice.
-        has_code = has_hooks or any(hasattr(part.cls, "__post_init__") for part in outside)
+        # If decoding runs no user code, integers are only rewritten after an attempt has failed. Otherwise that must
+        # happen first, because a second attempt would run validators twice.
+        runs_user_code = has_hooks or any(hasattr(part.cls, "__post_init__") for part in outside_models)
         self._has_decimals = any(each.holds(_is_decimal) for each in types)
-        self._has_times = any(part.cls in _TIMES for part in outside)
-        self._may_be_nan = any(map(_is_decimal, outside))
+        self._has_times = any(part.cls in _TIMES for part in outside_models)
+        self._may_be_nan = any(map(_is_decimal, outside_models))
         patterns: set[bytes] = set()
-        if has_code and any(map(_is_integer, outside)):
+        if runs_user_code and any(map(_is_integer, outside_models)):
             patterns.update(_INTEGRAL)
         if has_hooks and self._has_decimals:
             patterns.update(_INEXACT)
-        self._has_numbers = bool(patterns)
+        self._rewrites_numbers = bool(patterns)
         self._find_number_field = _number_field_finder(node) if patterns else None
         if self._may_be_nan:
             patterns.update(_NOT_FINITE)
@@ -110,33 +112,36 @@ class Literals:
         self._searches = [re.compile(pattern).search for pattern in patterns]
         self._is_only_for_integers = patterns <= set(_INTEGRAL)
         self._rewrite = _Rewriter(in_model=False).of(node)
-        self.before: Callable[[bytes, bytes, bool], bytes] | None = self._if_suspect if patterns else None
-        self.after: Callable[[bytes], bytes] = same if has_code else self._if_small
+        self.before_decoding: Callable[[bytes, bytes, bool], bytes] | None = (
+            self._rewritten_if_suspect if patterns else None
+        )
+        self.after_failure: Callable[[bytes], bytes] = same if runs_user_code else self._rewritten_if_small
 
-    def _if_suspect(self, data: bytes, coarse: bytes, has_digits: bool) -> bytes:
+    def _rewritten_if_suspect(self, data: bytes, coarse: bytes, has_seven_digits: bool) -> bytes:
         """Rewrite a document if both filters find a literal that may need it."""
         # `find` is faster than `in`.
         # The three cases are a time with nanoseconds, a Decimal that may be NaN or infinity (perhaps hidden by an
         # escape sequence), and a number with a fraction or an exponent.
         if not (
-            (has_digits and self._has_times)
+            (has_seven_digits and self._has_times)
             or (self._may_be_nan and (coarse.find(b'"nnn') >= 0 or data.find(b"\\") >= 0))
-            or (self._has_numbers and self._may_have_fraction(data, coarse))
+            or (self._rewrites_numbers and self._may_have_fraction(data, coarse))
         ):
             return data
         folded = data.translate(_FINE, b"_") + b","
         for search in self._searches:
             if search(folded):
-                return self._if_small(data) if self._is_only_for_integers else self._rewritten(data)
+                return self._rewritten_if_small(data) if self._is_only_for_integers else self._rewritten(data)
         return data
 
     def _may_have_fraction(self, data: bytes, coarse: bytes) -> bool:
         # The floats of other fields often look suspect, and rewriting a document takes longer than decoding it.
+        # The search cannot recognize a key that is written with a Unicode escape.
         if self._find_number_field and not self._find_number_field(data) and data.find(b"\\u") < 0:
             return False
         return coarse.find(b"0e") >= 0 or bool(_FRACTION(data))
 
-    def _if_small(self, data: bytes) -> bytes:
+    def _rewritten_if_small(self, data: bytes) -> bytes:
         return self._rewritten(data) if len(data) <= MAX_REWRITTEN_BYTES else data
 
     def _rewritten(self, data: bytes) -> bytes:
@@ -228,7 +233,7 @@ class _Rewriter(Walker):
         if _is_decimal(node):
             convert = _as_text if self.in_model else _as_finite_text
             if self.is_input:
-                return lambda value: value if _is_float(value) else convert(value)
+                return lambda value: value if _is_exact_as_float(value) else convert(value)
             return convert
         if node.cls in _TIMES:
             return same if self.in_model else truncated
@@ -239,7 +244,8 @@ class _Rewriter(Walker):
     def field(self, owner: Record, field: TypedField) -> Convert:
         if not isinstance(owner, PydanticClass):
             return self.of(field.node)
-        return _Rewriter(True, self.is_input or reads_input(owner.cls, field.name)).of(field.node)
+        is_input = self.is_input or reads_input(owner.cls, field.name)
+        return _Rewriter(in_model=True, is_input=is_input).of(field.node)
 
     def key(self, node: Node) -> Convert:
         return self.of(node)
@@ -258,7 +264,7 @@ class _Rewriter(Walker):
         return lambda value: number(value) if type(value) is msgspec.Raw else convert(value)
 
 
-def _is_float(value: object) -> bool:
+def _is_exact_as_float(value: object) -> bool:
     """Return whether a number keeps its digits as a float."""
     if type(value) is not msgspec.Raw:
         return False

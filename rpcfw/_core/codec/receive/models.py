@@ -91,7 +91,7 @@ def _hook(
     @functools.lru_cache(maxsize=4096)
     def reader_for(cls: type) -> Convert:
         if isinstance(cls, type) and issubclass(cls, Placeholder):
-            return validator_for(cls.node) if cls.reader is None else _nesting(cls.reader(nested()))
+            return validator_for(cls.node) if cls.reader is None else _with_outer_path(cls.reader(nested()))
         match node := node_of(cls):
             case PydanticClass():
                 return validator_for(node)
@@ -121,7 +121,7 @@ class _NestedError(ValueError):
         self.errors = getattr(error.__cause__, "errors", None)
 
 
-def _nesting(convert: Convert) -> Convert:
+def _with_outer_path(convert: Convert) -> Convert:
     """Wrap a converter so that msgspec adds the outer path to its errors, which it omits for its own error class."""
 
     def convert_nested(data: object) -> object:
@@ -164,16 +164,18 @@ def _converter(node: Node, dialect: DataDialect) -> Convert:
 @per_node
 def validator_of(node: Node) -> Convert:
     """Return a function with which pydantic validates built-in data, whose keys are field names, as some type."""
-    return then(_NamedMembers(BUILT_IN).of(node), _unnamed_validator(node))
+    return then(_NamedMembers(BUILT_IN).of(node), _validator_after_unions(node))
 
 
 @per_node
 def _marked_validator(node: Node) -> Convert:
-    return UnsetFields(schema_of(node)).around(then(_NamedMembers(MARKED).of(node), _unnamed_validator(node)))
+    return UnsetFields(schema_of(node)).around(
+        then(_NamedMembers(MARKED).of(node), _validator_after_unions(node))
+    )
 
 
 @per_node
-def _unnamed_validator(node: Node) -> Convert:
+def _validator_after_unions(node: Node) -> Convert:
     """Return the validator for data whose named union members have already been replaced with values."""
     schema = schema_of(node)
     validate: Convert = functools.partial(python_validator(node), by_alias=False, by_name=True)
@@ -199,8 +201,10 @@ def _input_of(node: Node, dialect: DataDialect) -> Convert:
     schema = schema_of(node)
     configs = (part.get("config", {}) for part in nested_schemas(schema))
     has_base64 = dialect.is_json and any(config.get("val_json_bytes") == "base64" for config in configs)
-    # The third argument is `needs_instances`. Without `fails_fast`, pydantic's original validator may run.
-    return _ModelInput(dialect, is_strict(schema), not fails_fast(node), has_base64).of(node)
+    # Without `fails_fast`, pydantic's original validator may run.
+    return _ModelInput(
+        dialect, is_strict(schema), needs_instances=not fails_fast(node), has_base64=has_base64
+    ).of(node)
 
 
 BUILT_IN: DataDialect = DataDialect(_hook(validator_of, lambda: BUILT_IN))
@@ -242,7 +246,7 @@ class _NamedMembers(Walker):
             for name, member in zip(member_names(node), node.members, strict=True)
         }
 
-        prepare = _unnamed_input(node)
+        prepare = _unnamed_member_input(node)
 
         def read(data: object) -> object:
             if (named := named_member(data)) is None:
@@ -283,7 +287,7 @@ class _MemberValue(Walker):
             return _NamedMembers(self.dialect).of(node)
         if node.wrapped:
             convert = self.of(node.bare)
-            return _if_possible(convert) if sees_input(node) else convert
+            return _unchanged_on_error(convert) if sees_input(node) else convert
         # Convert the value as a whole in three cases:
         # - The value becomes an instance, whose fields pydantic does not validate again.
         # - The type has no validators or encodings, so a second validation changes nothing.
@@ -317,7 +321,7 @@ class _ModelInput(Walker):
     def of(self, node: Node) -> Convert:
         if isinstance(node, Custom):
             pydantic_reads_it = self.dialect.is_json and is_known_to_pydantic(node.bare)
-            return same if pydantic_reads_it else functools.partial(self._read, node)
+            return same if pydantic_reads_it else functools.partial(self._read_custom, node)
         # In a union such as `Base64Bytes | str`, text must not become bytes, because it may belong to the other member.
         if is_untagged(node) and is_encoded(node) and not self.dialect.is_json:
             return same
@@ -327,8 +331,8 @@ class _ModelInput(Walker):
         if isinstance(node, Model) and node.is_table:
             return on_first_use(lambda: self._table(node))
         # pydantic would not create these from their data, so they are converted here, even without strict mode.
-        if is_unknown_to_pydantic(node) or _is_skipped(node):
-            return self._if_valid(node.bare)
+        if is_unknown_to_pydantic(node) or _pydantic_skips(node):
+            return self._lenient_converter(node.bare)
         if self.is_strict:
             return self._for_strict_mode(node)
         # In a union such as `int | Decimal`, create the value as for strict mode, so that its class selects the member.
@@ -342,10 +346,12 @@ class _ModelInput(Walker):
                 return then(self.inside(node), lambda items: tuple(items) if type(items) is list else items)
             case PydanticClass(class_kind="dataclass") if self.needs_instances and _declares_strict(node):
                 return then(
-                    self.inside(node), explained(node.bare, functools.partial(self._create, node.cls))
+                    self.inside(node),
+                    explained(node.bare, functools.partial(self._create_dataclass, node.cls)),
                 )
             case Items() if node.cls in (set, frozenset) and not has_constraints(node.item):
-                return self._if_valid(node.bare)  # the items must be hashable, so they cannot remain data
+                # The items must be hashable, so they cannot remain data.
+                return self._lenient_converter(node.bare)
             case (
                 Union()
                 | PydanticClass()
@@ -357,7 +363,7 @@ class _ModelInput(Walker):
                 return self.inside(node)
             case Anything():
                 return same
-        return same if node.cls in _KEPT_IN_DATA else self._if_valid(node.bare)
+        return same if node.cls in _KEPT_IN_DATA else self._lenient_converter(node.bare)
 
     def field(self, owner: Record, field: TypedField) -> Convert:
         # `is_strict` is true if any part of the model is strict. The validator of a field that is not strict itself
@@ -366,29 +372,29 @@ class _ModelInput(Walker):
             return dataclasses.replace(self, is_strict=False).field(owner, field)
         convert = self.of(field.node)
         if convert is not same and isinstance(owner, Model) and serializer_mode(owner, field):
-            return _if_possible(convert)  # the field's serializer may have another format
+            return _unchanged_on_error(convert)  # the field's serializer may have another format
         return convert
 
     def key(self, node: Node) -> Convert:
         return self.of(node)
 
-    def _if_valid(self, node: Node) -> Convert:
+    def _lenient_converter(self, node: Node) -> Convert:
         """Return a converter that passes invalid values on, so that pydantic reports the error."""
         if is_foreign(node):
-            return _if_possible(functools.partial(python_validator(node), strict=False))
+            return _unchanged_on_error(functools.partial(python_validator(node), strict=False))
         # msgspec reads bytes in JSON as base64, but pydantic reads them as UTF-8 unless the model selects base64.
         if self.dialect.is_json and not self.has_base64 and _needs_pydantics_json(node):
-            return _if_possible(_json_validator(node))
-        return _if_possible(_converter(node, self.dialect))
+            return _unchanged_on_error(_json_validator(node))
+        return _unchanged_on_error(_converter(node, self.dialect))
 
-    def _create(self, cls: Any, data: object) -> object:
+    def _create_dataclass(self, cls: Any, data: object) -> object:
         """Return an instance of a pydantic dataclass in the way that its constructor does."""
         if not isinstance(data, dict):
             return data
         names = {} if self.dialect.is_json else {"by_alias": False, "by_name": True}
         return cls.__pydantic_validator__.validate_python(data, self_instance=blank(cls), **names)
 
-    def _read(self, node: Custom, value: object) -> object:
+    def _read_custom(self, node: Custom, value: object) -> object:
         try:
             return read_custom(node, self.dialect, value)
         except ValueError as error:
@@ -460,7 +466,7 @@ class _MarkedInput(_ModelInput):
         return _ModelInput(self.dialect, self.is_strict)._table(node)
 
 
-def _unnamed_input(union: Union) -> Convert:
+def _unnamed_member_input(union: Union) -> Convert:
     """Return a function that prepares the data of an untagged union for pydantic, which then selects the member."""
     # pydantic would choose `int` for the text of a Decimal, and a strict model would reject the text of a UUID, so
     # these values are created beforehand. `_MarkedInput` finds a field under its marked name too. The dialect only
@@ -478,7 +484,7 @@ def _is_strict_class(node: Node) -> bool:
 def _needs_pydantics_json(node: Node) -> bool:
     """Return whether msgspec would misread the JSON of a model's field: it decodes bytes, and rounds nanoseconds."""
     differs = any(part.cls in (bytes, datetime.datetime, datetime.time) for part in node.walk())
-    return differs and not _is_skipped(node) and pydantic_reads_json(node) and is_known_to_pydantic(node)
+    return differs and not _pydantic_skips(node) and pydantic_reads_json(node) and is_known_to_pydantic(node)
 
 
 def _declares_strict(node: Node) -> bool:
@@ -494,7 +500,7 @@ def _reads_lax_input(owner: Record, field: TypedField) -> bool:
 
 
 def _needs_preparation(node: Node) -> bool:
-    return is_unknown_to_pydantic(node) or is_table(node) or _is_ambiguous(node) or _is_skipped(node)
+    return is_unknown_to_pydantic(node) or is_table(node) or _is_ambiguous(node) or _pydantic_skips(node)
 
 
 def _is_ambiguous(node: Node) -> bool:
@@ -512,7 +518,7 @@ def _has_ambiguous_scalars(node: Node) -> bool:
     return len(scalars) > 1 and not set(scalars) <= {*_KEPT_IN_DATA, bytes}
 
 
-def _is_skipped(node: Node) -> bool:
+def _pydantic_skips(node: Node) -> bool:
     """Return whether pydantic ignores data of a type: it has `SkipValidation`, or a field with ``init=False``."""
     if has_note(node, "SkipValidation"):
         return True
@@ -525,7 +531,7 @@ def _as_bytes(value: object) -> object:
     return value.encode() if type(value) is str else value
 
 
-def _if_possible(convert: Convert) -> Convert:
+def _unchanged_on_error(convert: Convert) -> Convert:
     def convert_or_keep(value: object) -> object:
         with contextlib.suppress(ValueError, NotImplementedError):  # pydantic may support the type
             return convert(value)

@@ -55,7 +55,7 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
     if node.holds(Model):
         decode = _with_unset_fields(node, decode, is_arguments)
 
-    def finished(inner: Convert) -> Convert:
+    def with_outer_steps(inner: Convert) -> Convert:
         quick = quick_decoder(node, inner, is_arguments=is_arguments)
         return _without_values_in_errors(node, quick) if holds_secrets(node) else quick
 
@@ -63,13 +63,13 @@ def decoders_of(node: Node, *, is_arguments: bool = False) -> Decoders:
     # A small message passes through the C decoder, then the limits, and then `decode`. If the C decoder succeeds, the
     # limits are skipped: that decoder requires every field, so defaults cannot make the result large. A large message
     # is always checked first.
-    limited = counting_messages(node, guarding_small(costs, decode))
-    small = finished(limited)
+    decode_within_limits = counting_messages(node, guarding_small(costs, decode))
+    small = with_outer_steps(decode_within_limits)
     any_size = guarding_large(costs, small)
     if node.holds(is_array):
         any_size = receiving_arrays(any_size)
     # If the type needs no limits, the guards have returned `decode` itself, so `small` can also decode stored data.
-    return Decoders(any_size, small, small if limited is decode else finished(decode))
+    return Decoders(any_size, small, small if decode_within_limits is decode else with_outer_steps(decode))
 
 
 def _with_unset_fields(node: Node, decode: Convert, is_arguments: bool) -> Convert:

@@ -99,8 +99,10 @@ class SchemaWalker:
             if isinstance(value, list):
                 if item_schemas(schema):
                     return schema, owner
-            elif schema["type"] == "dict" or (schema["type"] in RECORDS and _has_tags(schema, value)):
-                if schema["type"] in RECORDS and _has_required_fields(schema, value):
+            elif schema["type"] == "dict":
+                candidates.append((schema, owner))
+            elif schema["type"] in RECORDS and _is_candidate(schema, value):
+                if _has_required_fields(schema, value):
                     return schema, owner
                 candidates.append((schema, owner))  # in an untagged union, a later member may fit better
         return candidates[0] if candidates else (ANY, ANY)
@@ -130,7 +132,7 @@ def _has_required_fields(schema: Schema, value: dict[object, object]) -> bool:
     )
 
 
-def _has_tags(schema: Schema, value: dict[object, object]) -> bool:
+def _is_candidate(schema: Schema, value: dict[object, object]) -> bool:
     """Return whether each Literal field of a class is absent from a value, or has an allowed value.
 
     A dataclass must also have its required fields. `_choose` therefore never falls back to an incomplete dataclass,

@@ -129,14 +129,14 @@ def converter_of(node: Node, dialect: DataDialect, *, is_lax: bool = False) -> C
 @per_node
 def target_of(node: Node) -> Target:
     """Return the substitute for a type. Raises TypeError if the type or one of its constraints is not supported."""
-    if _is_supported(node):
+    if _msgspec_supports(node):
         return Target(node.declared, same)
     builder = _Builder()
     return Target(builder.target(node), builder.finisher(node))
 
 
 @per_node
-def _is_supported(node: Node) -> bool:
+def _msgspec_supports(node: Node) -> bool:
     """Return whether msgspec decodes and validates a type as it is."""
     if node.holds(_needs_substitute, Reach.OUTSIDE_MODELS):
         return False
@@ -218,7 +218,7 @@ def _is_deferred_alias(node: Node) -> bool:
     )
 
 
-def _is_complete(node: Node) -> bool:
+def _is_finished_by_hook(node: Node) -> bool:
     """Return whether a hook returns the final value of a type, so that `Target.finish` must skip that value."""
     return is_substituted(node) or _is_deferred_alias(node)
 
@@ -228,7 +228,7 @@ def _is_plain_class(node: Node) -> bool:
 
 
 def _is_copied(node: Node) -> bool:
-    return _is_plain_class(node) and not _is_supported(node.bare)
+    return _is_plain_class(node) and not _msgspec_supports(node.bare)
 
 
 class _Builder(Walker):
@@ -239,11 +239,11 @@ class _Builder(Walker):
 
     def target(self, node: Node, aliases: tuple[Node, ...] = ()) -> Any:
         """Return the type for msgspec to decode. `aliases` holds those that are being expanded."""
-        if _is_supported(node):
+        if _msgspec_supports(node):
             return node.declared
         if is_adapted(node):
             return _adapted(node)
-        if _is_complete(node):
+        if _is_finished_by_hook(node):
             return _placeholder(node, _reader_of(node))
         if isinstance(node, Record) and not node.wrapped:
             return self._copy(node)
@@ -268,10 +268,14 @@ class _Builder(Walker):
 
     def finisher(self, node: Node) -> Convert:
         """Return the function that creates the classes in a decoded value and then enforces its constraints."""
-        return then(self.of(node), constraints_validator(node, _is_complete))
+        return then(self.of(node), constraints_validator(node, _is_finished_by_hook))
 
     def of(self, node: Node) -> Convert:
-        if _is_complete(node) or _is_complete(node.bare) or not node.holds(_is_copied, Reach.OUTSIDE_CLASSES):
+        if (
+            _is_finished_by_hook(node)
+            or _is_finished_by_hook(node.bare)
+            or not node.holds(_is_copied, Reach.OUTSIDE_CLASSES)
+        ):
             return same
         return self.record(node) if isinstance(node, Record) else self.inside(node)
 
@@ -288,22 +292,24 @@ class _Builder(Walker):
         return lambda value: by_class.get(type(value), select)(value)
 
     def record(self, node: Record) -> Convert:
-        template = {"typed dict": "[{name!r}]", "named tuple": "[{place}]"}.get(node.class_kind, ".{name}")
+        path_format = {"typed dict": "[{name!r}]", "named tuple": "[{place}]"}.get(node.class_kind, ".{name}")
 
         @functools.cache
         def steps() -> list[tuple[str, str, Convert]]:  # on first use, as the class may be recursive
             return [
-                (field.attribute, template.format(name=field.name, place=place), self.finisher(field.node))
+                (field.attribute, path_format.format(name=field.name, place=place), self.finisher(field.node))
                 for place, field in enumerate(node.fields)
             ]
 
         # The constraints and validators of a field also apply to its default. `construct` fills in the other defaults.
-        defaulted = [
+        fields_with_defaults = [
             each
             for each in node.fields
             if each.factory or not (each.default is REQUIRED or each.default is UNKNOWN)
         ]
-        checks = [(field, constraints_validator(field.node, _is_complete)) for field in defaulted]
+        checks = [
+            (field, constraints_validator(field.node, _is_finished_by_hook)) for field in fields_with_defaults
+        ]
         checked_defaults = [(field, check) for field, check in checks if check is not same]
 
         def create(copy: object) -> object:
@@ -326,7 +332,8 @@ class _Builder(Walker):
             # The copy is registered before its fields, because they may refer to it.
             copy = self._copies[node] = _empty_copy(node.cls.__name__, node.shape)
             for field in node.fields:
-                constraints_validator(field.node, _is_complete)  # reports invalid constraints at startup
+                # Report invalid constraints at startup.
+                constraints_validator(field.node, _is_finished_by_hook)
             set_annotations(copy, {field.attribute: self.target(field.node) for field in node.fields})
         return self._copies[node]
 

@@ -82,7 +82,7 @@ _Converters = Mapping[str, Convert]
 @per_node
 def instance_maker(node: Node) -> Convert:
     """Return a function that validates a value and converts it to a type. The function raises PlacedError."""
-    return _Conformer().of(node)
+    return _Conformer(validates=True).of(node)
 
 
 @per_node
@@ -94,7 +94,7 @@ def writable_maker(node: Node, *, fixes_scalars: bool = False) -> Convert:
     fields of the subclass.
     """
     keeps_subclasses = not node.holds(writes_own_classes)
-    return _Conformer(keeps_subclasses=keeps_subclasses, fixes_scalars=fixes_scalars).of(node)
+    return _Conformer(validates=True, keeps_subclasses=keeps_subclasses, fixes_scalars=fixes_scalars).of(node)
 
 
 def narrower(node: Node) -> Convert:
@@ -151,7 +151,7 @@ def scalar_fixer(node: Node) -> Convert:
     return fix
 
 
-def _is_fragile_union(node: Node) -> bool:
+def _mixes_decimals_and_serializers(node: Node) -> bool:
     """Return whether a union contains both a `Decimal` and a serializer or an encoded type.
 
     If a `Decimal` field holds a float such as 1.5, pydantic finds no member of the union that matches the value. It
@@ -173,18 +173,22 @@ def _is_opaque(node: Node) -> bool:
 class _Conformer(Walker):
     """Replaces the objects that are passed in place of classes with instances of exactly those classes.
 
+    The walker switches between two modes as it descends. If `Order` is declared, the fields of the stand-in
+    ``{"id": 1}`` are validated. The fields of ``Order(id=1, owner={"name": "Ann"})`` are trusted, and only searched for
+    subclasses and further stand-ins. Validation resumes inside the dict in `owner`.
+
     Attributes:
-        validates: Whether values other than stand-ins, such as scalars, are validated too. This is false for the
-            fields of an existing instance.
-        in_field: Whether the value is a field of a stand-in, whose validators must run.
+        validates: Whether the value is validated instead of trusted.
+        runs_outer_validators: Whether validation includes the `Annotated` validators around classes and opaque types.
+            This is set for the fields of a stand-in.
         keeps_subclasses: Whether a model keeps a subclass that overrides the methods that its serializers use.
         fixes_scalars: Whether `scalar_fixer` is applied inside instances.
     """
 
     rejects_objects = True
 
-    validates: bool = True
-    in_field: bool = False
+    validates: bool
+    runs_outer_validators: bool = False
     keeps_subclasses: bool = False
     fixes_scalars: bool = False
 
@@ -206,9 +210,9 @@ class _Conformer(Walker):
             return dataclasses.replace(self, validates=False).inside(node) if node.holds(Record) else same
         if isinstance(node, Reference):
             return same
-        return self._validating(node) if self.validates else self._keeping(node)
+        return self._of_validated(node) if self.validates else self._of_trusted(node)
 
-    def _keeping(self, node: Node) -> Convert:
+    def _of_trusted(self, node: Node) -> Convert:
         """Return the function for a part of an existing instance, which is converted but not validated again."""
         if is_secret(node):
             return secret_maker(node.cls)
@@ -223,7 +227,7 @@ class _Conformer(Walker):
         may_change = self.fixes_scalars or holds_messages(node) or holds_secrets(node)
         return self.inside(node) if may_change else same
 
-    def _validating(self, node: Node) -> Convert:
+    def _of_validated(self, node: Node) -> Convert:
         if _is_opaque(node):
             check = self._with_validators(node, same)
             if check is not same and isinstance(node, Custom) and is_array(node):
@@ -236,7 +240,8 @@ class _Conformer(Walker):
         has_special_parts = (
             holds_secrets(node) or node.holds(_is_opaque, Reach.OUTSIDE_CLASSES) or node.holds(is_untagged)
         )
-        if not isinstance(node, _HAS_PARTS) or not (has_special_parts or holds_messages(node)):
+        is_converted_in_parts = isinstance(node, _HAS_PARTS) and (has_special_parts or holds_messages(node))
+        if not is_converted_in_parts:
             return _whole_validator(node)
         convert = self.inside(node)
         if isinstance(node, Entries) and not holds_messages(node):
@@ -247,13 +252,13 @@ class _Conformer(Walker):
         return self._with_validators(node, convert)
 
     def _with_validators(self, node: Node, convert: Convert) -> Convert:
-        return with_validators(node, convert) if self.in_field else convert
+        return with_validators(node, convert) if self.runs_outer_validators else convert
 
     def items(self, node: Items) -> Convert:
         return then(rows_converter(node), super().items(node))
 
     def union(self, node: Union) -> Convert:
-        if not self.validates and not self.fixes_scalars and _is_fragile_union(node):
+        if not self.validates and not self.fixes_scalars and _mixes_decimals_and_serializers(node):
             return dataclasses.replace(self, fixes_scalars=True).union(node)
         convert = super().union(node)
         if node.is_nullable:
@@ -275,39 +280,41 @@ class _Conformer(Walker):
         return self.of(field.node)
 
     def record(self, node: Record) -> Convert:
-        # `nested` converts the fields of an existing instance. `from_stand_in` validates and creates a new instance.
-        keeping = dataclasses.replace(self, validates=False)
-        converters = {field.attribute: keeping.field(node, field) for field in node.fields}
-        nested = {name: convert for name, convert in converters.items() if convert is not same}
+        field_converters = self._trusted_fields(node)
         if isinstance(node, Model):
-            return _ModelMaker(node, nested, dataclasses.replace(self, validates=True)).create
-        if node.class_kind == "typed dict" and not self.validates:
-            return lambda value: _converted(nested, given_fields(node, value))
+            return _ModelMaker(node, field_converters, dataclasses.replace(self, validates=True)).create
         if isinstance(node, PydanticClass):
-            from_stand_in = then(_ModelData().of(node), explained(node, validator_of(node)))
-        else:
-            from_stand_in = dataclasses.replace(self, validates=True, in_field=True)._field_by_field(node)
+            return _pydantic_dataclass_maker(node, field_converters)
+        # An instance of a TypedDict is an ordinary dict, so only the mode decides whether it is a stand-in.
         if node.class_kind == "typed dict":
-            return from_stand_in
+            if self.validates:
+                return self._stand_in_converter(node)
+            return lambda value: _converted(field_converters, given_fields(node, value))
+        from_stand_in = self._stand_in_converter(node)
 
         def create(value: object) -> object:
             if not isinstance(value, node.cls):
-                value = from_stand_in(value)
-                # `_field_by_field` has already converted every field, so its result is final. pydantic leaves instances
-                # of subclasses in the fields, so a pydantic dataclass continues to `_copy`.
-                if not isinstance(node, PydanticClass):
-                    return value
-            return value if type(value) is node.cls and not nested else _copy(node, value, nested)
+                return from_stand_in(value)
+            if type(value) is node.cls and not field_converters:
+                return value
+            return _copy(node, value, field_converters)
 
         return create
 
-    def _field_by_field(self, node: Record) -> Convert:
+    def _trusted_fields(self, node: Record) -> _Converters:
+        """Return the converters for the fields of an existing instance, except for fields that need none."""
+        trusting = dataclasses.replace(self, validates=False)
+        converters = {field.attribute: trusting.field(node, field) for field in node.fields}
+        return {name: convert for name, convert in converters.items() if convert is not same}
+
+    def _stand_in_converter(self, node: Record) -> Convert:
         """Return a function that validates each field of a stand-in, and constructs the class from them."""
         is_flat = is_flat_dataclass(node)
-        steps = [(field, self.of(field.node)) for field in node.fields]
-        derived = set()  # the fields that `__post_init__` sets
+        validating = dataclasses.replace(self, validates=True, runs_outer_validators=True)
+        steps = [(field, validating.of(field.node)) for field in node.fields]
+        set_by_post_init = set()
         if node.class_kind == "dataclass" and hasattr(node.cls, "__post_init__"):
-            derived = {field.name for field in dataclasses.fields(node.cls) if not field.init}
+            set_by_post_init = {field.name for field in dataclasses.fields(node.cls) if not field.init}
 
         def create(value: object) -> object:
             if is_flat and type(value) is dict:
@@ -320,11 +327,26 @@ class _Conformer(Walker):
             for field, convert in steps:
                 if (part := given.get(field.attribute, msgspec.UNSET)) is not msgspec.UNSET:
                     values[field.attribute] = at(f".{field.name}", convert, part)
-                elif field.default is REQUIRED and field.name not in derived:
+                elif field.default is REQUIRED and field.name not in set_by_post_init:
                     raise PlacedError(f"object missing required field `{field.name}`")
             return construct(node, values)
 
         return create
+
+
+def _pydantic_dataclass_maker(node: PydanticClass, field_converters: _Converters) -> Convert:
+    """Return a function that converts a value to exactly a pydantic dataclass."""
+    from_stand_in = then(_ModelData().of(node), explained(node, validator_of(node)))
+
+    def create(value: object) -> object:
+        if not isinstance(value, node.cls):
+            value = from_stand_in(value)
+        # pydantic leaves instances of subclasses in the fields, so even a new instance may need a copy.
+        if type(value) is node.cls and not field_converters:
+            return value
+        return _copy(node, value, field_converters)
+
+    return create
 
 
 def _whole_validator(node: Node) -> Convert:
@@ -332,6 +354,7 @@ def _whole_validator(node: Node) -> Convert:
     validate = explained(node, converter_of(node, BUILT_IN))
     keeps_secrets = holds_secrets(node)
     is_list = isinstance(node, Items) and node.cls is list and not node.wrapped
+    # This is `{int}` for `list[int]`, and empty unless the type is a list of one class.
     item_classes = {item.declared for item in node.children if is_list and isinstance(item.declared, type)}
 
     def convert(value: object) -> object:
@@ -365,8 +388,10 @@ def _copy(node: Record, value: Any, converters: _Converters) -> object:
         return node.cls(**values)
     copy = blank(node.cls)
     if hasattr(copy, "__dict__"):  # serializers may use the attributes that are not fields
-        others = value.__dataclass_fields__.keys() - node.cls.__dataclass_fields__.keys()
-        copy.__dict__.update((name, part) for name, part in vars(value).items() if name not in others)
+        subclass_fields = value.__dataclass_fields__.keys() - node.cls.__dataclass_fields__.keys()
+        copy.__dict__.update(
+            (name, part) for name, part in vars(value).items() if name not in subclass_fields
+        )
     for name, part in values.items():
         object.__setattr__(copy, name, part)
     # `blank` has skipped the constructor, which sets the `args` of an exception.
@@ -376,49 +401,53 @@ def _copy(node: Record, value: Any, converters: _Converters) -> object:
 
 
 class _ModelMaker:
-    """Creates the instances of one pydantic model. `nested` has the converters of the fields that need one."""
+    """Creates the instances of one pydantic model. `field_converters` only has the fields that need conversion."""
 
-    def __init__(self, node: Model, nested: _Converters, validating: _Conformer) -> None:
+    def __init__(self, node: Model, field_converters: _Converters, validating: _Conformer) -> None:
         self._node = node
-        self._nested = nested
+        self._field_converters = field_converters
         self._validating = validating
         self._names = dict.fromkeys(field.name for field in node.fields).keys()
-        self._generic = node.cls.__pydantic_generic_metadata__["origin"]
+        self._generic_origin = node.cls.__pydantic_generic_metadata__["origin"]
         self._as_input = _ModelData().of(node)
         self._validate = explained(node, validator_of(node))
-        self._dropped: dict[type, frozenset[str]] = {}
-        self._parameterized: _Converters | None = None
+        self._dropped_by_source: dict[type, frozenset[str]] = {}
+        self._generic_converters: _Converters | None = None
 
     def create(self, value: object) -> object:
         cls = self._node.cls
-        if type(value) is cls and not self._nested and vars(value).keys() >= self._names:
+        if type(value) is cls and not self._field_converters and vars(value).keys() >= self._names:
             return value
         if isinstance(value, cls):
-            is_kept = self._validating.keeps_subclasses and changes_writers(type(value), cls)
-            return self._copy(type(value) if is_kept else cls, value, self._nested)
-        if self._generic is not None and isinstance(value, self._generic):
+            keeps_class = self._validating.keeps_subclasses and changes_writers(type(value), cls)
+            return self._copy(type(value) if keeps_class else cls, value, self._field_converters)
+        if self._generic_origin is not None and isinstance(value, self._generic_origin):
             # For example, `Page[User]` is declared, and the value is a `Page[UserRow]` or a bare `Page`.
-            self._parameterized = self._parameterized or self._converters_of_arguments()
-            return self._copy(cls, value, self._parameterized)
-        created = _from_row(self._node, value) if _is_row(self._node, value) else self._from_data(value)
+            self._generic_converters = self._generic_converters or self._converters_of_arguments()
+            return self._copy(cls, value, self._generic_converters)
+        created = (
+            _from_row(self._node, value)
+            if _needs_from_attributes(self._node, value)
+            else self._from_data(value)
+        )
         copy_unset(value, created)
-        return self._copy(cls, created, self._nested) if self._nested else created
+        return self._copy(cls, created, self._field_converters) if self._field_converters else created
 
     def _from_data(self, value: object) -> object:
         data = self._as_input(value)
         created = self._validate(data)
-        is_related = isinstance(data, dict) and not data.keys().isdisjoint(self._names)
+        has_field_name = isinstance(data, dict) and not data.keys().isdisjoint(self._names)
         # If all fields have defaults, pydantic accepts any dict. Reject one that has keys but provides no field, either
         # by name or through an alias or a validator.
-        if data and not is_related and not created.__pydantic_fields_set__:
+        if data and not has_field_name and not created.__pydantic_fields_set__:
             reject_unrelated(self._node, value)
         return created
 
     def _converters_of_arguments(self) -> _Converters:
         """Return converters that also validate the fields whose types depend on the model's type arguments."""
-        converters = dict(self._nested)
+        converters = dict(self._field_converters)
         # Compare each field of `Page[User]` with that of the bare `Page`. Their types only differ if they use `T`.
-        for field, generic in zip(self._node.fields, node_of(self._generic).children, strict=True):
+        for field, generic in zip(self._node.fields, node_of(self._generic_origin).children, strict=True):
             if field.node is not generic:
                 convert = _leniently(field.node, self._validating.of(field.node.bare))
                 converters[field.name] = with_validators(field.node, convert, applied=generic)
@@ -447,12 +476,12 @@ class _ModelMaker:
         These are the undeclared fields, and the cached values of computed fields without a precise return type.
         pydantic writes a cached value of that kind in full, so it could reveal undeclared fields.
         """
-        if source not in self._dropped:
+        if source not in self._dropped_by_source:
             model = node_of(cls)
             assert isinstance(model, Model)
             undeclared = source.model_fields.keys() - model.cls.model_fields.keys()
-            self._dropped[source] = untyped_computed_fields(model) | undeclared
-        return self._dropped[source]
+            self._dropped_by_source[source] = untyped_computed_fields(model) | undeclared
+        return self._dropped_by_source[source]
 
 
 def _leniently(node: Node, convert: Convert) -> Convert:
@@ -470,7 +499,7 @@ def _leniently(node: Node, convert: Convert) -> Convert:
     return convert_leniently
 
 
-def _is_row(model: Record, value: object) -> bool:
+def _needs_from_attributes(model: Record, value: object) -> bool:
     """Return whether pydantic must read the attributes of an object to create a model."""
     if not model.shape.reads_attributes or isinstance(value, Mapping):
         return False
@@ -541,21 +570,21 @@ class _RecordData:
     def __init__(self, node: Record, convert_fields: Convert) -> None:
         self._node = node
         self._convert_fields = convert_fields
-        self._known = {key for field in node.fields for key in (field.name, *field.aliases)}
+        self._field_keys = {key for field in node.fields for key in (field.name, *field.aliases)}
         generic = getattr(node.cls, "__pydantic_generic_metadata__", {}).get("origin")
         # Values of a TypedDict or a named tuple are always treated as data, never as existing instances. Their
         # `_own_class` is therefore an empty tuple, for which `isinstance` is always false.
         self._own_class = () if node.class_kind in ("typed dict", "named tuple") else generic or node.cls
         self._keeps_unknown = isinstance(node, PydanticClass) and not node.shape.closed
         # The last match wins in `_other_entries`, so the choices are reversed to give the first one priority.
-        self._paths = [
+        self._alias_paths = [
             (name, alias.search_dict_for_path)
             for name, info in getattr(node.cls, "__pydantic_fields__", {}).items()
             for alias in reversed(getattr(info.validation_alias, "choices", [info.validation_alias]))
             if hasattr(alias, "search_dict_for_path")
         ]
         all_read_rows = all(part.shape.reads_attributes for part in node.walk() if isinstance(part, Model))
-        self._passes_rows = all_read_rows and not _reads_more_than_fields(node)
+        self._leaves_rows_to_pydantic = all_read_rows and not _reads_more_than_fields(node)
 
     def convert(self, value: object) -> object:
         node = self._node
@@ -565,14 +594,16 @@ class _RecordData:
             return instance_maker(node)(value)
         if node.shape.is_wrapper:
             return self._convert_fields(value)
-        is_instance = bool(class_kind_of(type(value)))
-        if _is_row(node, value):
-            is_related = any(hasattr(value, name) for name in self._known)
+        is_other_record = bool(class_kind_of(type(value)))
+        if _needs_from_attributes(node, value):
+            has_any_field = any(hasattr(value, name) for name in self._field_keys)
             # Leave an ORM row to the validator of the enclosing model if that can read it. Otherwise, create the model
             # here, which also rejects an object without any of its fields.
-            return value if self._passes_rows and is_related and not is_instance else _from_row(node, value)
+            if self._leaves_rows_to_pydantic and has_any_field and not is_other_record:
+                return value
+            return _from_row(node, value)
         is_data = isinstance(value, Mapping | tuple | list)
-        if not is_data and not is_instance:
+        if not is_data and not is_other_record:
             return value  # a validator may accept it
         given = given_fields(node, value)
         if not given and not is_data:
@@ -580,7 +611,7 @@ class _RecordData:
             return value if node.fields else {}
         if isinstance(value, Mapping):
             given |= self._other_entries(value)
-        elif is_instance:
+        elif is_other_record:
             given = as_sent(node, value, given)
         return self._convert_fields(self._in_order(given) if node.shape.layout == "array" else given)
 
@@ -589,10 +620,12 @@ class _RecordData:
         from pydantic_core import PydanticUndefined
 
         found = {
-            name: part for name, search in self._paths if (part := search(value)) is not PydanticUndefined
+            name: part
+            for name, search in self._alias_paths
+            if (part := search(value)) is not PydanticUndefined
         }
         if self._keeps_unknown:
-            found |= {key: part for key, part in value.items() if key not in self._known}
+            found |= {key: part for key, part in value.items() if key not in self._field_keys}
         return found
 
     def _in_order(self, given: dict[str, object]) -> list[object]:

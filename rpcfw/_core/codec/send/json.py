@@ -117,7 +117,7 @@ def json_writer(node: Node) -> Convert:
 def with_declared_scalars(node: Node) -> Convert:
     """Return a function that converts each scalar in a value to its declared type, as `json_writer` does."""
     fix = then(Reducer().checker(node), scalars_fixer(node))
-    return if_exact(expectation(node, _Classes(checks_scalars=True)), same, fix)
+    return if_exact(expectation(node, _ExactClasses(checks_scalars=True)), same, fix)
 
 
 @per_node
@@ -129,7 +129,7 @@ def _pydantic_writer(node: Node) -> Convert:
     """
     from pydantic_core import PydanticSerializationError
 
-    fallback = _in_model if node.holds(_may_be_unknown) else None
+    fallback = _pydantic_fallback if node.holds(_may_be_unknown) else None
     to_json = adapter_of(node).serializer.to_json
     fix = on_first_use(lambda: writable_maker(node, fixes_scalars=True))
     options: dict[str, Any] = {"fallback": fallback} if fallback else {}
@@ -144,12 +144,16 @@ def _pydantic_writer(node: Node) -> Convert:
 
     # A second attempt would run the serializers twice, so test and fix the whole value before writing it.
     if node.holds(runs_serializers):
-        return _conforming(node, expectation(node, _Classes(checks_scalars=True)), fix, write)
+        return _conforming(node, expectation(node, _ExactClasses(checks_scalars=True)), fix, write)
     # `warnings="error"` has a fixed overhead, so a short, exact value goes directly to `write`. For other values,
     # `write_any` only tests the classes of the objects, and `write_or_fix` lets pydantic find wrong scalars.
     conform = on_first_use(lambda: writable_maker(node))
-    write_any = _conforming(node, expectation(node, _Classes(checks_scalars=False)), conform, write_or_fix)
-    return if_exact(expectation(node, _Classes(checks_scalars=True, is_short=True)), write, write_any)
+    write_any = _conforming(
+        node, expectation(node, _ExactClasses(checks_scalars=False)), conform, write_or_fix
+    )
+    return if_exact(
+        expectation(node, _ExactClasses(checks_scalars=True, requires_short_lists=True)), write, write_any
+    )
 
 
 def _conforming(node: Node, expected: Expected, conform: Convert, write: Convert) -> Convert:
@@ -182,22 +186,22 @@ def _in_batches(write: Convert) -> Convert:
 
 
 def _may_be_unknown(node: Node) -> bool:
-    """Return whether a type can hold objects that pydantic cannot serialize without the fallback `_in_model`."""
+    """Return whether a type can hold objects that pydantic cannot serialize without `_pydantic_fallback`."""
     has_extra = isinstance(node, Model) and node.shape.allows_extra
     return has_extra or isinstance(node, Anything) or is_unknown_to_pydantic(node)
 
 
 @dataclasses.dataclass(frozen=True)
-class _Classes(Policy):
+class _ExactClasses(Policy):
     """Expects that the objects that pydantic writes have exactly their declared classes.
 
     Attributes:
         checks_scalars: Whether that includes the scalars.
-        is_short: Whether lists must also be short.
+        requires_short_lists: Whether lists must also be short.
     """
 
     checks_scalars: bool
-    is_short: bool = False
+    requires_short_lists: bool = False
 
     def is_open(self, node: Node) -> bool:
         if any(isinstance(member, Anything) for member in node.members):
@@ -213,7 +217,7 @@ class _Classes(Policy):
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         super().fill(rules, node, builder)
-        if self.is_short and isinstance(node, Items):
+        if self.requires_short_lists and isinstance(node, Items):
             rules[list] = (FEW_ITEMS, builder.of(node.item, self))
 
 
@@ -322,7 +326,7 @@ def _checked_scalar(value: object) -> object:
 def _parsed(value: object) -> object:
     """Return the JSON of a converted value as built-in types."""
     data = encode_json(value)
-    # A user's `WrapSerializer` receives this result, and may want to replace a NaN. msgspec has written NaN as null,
+    # A user's `WrapSerializer` receives this result, and may need to replace a NaN. msgspec has written NaN as null,
     # so encode the value again with the `json` module, which preserves NaN.
     if b"null" in data:
         plain = msgspec.to_builtins(value, str_keys=True, enc_hook=lambda part: json.loads(encode_json(part)))
@@ -344,7 +348,7 @@ def _custom_json(node: Custom, value: object) -> bytes:
     return data
 
 
-def _in_model(value: object) -> object:
+def _pydantic_fallback(value: object) -> object:
     """Convert a value that pydantic cannot serialize, such as an array, to built-in types."""
     if class_kind_of(type(value)) == "struct":
         return msgspec.json.decode(json_writer(node_of(type(value)))(value))
@@ -354,13 +358,13 @@ def _in_model(value: object) -> object:
     return pack_foreign(value)
 
 
-def _unless_written(value: object) -> object:
+def _hide_written(value: object) -> object:
     """An `enc_hook` that hides models and finished JSON from the search for NaN."""
     is_written = isinstance(value, msgspec.Raw) or hasattr(type(value), "__pydantic_serializer__")
     return None if is_written else pack_foreign(value)
 
 
-_pack = msgspec.msgpack.Encoder(enc_hook=_unless_written).encode
+_pack = msgspec.msgpack.Encoder(enc_hook=_hide_written).encode
 _find_non_finite = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]").search
 """Searches msgpack for a float whose exponent has all bits set. A match inside another value is a false positive."""
 
@@ -374,7 +378,7 @@ def _encode_finite(value: object) -> bytes:
     with contextlib.suppress(OverflowError, TypeError, ValueError):
         if not _find_non_finite(_pack(value)):
             return data
-    pending = [msgspec.to_builtins(value, enc_hook=_unless_written)]
+    pending = [msgspec.to_builtins(value, enc_hook=_hide_written)]
     while pending:
         part = pending.pop()
         if isinstance(part, float) and not math.isfinite(part):
