@@ -31,7 +31,7 @@ _MAX_TEXT_BYTES = 2**26
 """The limit for an array that is built from strings, in which every item takes the space of the longest."""
 _MAX_EMPTY_ROWS = 250_000
 """The maximum number of rows in an empty array, whose shape the size of the message does not restrict."""
-_MAX_EMPTY_ITEMS = 2**28
+_MAX_EMPTY_BYTES = 2**28
 """The maximum size in bytes that an empty array would have without its dimensions of length 0."""
 
 
@@ -128,12 +128,11 @@ class ArrayType:
         self._check(dtype, shape)
         if (size := math.prod(shape) * dtype.itemsize) != len(wire.data):
             raise ValueError(f"shape {shape} of {dtype} requires {size:,} bytes, got {len(wire.data):,}")
-        if (
-            dtype.kind == "U"
-            and size
-            and numpy.frombuffer(wire.data, f"{dtype.str[0]}u4").max() > sys.maxunicode
-        ):
-            raise ValueError("the array contains invalid Unicode characters")
+        if dtype.kind == "U" and size:
+            byte_order = dtype.str[0]
+            largest_code_point = numpy.frombuffer(wire.data, f"{byte_order}u4").max()
+            if largest_code_point > sys.maxunicode:
+                raise ValueError("the array contains invalid Unicode characters")
         array = numpy.frombuffer(wire.data, dtype).reshape(shape)
         return array if array.flags.writeable and array.flags.aligned else array.copy()
 
@@ -186,12 +185,12 @@ class ArrayType:
             or any(wanted not in (None, length) for wanted, length in zip(self.shape, shape, strict=True))
         ):
             raise ValueError(f"expected an array of shape {self._shape_text}, got {shape}")
-        # An array of shape (10**9, 0) has no data, but `tolist` creates a list for each row. The second limit is in
-        # bytes, and bounds the result of an operation that removes the empty axis, such as `sum`.
-        if 0 in shape and (
-            math.prod(shape[: shape.index(0)]) > _MAX_EMPTY_ROWS
-            or math.prod(filter(None, shape)) * dtype.itemsize > _MAX_EMPTY_ITEMS
-        ):
+        if 0 not in shape:
+            return
+        # An array of shape (10**9, 0) has no data, but `tolist` creates a list for each row, and `sum(axis=1)` returns
+        # 10**9 numbers.
+        rows = math.prod(shape[: shape.index(0)])
+        if rows > _MAX_EMPTY_ROWS or math.prod(filter(None, shape)) * dtype.itemsize > _MAX_EMPTY_BYTES:
             raise ValueError(f"shape {shape} is too large for an empty array; send None instead")
 
 
@@ -234,9 +233,11 @@ def _lengths_of(shape: object) -> tuple[int | None, ...] | None:
     if shape is tuple or class_of(shape) is not tuple:
         return None
     lengths = arguments_of(shape)
-    # A dimension is a plain type such as `int`, or a Literal. Anything else, such as `Unpack[...]`, may be several.
-    if any(each is Ellipsis or class_of(each) not in (each, Literal) for each in lengths):
-        return None
+    for length in lengths:
+        is_plain_or_literal = class_of(length) in (length, Literal)
+        # `int` and `Literal[3]` are one dimension each, but `...` and `Unpack[Shape]` can be any number of them.
+        if length is Ellipsis or not is_plain_or_literal:
+            return None
     return tuple(map(_length_of, lengths))
 
 

@@ -44,9 +44,11 @@ def described_of(declared: Any) -> Described | None:
     cls = class_of(inner)
     if not isinstance(cls, type) or not (hasattr(cls, _HOOK) or _define_schema(notes)):
         return None
-    is_known = any(str(base.__module__).partition(".")[0] in ("pydantic", "rpcfw") for base in cls.__mro__)
+    is_library_class = any(
+        str(base.__module__).partition(".")[0] in ("pydantic", "rpcfw") for base in cls.__mro__
+    )
     # These classes are supported in other ways: pydantic's own types, `Ref`, built-in types, messages and paths.
-    if is_known or has_wire_format(cls) or issubclass(cls, TEXT_LIKE):
+    if is_library_class or has_wire_format(cls) or issubclass(cls, TEXT_LIKE):
         return None
     try:
         hash(declared)

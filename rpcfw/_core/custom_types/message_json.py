@@ -21,7 +21,7 @@ from typing import Any, Final
 from rpcfw._core.custom_types.messages import (
     FLOAT_TEXT,
     JSON_TYPES,
-    TEXTS,
+    TEXT_FORMATS,
     FieldError,
     MessageType,
     all_fields,
@@ -42,7 +42,7 @@ _SMALL_PART: Final = 100
 """An invalid part of up to this many values is passed to `json_format` for its error message."""
 # `_is_small` counts this many characters of a string as one value, because long text is slow to parse too.
 _CHARACTERS_PER_VALUE: Final = 16
-_MAX_FLOAT: Final = 2.0**128 - 2.0**104
+_MAX_FLOAT32: Final = 2.0**128 - 2.0**104
 _ROUNDS_TO_INFINITY: Final = 2.0**128 - 2.0**103
 """The smallest number that is too large for a 32-bit float."""
 _TIMESTAMP: Final = re.compile(
@@ -135,8 +135,7 @@ def _object_reader(descriptor: Any, is_strict: bool) -> Read:
     def read(entries: Any) -> Any:
         if type(entries) is not dict:
             raise UncommonError
-        # `others` collects the entries that are left to `json_format`.
-        fields, others = {}, {}
+        fields, for_json_format = {}, {}
         for key, value in entries.items():
             if not (step := steps.get(key)):
                 continue
@@ -146,12 +145,13 @@ def _object_reader(descriptor: Any, is_strict: bool) -> Read:
                 if converted is not None:
                     fields[name] = converted
             except UncommonError:
-                others[key] = value
+                for_json_format[key] = value
             except Exception as error:
                 raise FieldError(key, error) from None
-        if others:
+        if for_json_format:
             fields |= {
-                _key_of(field): value for field, value in parsed(descriptor, others, is_strict).ListFields()
+                _key_of(field): value
+                for field, value in parsed(descriptor, for_json_format, is_strict).ListFields()
             }
         if oneofs:
             check_oneofs(oneofs, fields)
@@ -243,7 +243,7 @@ def _is_vector(field: Any, items: list[Any]) -> bool:
     if field.cpp_type in (field.CPPTYPE_FLOAT, field.CPPTYPE_DOUBLE):
         with contextlib.suppress(OverflowError):
             # One sum bounds every item, and also fails the test if an item is NaN or infinite.
-            return {*map(type, items)} <= {int, float} and sum(map(abs, items)) <= _MAX_FLOAT
+            return {*map(type, items)} <= {int, float} and sum(map(abs, items)) <= _MAX_FLOAT32
     # The four integer types have the lowest numbers, up to `CPPTYPE_UINT64`.
     return field.cpp_type <= field.CPPTYPE_UINT64 and {*map(type, items)} == {int}
 
@@ -275,7 +275,7 @@ def _enum_reader(field: Any, is_strict: bool) -> Read:
     }
     numbers |= {key: each.number for each in members for key in (each.name, each.number)}
     # An open enum also accepts any 32-bit number that it does not declare.
-    others = range(0) if is_closed else range(-(2**31), 2**31)
+    open_range = range(0) if is_closed else range(-(2**31), 2**31)
 
     def read(value: Any) -> Any:
         if type(value) not in (str, int, float):
@@ -286,19 +286,19 @@ def _enum_reader(field: Any, is_strict: bool) -> Read:
             return _uncommon() if is_strict else None
         # Reject a number such as 1.5, which `int` would truncate.
         if type(value) is not int and not (type(value) is str and value.isdecimal()):
-            _checked(field, value)
+            _valid_or_uncommon(field, value)
         try:
             number = int(value)
         except ValueError:
             str(value).encode()  # an unpaired surrogate is an error, even in an unknown name
             return _uncommon() if is_strict else None
-        return number if number in numbers or number in others else _uncommon()
+        return number if number in numbers or number in open_range else _uncommon()
 
     return read
 
 
 def _float_reader(field: Any) -> Read:
-    largest = sys.float_info.max if field.type == field.TYPE_DOUBLE else _MAX_FLOAT
+    largest = sys.float_info.max if field.type == field.TYPE_DOUBLE else _MAX_FLOAT32
 
     def read(value: Any) -> Any:
         if type(value) not in (float, int, str):
@@ -317,7 +317,7 @@ def _float_reader(field: Any) -> Read:
             raise UncommonError
         if type(value) is str and value.rstrip()[-1].isalpha():  # a spelling of NaN or Infinity
             return number
-        return float(_checked(field, value))
+        return float(_valid_or_uncommon(field, value))
 
     return read
 
@@ -331,7 +331,7 @@ def _from_bool(field: Any, value: Any) -> int:
     return int(value)
 
 
-def _checked(field: Any, value: Any) -> Any:
+def _valid_or_uncommon(field: Any, value: Any) -> Any:
     try:
         return known_value(field, value)
     except ValueError:
@@ -372,8 +372,7 @@ def _bool_key(key: Any) -> Any:
 
 
 def _bytes(value: Any) -> Any:
-    # Each entry of `TEXTS` is the pattern of a type's valid text, followed by a description for errors.
-    if type(value) is not str or not TEXTS["google.protobuf.BytesValue"][0].fullmatch(value):
+    if type(value) is not str or not TEXT_FORMATS["google.protobuf.BytesValue"].pattern.fullmatch(value):
         raise UncommonError
     return base64.urlsafe_b64decode(value + "=" * (4 - len(value) % 4))
 
@@ -387,6 +386,7 @@ def _any_reader(descriptor: Any, is_strict: bool) -> Read:
         if not value:
             return {}
         try:
+            # Only the end of the URL names the type, so the cache key omits the prefix.
             inner = type_of(value["@type"].rpartition("/")[2])
             content = value["value"] if inner.full_name in JSON_TYPES else value
             message = _message(inner, reader_of(inner, is_strict)(content))
@@ -407,7 +407,7 @@ def _struct(cls: Any, value: Any) -> Any:
 
 
 def _time(cls: Any, value: Any) -> Any:
-    if type(value) is not str or not TEXTS[cls.DESCRIPTOR.full_name][0].fullmatch(value):
+    if type(value) is not str or not TEXT_FORMATS[cls.DESCRIPTOR.full_name].pattern.fullmatch(value):
         raise UncommonError
     message = cls()
     message.FromJsonString(value)

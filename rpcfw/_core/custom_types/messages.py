@@ -13,7 +13,7 @@ import math
 import re
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from rpcfw._core.custom_types.message_pools import TypeFinder
 
@@ -32,15 +32,26 @@ JSON_TYPES: Final[dict[str, Any]] = {
 }
 """The messages whose JSON is not an object with their fields."""
 _ANY: Final = "google.protobuf.Any"
-TEXTS: Final = {
-    "google.protobuf.BytesValue": (re.compile(r"[\w+/\r\n-]*+[=\r\n]*", re.ASCII), "valid base64"),
-    "google.protobuf.Duration": (re.compile(r"[-+]?\d+(\.\d*)?s", re.ASCII), "a duration such as 1.5s"),
-    "google.protobuf.Timestamp": (
+
+
+class TextFormat(NamedTuple):
+    """The valid text for a type, as a pattern and as a description for error messages."""
+
+    pattern: re.Pattern[str]
+    description: str
+
+
+TEXT_FORMATS: Final = {
+    "google.protobuf.BytesValue": TextFormat(re.compile(r"[\w+/\r\n-]*+[=\r\n]*", re.ASCII), "valid base64"),
+    "google.protobuf.Duration": TextFormat(
+        re.compile(r"[-+]?\d+(\.\d*)?s", re.ASCII), "a duration such as 1.5s"
+    ),
+    "google.protobuf.Timestamp": TextFormat(
         re.compile(r"[-\d]+T[\d:.]+(Z|[-+]([01]?\d|2[0-3]):[0-5]\d)", re.ASCII),
         "a timestamp with a time zone, such as 2030-01-02T03:04:05Z",
     ),
 }
-"""The types whose invalid text `json_format` would misread, each with a pattern and a description of valid text."""
+"""The types whose invalid text `json_format` would misread."""
 # Any number a little below the largest 32-bit float, about 3.4e38, would do. Smaller numbers need no range check.
 _NEAR_MAX_FLOAT32: Final = 3e38
 FLOAT_TEXT: Final = re.compile(r"-?\d++[.eE][-+.eE\d]*")
@@ -106,7 +117,7 @@ class MessageType:
         """Like `from_json`, but required fields can be missing. `ignores_enums` skips unknown enum names."""
         try:
             # This also rejects the values that `json_format` would misread, so it runs even if its result is unused.
-            known = _known(self.descriptor, data)
+            known = _without_unknown(self.descriptor, data)
             message = self._format.ParseDict(
                 known if ignores_unknown else data, self.cls(), ignores_enums, self._types
             )
@@ -141,7 +152,7 @@ def nested_fields(descriptor: Any) -> set[Any]:
     return fields
 
 
-def files_of(descriptors: Iterable[Any], *others: Any) -> dict[str, bytes]:
+def files_of(descriptors: Iterable[Any], *extra_files: Any) -> dict[str, bytes]:
     """Return the serialized files that define some messages and their extensions. Each follows its imports."""
     files: dict[str, bytes] = {}
 
@@ -154,8 +165,8 @@ def files_of(descriptors: Iterable[Any], *others: Any) -> dict[str, bytes]:
     for descriptor in descriptors:
         for part in sorted([descriptor, *nested_fields(descriptor)], key=lambda each: each.full_name):
             add(part.file)
-    for other in others:
-        add(other)
+    for extra_file in extra_files:
+        add(extra_file)
     return files
 
 
@@ -186,7 +197,7 @@ def _fields_by_key(descriptor: Any) -> dict[str, Any]:
     return dict(descriptor.fields_by_name) | {json_name(field): field for field in all_fields(descriptor)}
 
 
-def _known(descriptor: Any, data: Any) -> Any:
+def _without_unknown(descriptor: Any, data: Any) -> Any:
     """Return JSON without unknown fields. `descriptor` is None for a scalar, which is returned unchanged.
 
     Protobuf's `ignore_unknown_fields` is no substitute, because it also ignores invalid enums and messages.
@@ -198,9 +209,9 @@ def _known(descriptor: Any, data: Any) -> Any:
             inner = packed_type(descriptor, str(data["@type"]))
             _check_text("value", inner.full_name, data.get("value"))
             content = (
-                {"value": _known(inner, data["value"])}
+                {"value": _without_unknown(inner, data["value"])}
                 if inner.full_name in JSON_TYPES
-                else _known(inner, data)
+                else _without_unknown(inner, data)
             )
             return {**content, "@type": data["@type"]}
     if descriptor is None or descriptor.full_name in JSON_TYPES:
@@ -255,12 +266,12 @@ def known_value(field: Any, value: Any) -> Any:
         else getattr(field.message_type, "full_name", "")
     )
     _check_text(field.name, kind, value)
-    return _known(field.message_type, value)
+    return _without_unknown(field.message_type, value)
 
 
 def _check_text(name: str, kind: str, value: Any) -> None:
-    if kind in TEXTS and type(value) is str and not TEXTS[kind][0].fullmatch(value):
-        raise ValueError(f"{name} is not {TEXTS[kind][1]}")
+    if kind in TEXT_FORMATS and type(value) is str and not TEXT_FORMATS[kind].pattern.fullmatch(value):
+        raise ValueError(f"{name} is not {TEXT_FORMATS[kind].description}")
 
 
 def packed_type(descriptor: Any, url: str) -> Any:

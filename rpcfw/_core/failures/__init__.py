@@ -1,1 +1,1 @@
-"""The errors that callers receive: their public view, and the exceptions that stand for an HTTP status."""
+"""The errors that callers receive: their public view, and the exceptions that represent an HTTP status."""

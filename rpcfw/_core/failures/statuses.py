@@ -1,4 +1,4 @@
-"""Translates the exceptions that stand for an HTTP status, such as Starlette's ``HTTPException``, to `RpcError`."""
+"""Translates the exceptions that represent an HTTP status, such as Starlette's ``HTTPException``, to `RpcError`."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class FileTooLarge(OSError):
 
 
 def translated(error: X, declared: tuple[type[Exception], ...] = ()) -> X | RpcError:
-    """Return the `RpcError` for an undeclared exception that stands for an HTTP status, or else the same exception."""
+    """Return the `RpcError` for an undeclared exception that represents an HTTP status, or else the same exception."""
     if isinstance(error, (RpcError, *declared)):
         return error
     if isinstance(error, FileTooLarge):

@@ -2,7 +2,8 @@
 
 Encoders write every field of an object, so a subclass or an ORM row could leak fields that its declared type lacks. For
 each type, `Reducer` builds a test for the values that are safe as they are (see `exact`), and a function that converts
-the others. A `Node` is a parsed type annotation; see `rpcfw._core.tree`.
+the others. A `Node` is a parsed type annotation; see `rpcfw._core.tree`. A type is *special* if it is sent in another
+form, for example because it has a serializer or is a registered class.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ class Reducer(Walker, Policy):
         return (
             holds_messages(node)
             or (self.names_members and node.holds(is_untagged))
-            or (not in_model and holds_secrets(node))  # pydantic masks those of a model
+            or (not in_model and holds_secrets(node))  # pydantic masks the secrets in a model
             or (self.purpose is Purpose.STORE and node.holds(is_datetime, Reach.OUTSIDE_CLASSES))
         )
 
@@ -168,13 +169,13 @@ class Reducer(Walker, Policy):
 
     def always(self, node: Node) -> Convert:
         """Return the function that reduces a value without testing it first. An instance becomes its fields."""
-        reducer = self._for(node)
-        make = reducer._special(node)
+        reducer = self._reducer_for(node)
+        make = reducer._special_factory(node)
         return make() if make else reducer.inside(node)
 
     def converts_scalars(self, node: Node) -> bool:
         """Return whether even a scalar value of a type may be converted."""
-        if self._for(node)._special(node):
+        if self._reducer_for(node)._special_factory(node):
             # A `Ref` converts an object to a token. A scalar in its place is left for the receiver to validate.
             return not isinstance(node, Reference)
         return isinstance(node, Union) and any(
@@ -185,7 +186,7 @@ class Reducer(Walker, Policy):
         """Return the reducer for data that is inspected before it is converted."""
         return Reducer(Purpose.STORE_AS_INPUT, self.names_members) if self.purpose is Purpose.STORE else self
 
-    def _for(self, node: Node) -> Reducer:
+    def _reducer_for(self, node: Node) -> Reducer:
         """Return the reducer for a type, which differs from this one if a validator reads the type's raw input."""
         return self._as_input() if takes_input(node) else self
 
@@ -193,25 +194,27 @@ class Reducer(Walker, Policy):
         members = node.bare.members
         # `Purpose.STORE` writes a datetime with a UTC offset as text, which another member, such as `str`, could match.
         # `_as_input` keeps the datetime's wire format instead.
-        for_scalars = self._for(node)._as_input() if len(members) > 1 else self._for(node)
+        for_scalars = self._reducer_for(node)._as_input() if len(members) > 1 else self._reducer_for(node)
         # Inside a class, the field's own type determines how the text is read, so UTC offsets can be kept there.
-        return [(member, self._for(node) if member.holds(Record) else for_scalars) for member in members]
+        return [
+            (member, self._reducer_for(node) if member.holds(Record) else for_scalars) for member in members
+        ]
 
-    def _special(self, node: Node) -> Callable[[], Convert] | None:
+    def _special_factory(self, node: Node) -> Callable[[], Convert] | None:
         """Return a factory for the converter of a type that is sent in another form, or None for other types.
 
         It is a factory because most callers only ask whether a type is special, and need no converter.
         """
-        is_stored = self.purpose is not Purpose.SEND
+        is_storing = self.purpose is not Purpose.SEND
         is_named = self.names_members and is_untagged(node)
         if has_encoding(node) or (is_encoded(node) and not is_named):  # a named member has its own encoding
             return lambda: _encoder(node)
         if serializers_of(node, is_json=False):
-            if not is_stored:
+            if not is_storing:
                 return lambda: serializer_of(node, self._for_serializers)
             if stored.may_need_serializer(node):
                 return lambda: stored.restorable(node, self.of(node.bare))
-        elif is_stored and serializers_of(node) and holds_secrets(node):
+        elif is_storing and serializers_of(node) and holds_secrets(node):
             # The type has only JSON serializers. Store its secrets unmasked, because the serializers need the values if
             # the copy is later sent as JSON.
             return lambda: then(self.of(node.bare), lambda data: msgspec.Raw(encode_revealing(data)))
@@ -233,7 +236,7 @@ class Reducer(Walker, Policy):
 
     def is_open(self, node: Node) -> bool:
         """Return whether a type allows any value, as `Any | None` does."""
-        if self._for(node)._special(node):
+        if self._reducer_for(node)._special_factory(node):
             return False
         if isinstance(node, Union):
             return _has_open_member(node, self)
@@ -241,8 +244,8 @@ class Reducer(Walker, Policy):
 
     def fill(self, rules: Rules, node: Node, builder: Builder) -> None:
         """Add the rules for a type."""
-        reducer = self._for(node)
-        if reducer._special(node):
+        reducer = self._reducer_for(node)
+        if reducer._special_factory(node):
             rules |= reducer._rules_of_special(node)
             return
         match node:
@@ -262,7 +265,7 @@ class Reducer(Walker, Policy):
                 super().fill(rules, node, builder)
 
     def _rules_of_special(self, node: Node) -> Rules:
-        """Return the rules for a type that `_special` converts. Empty rules mean that every value is converted."""
+        """Return the rules for a special type. Empty rules mean that every value is converted."""
         if is_encoded(node) or serializers_of(node):
             return {}
         if is_datetime(node):
@@ -275,35 +278,36 @@ class Reducer(Walker, Policy):
         for member, reducer in self._members(node):
             if _may_lose_tag(node, member):
                 assert isinstance(member, Record)
-                # Require every field, including the tag, to be in the instance's `__dict__`.
-                reducer._fill_record(rules, member, builder, is_stored=True)
+                reducer._fill_record(rules, member, builder, all_in_dict=True)
             else:
                 rules |= builder.of(member, reducer) or {}
 
-    def _fill_record(self, rules: Rules, node: Record, builder: Builder, *, is_stored: bool = False) -> None:
-        """Add the rule for a class. `is_stored` requires all fields to be in `__dict__`, whatever the `Purpose`."""
+    def _fill_record(
+        self, rules: Rules, node: Record, builder: Builder, *, all_in_dict: bool = False
+    ) -> None:
+        """Add the rule for a class. `all_in_dict` requires every field to be in the instance's `__dict__`."""
         omits_defaults = node.class_kind == "struct" and node.cls.__struct_config__.omit_defaults
         # msgspec would omit the defaults of such a Struct, but a stored copy includes every field.
         needs_defaults = omits_defaults and self.purpose is not Purpose.SEND
         if (
             needs_defaults
-            or self._runs_methods(node)
-            or self._is_restorable(node)
+            or self._runs_serializer_methods(node)
+            or self._stores_serialized_model(node)
             or self._reduces_extra(node)
         ):
             rules[node.cls] = never
             return
-        deep = self._deep_fields(node)
+        checked = self._checked_fields(node)
 
         def of(field: TypedField) -> Expected:
-            return builder.of(field.node, deep[field.name]) if field.name in deep else None
+            return builder.of(field.node, checked[field.name]) if field.name in checked else None
 
-        fill_record(rules, node, of, is_stored=is_stored)
+        fill_record(rules, node, of, is_stored=all_in_dict)
 
-    def _runs_methods(self, node: Record) -> bool:
+    def _runs_serializer_methods(self, node: Record) -> bool:
         return self.purpose is Purpose.SEND and has_serializer_methods(node)
 
-    def _is_restorable(self, node: Record) -> bool:
+    def _stores_serialized_model(self, node: Record) -> bool:
         """Return whether a model with serializers is being stored, which `stored.RestorableModel` handles."""
         return (
             self.purpose is Purpose.STORE and isinstance(node, Model) and bool(stored.serialized_fields(node))
@@ -322,26 +326,29 @@ class Reducer(Walker, Policy):
         has_other_classes = any(isinstance(part, Record) and not isinstance(part, Model) for part in parts)
         return is_native(node.extra) and not has_other_classes and not node.extra.holds(is_untagged)
 
-    def _deep_fields(self, node: Record, skipped: frozenset[str] = frozenset()) -> dict[str, Reducer]:
+    def _checked_fields(self, node: Record, bypassed: frozenset[str] = frozenset()) -> dict[str, Reducer]:
         """Return the fields of a class whose values must be checked, each with its reducer.
 
-        pydantic serializes the `written_fields` of a model. `skipped` names the fields that bypass their serializers in
-        a stored copy.
+        `bypassed` names the fields that bypass their serializers in a stored copy.
         """
         if not isinstance(node, Model):
             return {field.name: self for field in node.fields if self.may_change(field.node)}
-        deep = {}
+        checked = {}
         for field in node.fields:
-            is_written = field.name in written_fields(node) and field.name not in skipped
-            if is_written and holds_encoded(field.node) and not field.node.holds(Record):
+            pydantic_serializes = field.name in written_fields(node) and field.name not in bypassed
+            if pydantic_serializes and holds_encoded(field.node) and not field.node.holds(Record):
                 continue  # pydantic encodes it, and it must not be encoded twice
-            # The models inside a skipped field may need to bypass their serializers too. Only `Purpose.STORE` does
+            # The models inside a bypassed field may need to bypass their serializers too. Only `Purpose.STORE` does
             # that, so keep this reducer even if a validator reads the field's input.
-            is_restored = field.name in skipped and field.node.holds(stored.is_serialized_model)
-            reducer = self._as_input() if stored.is_input(node, field) and not is_restored else self
+            has_nested_serializers = field.name in bypassed and field.node.holds(stored.is_serialized_model)
+            reducer = (
+                self._as_input()
+                if stored.has_input_validator(node, field) and not has_nested_serializers
+                else self
+            )
             if reducer.may_change(field.node, in_model=True):
-                deep[field.name] = reducer
-        return deep
+                checked[field.name] = reducer
+        return checked
 
     # How the other values are reduced
 
@@ -434,56 +441,60 @@ class Reducer(Walker, Policy):
                 if node.class_kind == "typed dict"
                 else fields_reader(node)
             )
-            deep = [field for field in node.fields if self.may_change(field.node)]
-            if self._runs_methods(node):
+            checked = [field for field in node.fields if self.may_change(field.node)]
+            if self._runs_serializer_methods(node):
                 others = {
                     each.name: self.of(each.node)
-                    for each in deep
+                    for each in checked
                     if each.name not in serializer_methods(node)
                 }
                 return with_serializer_methods(node, record_writer(node, read, others))
-            return record_writer(node, read, {field.name: self.of(field.node) for field in deep})
-        if self._is_restorable(node):
+            return record_writer(node, read, {field.name: self.of(field.node) for field in checked})
+        if self._stores_serialized_model(node):
             return stored.RestorableModel(node, functools.partial(self._model, node)).reduce
         return self._model(node, frozenset())
 
-    def _model(self, node: Model, skipped: frozenset[str]) -> Convert:
-        """Return the function for a model. The fields in `skipped` bypass their serializers."""
-        written = written_fields(node).keys() - skipped
-        deep = self._deep_fields(node, skipped)
+    def _model(self, node: Model, bypassed: frozenset[str]) -> Convert:
+        """Return the function for a model. The fields in `bypassed` bypass their serializers."""
+        serialized_by_pydantic = written_fields(node).keys() - bypassed
+        checked = self._checked_fields(node, bypassed)
         # pydantic serializes the classes in these fields, so they must be exact instances beforehand.
-        conformed = {
-            field.name for field in node.fields if field.name in written and field.node.holds(Record)
-        }
-        parts = {
-            field.name: deep[field.name].of(field.node)
+        needing_instances = {
+            field.name
             for field in node.fields
-            if field.name in deep.keys() - conformed
+            if field.name in serialized_by_pydantic and field.node.holds(Record)
+        }
+        converters = {
+            field.name: checked[field.name].of(field.node)
+            for field in node.fields
+            if field.name in checked.keys() - needing_instances
         }
         reduce_extra = self.of(node.extra) if self._reduces_extra(node) else None
-        pack = packer_of(node, skipped, writes_extra=reduce_extra is None)
+        pack = packer_of(node, bypassed, writes_extra=reduce_extra is None)
         # A model serializer writes the whole model, so its output cannot be reduced field by field.
-        is_whole = decorators_of(node.cls).model_serializers and not skipped
+        has_model_serializer = decorators_of(node.cls).model_serializers and not bypassed
         is_root = node.shape.is_wrapper
 
         def reduce(value: Any) -> object:
-            if conformed or not isinstance(value, node.cls):
+            if needing_instances or not isinstance(value, node.cls):
                 value = instance_maker(node)(value)
             packed = pack(value)
-            if is_whole:
+            if has_model_serializer:
                 return packed if is_root else with_marks(value, packed)
-            given = {"root": packed} if is_root else dict(packed)
-            for name, convert in parts.items():
+            fields_by_name = {"root": packed} if is_root else dict(packed)
+            for name, convert in converters.items():
                 try:
-                    if name in given:
-                        given[name] = at("" if is_root else f".{name}", convert, given[name])
+                    if name in fields_by_name:
+                        fields_by_name[name] = at(
+                            "" if is_root else f".{name}", convert, fields_by_name[name]
+                        )
                 except PlacedError:
-                    if name not in written:  # a serializer may return another type
+                    if name not in serialized_by_pydantic:  # a serializer may return another type
                         raise
             if reduce_extra:
                 for name, extra in (value.__pydantic_extra__ or {}).items():
-                    given[name] = at(f".{name}", reduce_extra, extra)
-            return given["root"] if is_root else with_marks(value, given)
+                    fields_by_name[name] = at(f".{name}", reduce_extra, extra)
+            return fields_by_name["root"] if is_root else with_marks(value, fields_by_name)
 
         return reduce
 

@@ -57,7 +57,7 @@ def rows_converter(node: Items) -> Convert:
             try:
                 return attempt(rows)
             except (ValueError, TypeError, AttributeError):
-                pass
+                pass  # `conform` converts the rows one by one instead, and reports the error
         return rows
 
     return convert_rows
@@ -148,7 +148,9 @@ def _may_iterate(node: Node) -> bool:
 
 def _unless_iterator(value: object) -> object:
     """End the attempt if a value may only be iterable once. Unlike ValueError, TypeError is not caught by a union."""
-    if type(value) is not list and isinstance(value, Iterable) and not isinstance(value, Sized):
+    if type(value) is list:  # the usual case, which avoids the slower tests for abstract classes
+        return value
+    if isinstance(value, Iterable) and not isinstance(value, Sized):
         raise TypeError("the row has an iterator")
     return value
 

@@ -77,7 +77,7 @@ def serializer_of(node: Node, writers: Writers | None = None, *, parse: Convert 
     else:  # pydantic's JSON mode writes bytes as text instead of base64
         needs_writers = _has_bytes(inner) and not _writes_bytes_as_text(inner, note)
     if writers and (needs_writers or inner.holds(Record)):
-        return then(narrower(inner), _applied(note, node, writers, parse))
+        return then(narrower(inner), _applied_directly(note, node, writers, parse))
     write = _applied_for_json(note, node) if parse else _applied_by_pydantic(node)
     # The serializer expects its declared type, but a sender may pass 1 for a float, or a string for a UUID.
     if inner.cls is float:
@@ -117,33 +117,34 @@ def _applied_for_json(note: Serializer, node: Node) -> Convert:
     return functools.partial(to_python, mode="python")
 
 
-def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | None) -> Convert:
+def _applied_directly(note: Serializer, node: Node, writers: Writers, parse: Convert | None) -> Convert:
     """Return a function that calls a serializer without pydantic, which would write the classes in its own way."""
     inner = node.bare
-    promised = _return_type(note)
+    return_type = _return_type(note)
     is_json = parse is not None
     # If a plain serializer declares a return type with classes, its output is limited to their declared fields.
-    filters = holds_messages(promised) and not _is_wrap(note)
+    filters = holds_messages(return_type) and not _is_wrap(note)
     arguments = [_info(is_json)] if _takes_info(note) else []
     if _is_wrap(note):
-        output: _Output = _WrappedOutput(writers, is_json=is_json, filters=False)
+        output = _WrappedOutput(writers, is_json=is_json, filters=False)
         write_inner = on_first_use(lambda: writers(inner))  # the type may be recursive
-        # `editable` converts written data to built-in types. In binary formats, it turns marked keys into strings, so
+        # This converts written data to built-in types. In binary formats, it turns marked keys into strings, so
         # that the serializer can look up an unset field by its name.
-        editable = parse or functools.partial(output.by_class, key=as_text_key)
+        to_editable = parse or functools.partial(output.by_class, key=as_text_key)
         # This is the `handler` argument of a wrap serializer. It returns plain data that the serializer can edit.
         # pydantic's handler accepts `index_key`, so a serializer may pass it. It has no effect here.
-        arguments.insert(0, lambda value, index_key=None: editable(write_inner(value)))
+        arguments.insert(0, lambda value, index_key=None: to_editable(write_inner(value)))
+        write = output.of(return_type)
+    elif filters:
+        write = _Output(writers, is_json=is_json, filters=True).of(return_type)
     else:
-        output = _Output(writers, is_json=is_json, filters=filters)
-    # The output is matched against the return type when filtering, and for a wrap serializer. Otherwise it is matched
-    # against the annotated type, because a plain serializer may return parts of its input unchanged.
-    write = output.of(promised if filters or _is_wrap(note) else inner)
+        # The serializer may return parts of its input unchanged, so match its output against the annotated type.
+        write = _Output(writers, is_json=is_json, filters=False).of(inner)
     # A model that the serializer turns into a dict loses `model_fields_set`, so `restore` copies the marks from the
     # input. JSON has no marks, and the models that a plain serializer returns are marked when they are written.
-    marks = not is_json and inner.holds(Model) and (_is_wrap(note) or not promised.holds(Model))
+    restores_marks = not is_json and inner.holds(Model) and (_is_wrap(note) or not return_type.holds(Model))
     # The serializer may have called `model_dump(by_alias=True)`.
-    rename = _FieldNames().of(node) if marks and not filters else same
+    rename = _FieldNames().of(node) if restores_marks and not filters else same
     function: Callable[..., object] = note.func
 
     def apply(value: object) -> object:
@@ -154,11 +155,11 @@ def _applied(note: Serializer, node: Node, writers: Writers, parse: Convert | No
             result = list(result)
         # Filtering would remove the marks, so they are restored after writing. This branch does not set
         # `_original_texts`, so `_is_encoded_already` cannot recognize base64 that this serializer has produced.
-        if marks and filters:
+        if restores_marks and filters:
             return restore(value, write(result))
         previous = _original_texts.set(functools.cache(lambda: set(_texts_in(value))))
         try:
-            return write(restore(value, rename(result)) if marks else result)
+            return write(restore(value, rename(result)) if restores_marks else result)
         finally:
             _original_texts.reset(previous)
 
@@ -184,9 +185,11 @@ class _FieldNames(Walker):
             if class_kind_of(type(value)):
                 return value
             if isinstance(value, dict):
-                # Rename a key only if its new name is not in the dict yet. Unknown keys and field names map to
-                # themselves, so they are kept. An alias is kept if the dict also has the name of its field.
-                value = {key if names.get(key, key) in value else names[key]: value[key] for key in value}
+                # An alias is kept if the dict also has the name of its field, whose value it would overwrite.
+                value = {
+                    names[key] if key in names and names[key] not in value else key: value[key]
+                    for key in value
+                }
             return convert(value)
 
         return rename
@@ -219,15 +222,17 @@ class _Output(Walker):
         if hasattr(node.cls, "__is_pydantic_dataclass__"):
             return (self._filters and self._class_writer(node.cls)) or self.by_class
         class_kind = node.class_kind if isinstance(node, Record) else ""
-        # The output may have a dict where a TypedDict, dataclass or Struct is declared. If `is_walked` is true,
-        # `record` converts the entries of that dict and keeps undeclared keys.
-        is_walked = class_kind in ("typed dict", "dataclass", "struct") and not (is_special or self._filters)
+        # The output may have a dict where a TypedDict, dataclass or Struct is declared. `record` then converts
+        # the entries of that dict and keeps undeclared keys.
+        accepts_dict = class_kind in ("typed dict", "dataclass", "struct") and not (
+            is_special or self._filters
+        )
         write = on_first_use(lambda: self._writers(node))
 
         def convert(value: object) -> object:
             if is_encoded(node) and _is_encoded_already(node, value):
                 return value.decode() if self._is_json and isinstance(value, bytes) else value
-            if is_walked and isinstance(value, dict):
+            if accepts_dict and isinstance(value, dict):
                 return self.inside(node)(value)
             return write(value) if self._is_declared(node, value) else self.by_class(value)
 
@@ -318,7 +323,8 @@ def _is_encoded_already(node: Node, value: object) -> bool:
     """Return whether a serializer has applied the encoding of a type, such as `Base64Bytes`, to its input."""
     if not isinstance(value, str | bytes):
         return False
-    originals = _original_texts.get()()
+    collect_originals = _original_texts.get()
+    originals = collect_originals()
     if value in originals:
         return False
     try:

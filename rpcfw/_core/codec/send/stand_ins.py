@@ -132,21 +132,23 @@ def as_sent(node: Record, source: object, given: dict[str, object]) -> dict[str,
     origin = node_of(type(source))
     assert isinstance(origin, Record)
     try:
-        own = {field.attribute: field for field in origin.fields}
+        source_fields = {field.attribute: field for field in origin.fields}
     except UnresolvedAnnotation:
         # The class is not declared, so it may import its types only for type checkers.
         return given
     # A SQLModel row does not list its loaded columns in `model_fields_set`, so all of its fields count as set.
-    explicit = own if is_table(origin) else getattr(source, "__pydantic_fields_set__", own)
+    fields_set = (
+        source_fields if is_table(origin) else getattr(source, "__pydantic_fields_set__", source_fields)
+    )
     for field in node.fields:
-        if field.name not in given or field.name not in own:
+        if field.name not in given or field.name not in source_fields:
             continue
         value = given[field.name]
         # Custom types are not compared, because `==` may not return a bool, as for an array.
         is_comparable = type(value) is type(field.default) and not isinstance(field.node, Custom)
-        if field.name not in explicit and is_comparable and value == field.default:
+        if field.name not in fields_set and is_comparable and value == field.default:
             del given[field.name]
-        elif is_encoded(field.node) and is_encoded(own[field.name].node):
+        elif is_encoded(field.node) and is_encoded(source_fields[field.name].node):
             given[field.name] = dump(
                 adapter_of(field.node).serializer, value, mode=mode_of_encoded(field.node)
             )
@@ -169,23 +171,22 @@ def as_scalar_input(classes: tuple[type, ...], value: object) -> object:
     return value
 
 
-def copy_unset(source: object, created: Any, *, may_move: bool = False) -> None:
+def copy_unset(source: object, created: Any, *, may_be_reordered: bool = False) -> None:
     """Mark optional fields as unset, at any depth, if they are unset in the model that they were read from.
 
-    `may_move` says that an enclosing field has a validator, which may have reordered the items of a list.
+    `may_be_reordered` is true if an enclosing field has a validator, which can sort or filter a list.
     """
-    if type(source) is list and type(source) is type(created):
+    if type(source) is list and type(created) is list:
         for old, new in zip(source, created, strict=False):
-            # Items are paired by position, and a pair is skipped if its scalar fields differ. Without `may_move`, a
-            # difference in a field that was set is attributed to validation, such as stripped whitespace, and is
-            # ignored. With `may_move`, any difference may mean that the items were reordered.
-            normalized = () if may_move else getattr(old, "__pydantic_fields_set__", ())
+            # Items are paired by position, and different scalar fields show that a pair is wrong. If the order cannot
+            # have changed, the fields that were set may still differ, for example by stripped whitespace.
+            normalized = () if may_be_reordered else getattr(old, "__pydantic_fields_set__", ())
             if _has_same_scalars(old, new, ignored=normalized):
-                copy_unset(old, new, may_move=may_move)
+                copy_unset(old, new, may_be_reordered=may_be_reordered)
         return
     if (
         type(source) is type(created)
-        or (explicit := getattr(source, "__pydantic_fields_set__", None)) is None
+        or (fields_set := getattr(source, "__pydantic_fields_set__", None)) is None
     ):
         return
     origin, model = node_of(type(source)), node_of(type(created))
@@ -193,9 +194,9 @@ def copy_unset(source: object, created: Any, *, may_move: bool = False) -> None:
     if not isinstance(model, Model) or model.shape.is_wrapper or is_table(origin):
         return
     for field in model.fields:
-        if field.name in explicit:
+        if field.name in fields_set:
             old, new = vars(source).get(field.name), vars(created).get(field.name)
-            copy_unset(old, new, may_move=may_move or field.name in _validated_fields(model))
+            copy_unset(old, new, may_be_reordered=may_be_reordered or field.name in _validated_fields(model))
         elif field.default is not REQUIRED and field.name in origin.cls.model_fields:
             created.__pydantic_fields_set__.discard(field.name)
 

@@ -48,7 +48,7 @@ def with_offset(value: Any) -> object:
     return value if has_no_offset(value) else datetime.datetime.isoformat(value)
 
 
-def is_input(model: Model, field: TypedField) -> bool:
+def has_input_validator(model: Model, field: TypedField) -> bool:
     """Return whether a validator of a model receives the data of a field before it is converted."""
     return reads_input(model.cls, field.name) or takes_input(field.node)
 
@@ -63,8 +63,8 @@ def may_need_serializer(node: Node) -> bool:
 
 
 def _has_serializer(model: Model, field: TypedField) -> bool:
-    is_whole = decorators_of(model.cls).model_serializers
-    return bool(is_whole or serializer_mode(model, field) or is_conditional(model, field))
+    model_serializers = decorators_of(model.cls).model_serializers
+    return bool(model_serializers or serializer_mode(model, field) or is_conditional(model, field))
 
 
 def is_serialized_model(node: Node) -> bool:
@@ -78,24 +78,25 @@ def serialized_fields(model: Model) -> frozenset[str]:
     return frozenset(
         field.name
         for field in model.fields
-        if _has_serializer(model, field) or (is_input(model, field) and field.node.holds(is_serialized_model))
+        if _has_serializer(model, field)
+        or (has_input_validator(model, field) and field.node.holds(is_serialized_model))
     )
 
 
-def _always_skipped(model: Model) -> frozenset[str]:
+def _skippable_fields(model: Model) -> frozenset[str]:
     """Return the fields of a model that have a serializer, and can be stored without it whatever their values."""
     if model.cls.__private_attributes__:  # a serializer may read them, and they are not stored
         return frozenset()
-    free = [
+    skippable = [
         field
         for field in model.fields
         if is_plain_field(model, field)
         and not (has_validators(model.cls, field.name) or may_need_serializer(field.node))
     ]
     if decorators_of(model.cls).model_serializers:  # it applies to all fields or to none
-        are_all_free = len(free) == len(model.fields)
-        return frozenset(field.name for field in free) if are_all_free else frozenset()
-    return frozenset(field.name for field in free if serializer_mode(model, field))
+        are_all_skippable = len(skippable) == len(model.fields)
+        return frozenset(field.name for field in skippable) if are_all_skippable else frozenset()
+    return frozenset(field.name for field in skippable if serializer_mode(model, field))
 
 
 def _restorer(node: Node) -> Convert:
@@ -109,17 +110,16 @@ class RestorableModel:
 
     Args:
         model: A pydantic model whose validators may depend on its serializers.
-        skipping: Returns the function that reduces an instance without the serializers of some fields.
+        reducer_without: Returns the function that reduces an instance without the serializers of some fields.
     """
 
-    def __init__(self, model: Model, skipping: Callable[[frozenset[str]], Convert]) -> None:
+    def __init__(self, model: Model, reducer_without: Callable[[frozenset[str]], Convert]) -> None:
         self._model = model
-        self._skipping = functools.lru_cache(maxsize=64)(skipping)
-        self._safe = _always_skipped(model)
+        self._reducer_without = functools.lru_cache(maxsize=64)(reducer_without)
+        self._skippable = _skippable_fields(model)
         self._serialized = serialized_fields(model)
         self._restore = _restorer(model)
-        # A model serializer applies to all fields or to none.
-        self._is_whole = bool(decorators_of(model.cls).model_serializers)
+        self._has_model_serializer = bool(decorators_of(model.cls).model_serializers)
         self._untyped = {  # the fields with `Any` that have no validator to reverse a serializer
             field.name
             for field in model.fields
@@ -129,8 +129,8 @@ class RestorableModel:
 
     def reduce(self, value: object) -> object:
         """Return the data to store for a value."""
-        if self._safe == self._serialized and not changes_writers(value.__class__, self._model.cls):
-            return self._skipping(self._safe)(value)
+        if self._skippable == self._serialized and not changes_writers(value.__class__, self._model.cls):
+            return self._reducer_without(self._skippable)(value)
         # Each level of a recursive model is reduced twice, so the results of the levels below it are kept.
         if (known := _reduced.get()) is None:
             token = _reduced.set({})
@@ -148,36 +148,42 @@ class RestorableModel:
             value = instance_maker(self._model)(value)
         # First skip all serializers. `changed` then names the fields that decode to a different value, and so need
         # their serializers. It is empty if all fields were restored, and None if the attempt raised an error.
-        data, changed = self._attempt(value, self._serialized)
+        data, changed = self._round_trip(value, self._serialized)
         if changed == set():
             return data
-        doubtful = self._serialized - self._safe
+        possibly_needed = self._serialized - self._skippable
         # No search is needed if one serializer covers all fields, or if only one field can have caused the failure.
-        if self._is_whole or (changed is None and len(doubtful) == 1):
-            # Skip only the serializers that are always safe to skip, except for fields that the attempt has changed.
-            return self._skipping(self._safe - (changed or set()))(value)
+        if self._has_model_serializer or (changed is None and len(possibly_needed) == 1):
+            # Even a skippable serializer must run if it reads something that a subclass overrides.
+            return self._reducer_without(self._skippable - (changed or set()))(value)
         if changed is None:
             # The error does not say which field needs its serializer, so try each one separately.
-            changed = {name for name in doubtful if self._attempt(value, self._safe | {name})[1] != set()}
+            changed = {
+                name
+                for name in possibly_needed
+                if self._round_trip(value, self._skippable | {name})[1] != set()
+            }
         # Run the serializers of the changed fields, and skip all others.
-        return self._skipping(self._serialized - changed)(value)
+        return self._reducer_without(self._serialized - changed)(value)
 
-    def _attempt(self, value: Any, skipped: frozenset[str]) -> tuple[object, set[str] | None]:
+    def _round_trip(self, value: Any, skipped: frozenset[str]) -> tuple[object, set[str] | None]:
         """Return the data without some serializers, and the fields that this changes, or None if it is invalid."""
         try:
-            data = self._skipping(skipped)(value)
+            data = self._reducer_without(skipped)(value)
             copy = self._restore(data)
             changed = {
-                name for name in skipped - self._safe if _differs(getattr(copy, name), getattr(value, name))
+                name
+                for name in skipped - self._skippable
+                if _differs(getattr(copy, name), getattr(value, name))
             }
             # The copy may lack private attributes or a subclass's overrides. That matters if a serializer reads them.
             loses_private = copy.__pydantic_private__ != value.__pydantic_private__
             if loses_private or changes_writers(value.__class__, self._model.cls):
                 changed |= self._written_differently(value, copy)
             elif changed & self._untyped:
-                # Under `Any`, a value can change harmlessly: a tuple comes back as a list, for example. An untyped
-                # field therefore only stays in `changed` if the original and the copy serialize differently.
-                changed -= self._untyped - self._written_differently(value, copy)
+                # Under `Any`, a tuple comes back as a list, for example. That is harmless if both serialize alike.
+                harmless = self._untyped - self._written_differently(value, copy)
+                changed -= harmless
         except Exception:  # a validator may raise anything for input that it does not expect
             return None, None
         return data, changed
@@ -186,9 +192,9 @@ class RestorableModel:
         """Return the fields for which the serializers of two instances have different output."""
         one, other = map(packer_of(self._model), (first, second))
         names = {field.name for field in self._model.fields}
-        if self._is_whole or self._model.shape.is_wrapper:
-            return set() if _is_same(one, other) else names
-        return {name for name in names if not _is_same(one.get(name), other.get(name))}
+        if self._has_model_serializer or self._model.shape.is_wrapper:
+            return set() if _is_same_output(one, other) else names
+        return {name for name in names if not _is_same_output(one.get(name), other.get(name))}
 
 
 def _differs(first: object, second: object) -> bool:
@@ -201,7 +207,7 @@ def _differs(first: object, second: object) -> bool:
     return repr(first) != repr(second) or encode_revealing(first) != encode_revealing(second)
 
 
-def _is_same(first: object, second: object) -> bool:
+def _is_same_output(first: object, second: object) -> bool:
     """Return whether two outputs of a serializer are equivalent. Unlike in `_differs`, a tuple matches a list."""
     return bool(first == second) or encode_revealing(first) == encode_revealing(second)
 
