@@ -71,11 +71,13 @@ def is_as_written(cls: type) -> bool:
     """
     class_hints(cls)  # only called to fill `_resolved`
     bindings = class_bindings(cls, getattr(cls, "__parameters__", ()))
-    # A TypedDict copies the annotations of a base such as `Page[int]` with their type variables still unbound.
-    return not any(
-        definer in _resolved or (definer is not cls and is_typed_dict(cls) and bindings.get(definer))
-        for definer, _ in _definitions(cls)
-    )
+    for definer, _ in _definitions(cls):
+        if definer in _resolved:
+            return False
+        # A TypedDict copies the annotations of a base such as `Page[int]` with their type variables still unbound.
+        if is_typed_dict(cls) and definer is not cls and bindings.get(definer):
+            return False
+    return True
 
 
 _resolved: MutableMapping[type, dict[str, Any]] = weakref.WeakKeyDictionary()
@@ -90,10 +92,9 @@ def _resolve_own(definer: type, written: Mapping[str, Any], namespace: Namespace
     found = dict(scope.resolve(written))
     variables = getattr(definer, "__parameters__", ())
     resolved = {name: completed(hint, variables) for name, hint in found.items()}
-    # Store the result if another library may find other types. If the scope has names from outside the module, that
-    # library may fail to resolve strings, so compare with `written`. Otherwise, that library would arrive at `found`,
-    # and only the changes from `completed` matter.
-    if resolved != (written if scope.is_wider else found):
+    # A library such as msgspec cannot resolve names from outside the module, and does not apply `completed`.
+    seen_by_libraries = written if scope.has_outside_names else found
+    if resolved != seen_by_libraries:
         _resolved[definer] = resolved
     return resolved
 

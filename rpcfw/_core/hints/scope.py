@@ -39,10 +39,10 @@ class Scope:
 
     def __init__(self, declared: Any, names: Mapping[str, Any], namespace: Namespace) -> None:
         self._module: str = declared.__module__
-        inside = namespace if "<locals>" in getattr(declared, "__qualname__", "") else {}
+        function_locals = namespace if "<locals>" in getattr(declared, "__qualname__", "") else {}
         variables = {variable.__name__: variable for variable in getattr(declared, "__type_params__", ())}
-        self._names = {**names, **inside, **variables}
-        self.is_wider = bool(inside)
+        self._names = {**names, **function_locals, **variables}
+        self.has_outside_names = bool(function_locals)
         """Whether the scope includes names from outside the module, which other libraries cannot resolve."""
 
     def resolve(self, annotations: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
@@ -86,7 +86,7 @@ class Scope:
                     self._names[missing] = import_deferred(self._module, missing)
                 except LookupError:
                     raise error from None
-                self.is_wider = True
+                self.has_outside_names = True
 
 
 def _shown(annotation: Any) -> str:

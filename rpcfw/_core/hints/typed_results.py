@@ -1,4 +1,4 @@
-"""`as_result`, which tells a type checker that rpcfw converts a value to the method's declared result type."""
+"""`as_result`, which declares to a type checker that rpcfw converts a value to the method's declared result type."""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ def is_settled(hint: Any) -> bool:
 class _ByIdentity:
     """A cache key that compares types by identity.
 
-    Equality is not enough, because unions with the same members in a different order compare equal.
+    The type itself cannot be the key, because `Annotated` metadata may be unhashable.
     """
 
     __slots__ = ("hint",)
@@ -154,9 +154,8 @@ def bind(parameters: Sequence[Any], given: Sequence[Any]) -> Bindings:
     bindings: dict[Any, Any] = {}
     for index, parameter in enumerate(parameters):
         argument = given[index] if index < len(given) else _fallback_type(parameter)
-        # Python fills in a default such as `list[T]` as it is written, so `T` is substituted here. If the parameter has
-        # no `__default__`, the test only matches the unbound parameter itself, which stays unchanged.
-        if argument is getattr(parameter, "__default__", parameter):
+        # Python fills in a default such as `list[T]` as it is written, so `T` is substituted here.
+        if hasattr(parameter, "__default__") and argument is parameter.__default__:
             argument = substitute(argument, bindings)
         if argument is not parameter:
             bindings[parameter] = argument

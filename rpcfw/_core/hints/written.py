@@ -42,8 +42,9 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
     """Return the signature of a callable. Unknown names in its annotations become forward references."""
     if sys.version_info >= (3, 14):
         return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    # `co_argcount` is an integer unless `__code__` is a mock, so this branch handles all ordinary callables.
-    elif isinstance(getattr(getattr(function, "__code__", None), "co_argcount", 0), int):
+    else:
+        code = getattr(function, "__code__", None)
+        is_mocked = not isinstance(getattr(code, "co_argcount", 0), int)
+        if is_mocked:  # early releases of Python 3.11 fail to read the code of an `AsyncMock`
+            return inspect.signature(function.__call__)  # type: ignore[operator]
         return inspect.signature(function, follow_wrapped=follow_wrapped)
-    else:  # early releases of Python 3.11 fail to read the mocked code of an `AsyncMock`
-        return inspect.signature(function.__call__)  # type: ignore[operator]

@@ -68,8 +68,12 @@ def constrained(schema: Schema, constraints: Mapping[str, Any]) -> dict[str, Any
     """Return a copy of a schema with the given constraints added. For a union, only applicable members are changed."""
     if schema["kind"] == "union":
         return {**schema, "members": [constrained(member, constraints) for member in schema["members"]]}
-    held = {name: value for name, value in constraints.items() if schema["kind"] in _APPLIES_TO[name]}
-    return {**schema, "constraints": {**schema.get("constraints", {}), **held}} if held else dict(schema)
+    applicable = {name: value for name, value in constraints.items() if schema["kind"] in _APPLIES_TO[name]}
+    return (
+        {**schema, "constraints": {**schema.get("constraints", {}), **applicable}}
+        if applicable
+        else dict(schema)
+    )
 
 
 def narrowed(schema: Schema, constraints: Mapping[str, Any], choices: list[Schema]) -> dict[str, Any]:
@@ -81,15 +85,15 @@ def narrowed(schema: Schema, constraints: Mapping[str, Any], choices: list[Schem
     if schema["kind"] == "union":
         return {**schema, "members": [narrowed(member, constraints, choices) for member in schema["members"]]}
     current = schema.get("narrowed", schema)
-    held = current.get("constraints", {})
-    stricter = {name: value for name, value in constraints.items() if not _is_met(name, value, held)}
-    if "pattern" in stricter and "pattern" in held:
+    existing = current.get("constraints", {})
+    stricter = {name: value for name, value in constraints.items() if not _is_met(name, value, existing)}
+    if "pattern" in stricter and "pattern" in existing:
         # The result describes both patterns for comparisons and messages. It is not a regular expression.
-        stricter["pattern"] += f" and {held['pattern']}"
+        stricter["pattern"] += f" and {existing['pattern']}"
     if len(choices) > 1:
-        current = {**current, "alternatives": [narrowed(each, held, []) for each in choices]}
+        current = {**current, "alternatives": [narrowed(each, existing, []) for each in choices]}
     elif choices:  # a Literal replaces the type, and a class such as AwareDatetime adds a constraint
-        current = constrained(choices[0], held)
+        current = constrained(choices[0], existing)
     return {**schema, "narrowed": constrained(current, stricter)}
 
 
@@ -99,7 +103,7 @@ def constraint_drift(old: Schema, new: Schema, path: str) -> Drift | None:
     if before == after:
         return None
     was, now = (_format_constraints(version.get("constraints", {})) for version in (old, new))
-    tightened, loosened = _unmet(after, before), _unmet(before, after)
+    tightened, loosened = _any_unmet(after, before), _any_unmet(before, after)
     text = f"the constraint was {was} and is now {now}"
     if tightened:
         text += ": the new version refuses values that the old one may send; tighten it once no old side sends them"
@@ -128,9 +132,9 @@ def _comparable(schema: Schema) -> dict[str, Any]:
     return constraints
 
 
-def _unmet(wanted: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
-    """Return whether any constraint in `wanted` is not guaranteed by the constraints in `given`."""
-    return any(not _is_met(name, value, given) for name, value in wanted.items())
+def _any_unmet(required: Mapping[str, Any], given: Mapping[str, Any]) -> bool:
+    """Return whether any constraint in `required` is not guaranteed by the constraints in `given`."""
+    return any(not _is_met(name, value, given) for name, value in required.items())
 
 
 def _is_met(name: str, value: Any, given: Mapping[str, Any]) -> bool:

@@ -26,13 +26,10 @@ def contract_schema(spec: ServiceSpec) -> Schema:
 
     If an implementation adds to a method, "declared" holds that method as the interface alone declares it.
     """
-    # Describe each method twice: `methods` includes the implementation's additions, and `declared` does not. Then keep
-    # only the entries of `declared` that differ.
-    methods, declared = (
-        {name: _method(method) for name, method in each.methods.items()}
-        for each in (spec, spec_of(spec.interface))
-    )
-    declared = {name: method for name, method in declared.items() if method != methods.get(name)}
+    interface = spec_of(spec.interface)
+    methods = {name: _method(method) for name, method in spec.methods.items()}
+    of_interface = {name: _method(method) for name, method in interface.methods.items()}
+    declared = {name: method for name, method in of_interface.items() if method != methods.get(name)}
     schema = {**service_schema(spec)}
     describer = Describer({})
     # Describe the types again to find their classes. This fails if an annotation uses the local names of a function,
@@ -68,7 +65,7 @@ def _method(method: MethodSpec) -> Schema:
     return schema
 
 
-def _definitions(describer: Describer, *, is_computed: bool = False) -> dict[str, Any]:
+def _definitions(describer: Describer, *, in_computed_field: bool = False) -> dict[str, Any]:
     """Return the definitions of classes, with the JSON names and computed fields that pydantic gives them."""
     definitions: dict[str, Any] = describer.finish()
     classes = {key: record.cls for key, record in describer.classes.items()}
@@ -81,7 +78,7 @@ def _definitions(describer: Describer, *, is_computed: bool = False) -> dict[str
         for name, info in getattr(cls, "model_computed_fields", {}).items():
             # Within the type of a computed field, further computed fields are only named, which ends the recursion.
             definitions[key].setdefault("computed", {})[info.alias or name] = (
-                None if is_computed else _computed(info)
+                None if in_computed_field else _computed(info)
             )
     return definitions
 
@@ -92,7 +89,7 @@ def _computed(info: Any) -> Schema | None:
     with contextlib.suppress(Exception):  # evaluating an annotation can raise anything
         getter = getattr(info.wrapped_property, "fget", None) or info.wrapped_property.func
         described = describer.describe(typing.get_type_hints(getter).get("return", info.return_type))
-        return {"type": described, "definitions": _definitions(describer, is_computed=True)}
+        return {"type": described, "definitions": _definitions(describer, in_computed_field=True)}
     return None
 
 

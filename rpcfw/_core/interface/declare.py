@@ -34,7 +34,7 @@ RESERVED = ("service", "with_options")
 """Attribute names that stubs use themselves, and that remote methods therefore cannot have."""
 RELEASE_HOOK = "__rpcfw_on_release__"
 """The attribute that `on_release` sets. `_server/references/objects.py` finds an object's cleanup hooks by it."""
-_ANCESTORS: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Protocol)
+_IGNORED_BASES: tuple[Any, ...] = (object, abc.ABC, typing.Generic, typing.Protocol)
 
 
 @overload
@@ -183,11 +183,11 @@ def specs_of(thing: Any) -> list[ServiceSpec]:
     """
     first = spec_of(thing)
     found = {first.name: first}
-    taken: set[type] = set()
+    covered_bases: set[type] = set()
     for cls in (thing if isinstance(thing, type) else thing.__class__).__mro__:
         spec = cls.__dict__.get(SERVICE_ATTRIBUTE)
-        if isinstance(spec, ServiceSpec) and cls not in taken:
-            taken.update(cls.__mro__)
+        if isinstance(spec, ServiceSpec) and cls not in covered_bases:
+            covered_bases.update(cls.__mro__)
             found.setdefault(spec.name, spec)
     return list(found.values())
 
@@ -257,7 +257,7 @@ def _declarations(cls: type, namespace: Namespace) -> Iterator[Declaration]:
     """Yield the public methods of a class and its bases, in the order in which they were first declared."""
     definers: dict[str, type] = {}
     for definer in reversed(cls.__mro__):
-        if definer not in _ANCESTORS:
+        if definer not in _IGNORED_BASES:
             definers |= {
                 attribute: definer for attribute in definer.__dict__ if not attribute.startswith("_")
             }

@@ -66,19 +66,19 @@ class _Place(NamedTuple):
         in_model: Whether the type is in a field of a pydantic class, where more types are supported.
         expanding: The aliases and root models that are being resolved to this type, with no collection in between.
             A reference to one of them, as in ``A = A | int``, is circular.
-        around: The aliases and root models that contain this type in a collection. A reference to one of them, as in
-            ``A = list[A] | int``, is valid recursion.
+        enclosing: The aliases and root models that contain this type in a collection. A reference to one of them, as
+            in ``A = list[A] | int``, is valid recursion.
     """
 
     path: str
     in_model: bool = False
     expanding: tuple[object, ...] = ()
-    around: tuple[object, ...] = ()
+    enclosing: tuple[object, ...] = ()
 
     def inside(self, step: str) -> _Place:
         """Return the position of the items of a collection. `step` is their notation, such as "[]"."""
         path = self.path + step if self.path else ""
-        return _Place(path, self.in_model, expanding=(), around=self.around + self.expanding)
+        return _Place(path, self.in_model, expanding=(), enclosing=self.enclosing + self.expanding)
 
     def fault(self, message: str) -> InterfaceError:
         """Return an InterfaceError whose message starts with the path."""
@@ -98,12 +98,12 @@ class Describer:
         self.messages: dict[str, Any] = {}
         self._namespace = namespace
         self._in_model = in_model
-        self._known: dict[tuple[Node, bool], Schema] = {}
-        self._unsorted: list[Schema] = []
-        self._defaults: list[tuple[_Place, object, Schema]] = []
+        self._cache: dict[tuple[Node, bool], Schema] = {}
+        self._unsorted_unions: list[Schema] = []
+        self._unchecked_defaults: list[tuple[_Place, object, Schema]] = []
         # Stacks that detect endless recursion: the classes and aliases being described, and the custom types.
-        self._open: list[object] = []
-        self._converting: list[Conversion] = []
+        self._class_stack: list[object] = []
+        self._custom_stack: list[Conversion] = []
 
     def describe(self, declared: object, path: str = "") -> Schema:
         """Return the schema of a type. The result is cached and must not be modified.
@@ -121,19 +121,19 @@ class Describer:
     def expect_default(self, default: object, schema: Schema) -> None:
         """Register a default value to be validated against its schema when `finish` is called."""
         if default is not REQUIRED:
-            self._defaults.append((_Place(""), default, schema))
+            self._unchecked_defaults.append((_Place(""), default, schema))
 
     def finish(self) -> dict[str, Schema]:
         """Sort all unions, validate all default values, and return the class definitions.
 
         Raises InterfaceError if a default does not match its type.
         """
-        for union in self._unsorted:
+        for union in self._unsorted_unions:
             sort_members(union, self.definitions)
-        for place, default, schema in self._defaults:
+        for place, default, schema in self._unchecked_defaults:
             self._check_default(default, schema, place)
-        self._unsorted.clear()
-        self._defaults.clear()
+        self._unsorted_unions.clear()
+        self._unchecked_defaults.clear()
         return self.definitions
 
     def _check_default(self, default: object, schema: Schema, place: _Place) -> None:
@@ -148,12 +148,12 @@ class Describer:
         raise place.fault(f"the default {default!r} does not match the declared type; {fix}")
 
     def _schema(self, node: Node, place: _Place) -> Schema:
-        if place.expanding or place.around:  # the schema of a recursive alias depends on the place
+        if place.expanding or place.enclosing:  # the schema of a recursive alias depends on the place
             return self._describe(node, place)
         key = (node, place.in_model)
-        if key not in self._known:
-            self._known[key] = self._describe(node, place)
-        return self._known[key]
+        if key not in self._cache:
+            self._cache[key] = self._describe(node, place)
+        return self._cache[key]
 
     def _describe(self, node: Node, place: _Place) -> Schema:
         _reject_dependency(node.notes, place)
@@ -220,7 +220,7 @@ class Describer:
         for check in checks:
             described = narrowed(described, constraints_in([check.note]), _alternatives(check))
         if described["kind"] == "union":
-            self._unsorted.append(described)
+            self._unsorted_unions.append(described)
         return described
 
     def _custom(self, node: Custom, place: _Place) -> Schema:
@@ -229,13 +229,13 @@ class Describer:
         if isinstance(custom, MessageType):
             self.messages[custom.name] = custom.descriptor
             return {"kind": "bytes", "custom": custom.name, "message": custom.name}
-        if custom in self._converting:
+        if custom in self._custom_stack:
             raise place.fault(
                 f"the wire type of {custom.name} contains {custom.name}; use a recursive dataclass instead"
             )
-        self._converting.append(custom)
+        self._custom_stack.append(custom)
         wire = self._schema(node.wire, place._replace(path=place.path or custom.name, in_model=False))
-        self._converting.pop()
+        self._custom_stack.pop()
         if any(part["kind"] == "null" or "reference" in part for part in wire.get("members", [wire])):
             raise place.fault(
                 f"the wire type of {custom.name} cannot be None or a reference; register another type"
@@ -279,14 +279,13 @@ class Describer:
         members = flattened(written)
         _check_members(node, written, members, place)
         # A child, such as a root model or a registered class, can itself be described as an untagged union.
-        inner = next((each for each in written if each.get("untagged")), None)
-        # A receiver has no members to tell apart if the union is `Any`, or has at most one member besides None.
-        if members[0]["kind"] == "any" or (inner is None and _count_values(members) < 2):
+        untagged_child = next((each for each in written if each.get("untagged")), None)
+        # A receiver has no members to distinguish if the union is `Any`, or has at most one member besides None.
+        if members[0]["kind"] == "any" or (untagged_child is None and _count_non_null(members) < 2):
             return self._joined(members)
-        # This union only adds None to the untagged union `inner`.
-        if inner and len(node.members) == 1:
-            return with_none(inner)
-        # Rivals are members that a receiver cannot tell apart by their encoded values. They are only allowed in an
+        if untagged_child and len(node.members) == 1:  # this union only adds None
+            return with_none(untagged_child)
+        # Rivals are members that a receiver cannot distinguish by their encoded values. They are only allowed in an
         # untagged union, whose sender adds the name of the member to each value.
         distinction = distinction_of(node)
         if not distinction.rivals:
@@ -316,14 +315,14 @@ class Describer:
         union: dict[str, object] = {"kind": "union", "members": members}
         if discriminator is not None:
             union["discriminator"] = discriminator
-        self._unsorted.append(union)
+        self._unsorted_unions.append(union)
         return union
 
     def _expand(self, node: Node, value: Node, place: _Place) -> Schema:
         """Return the schema of an alias or a root model whose underlying type is `value`."""
         # A recursive reference, such as the inner `Json` in ``Json = int | list[Json]``, is described as `Any`. Such
         # values are still validated when they are decoded.
-        if node.declared in place.around:
+        if node.declared in place.enclosing:
             return {"kind": "any"}
         if node.declared in place.expanding:
             name = label(node.declared)
@@ -339,16 +338,16 @@ class Describer:
         """Record that a class or an alias is being described, in order to detect infinite recursion."""
         subscript = subscript_of(node.declared)
         generic = subscript.head if subscript else node.declared
-        if self._open.count(generic) >= _MAX_NESTING:
+        if self._class_stack.count(generic) >= _MAX_NESTING:
             raise InterfaceError(
                 f"{label(generic)} refers to itself with different type arguments, which causes infinite recursion; "
                 "use the same type arguments in the recursive reference"
             )
-        self._open.append(generic)
+        self._class_stack.append(generic)
         try:
             yield
         finally:
-            self._open.pop()
+            self._class_stack.pop()
 
     def _class(self, node: Record, place: _Place) -> Schema:
         name = self._name(node)
@@ -386,7 +385,7 @@ class Describer:
             fields.append({**schema, "may_be_absent": True} if field.may_be_absent else schema)
             is_unsaved = field.default is None and is_table(node)  # any column of a new row can be None
             if field.default is not REQUIRED and not is_unsaved:
-                self._defaults.append((place, field.default, described))
+                self._unchecked_defaults.append((place, field.default, described))
 
     def _name(self, node: Record) -> str:
         """Return the qualified name of a class. If several classes have the same name, the later ones are numbered."""
@@ -407,15 +406,15 @@ def _check_members(union: Union, written: list[Schema], members: list[Schema], p
     if not place.in_model and any(child.declared is object for child in union.children):
         raise place.fault("a union that includes `object` accepts any value; use Any instead")
     for child in union.children:
-        if isinstance(child, Custom) and _count_values(written) > 1:
+        if isinstance(child, Custom) and _count_non_null(written) > 1:
             raise place.fault(
                 f"{child.conversion.name} can only form a union with None; use a separate field for it"
             )
-    if any("reference" in member for member in members) and _count_values(members) > 1:
+    if any("reference" in member for member in members) and _count_non_null(members) > 1:
         raise place.fault("a reference can only form a union with None; use a separate field for it")
 
 
-def _count_values(members: list[Schema]) -> int:
+def _count_non_null(members: list[Schema]) -> int:
     """Return the number of union members other than None."""
     return sum(member["kind"] != "null" for member in members)
 

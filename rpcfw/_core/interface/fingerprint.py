@@ -48,12 +48,12 @@ class _Fragment:
     """The cached JSON representation of a class or union, used to compute method fingerprints."""
 
     # parts: The pieces of the JSON text.
-    # first_met: The classes that appear for the first time in this fragment, in order.
-    # known: The classes that appeared before this fragment.
+    # new_classes: The classes that appear for the first time in this fragment, in order.
+    # earlier_classes: The classes that appeared before this fragment, and that it refers back to.
 
     parts: tuple[str | _Seen, ...]
-    first_met: tuple[str, ...]
-    known: frozenset[str]
+    new_classes: tuple[str, ...]
+    earlier_classes: frozenset[str]
 
 
 class Fingerprints:
@@ -94,35 +94,33 @@ class Fingerprints:
         names = [[field["name"] for field in cls["fields"]] for cls in classes if cls["layout"] == "array"]
         return Fingerprint(_digest(text), _digest(json.dumps(names)) if names else "")
 
-    def _type(self, schema: Schema, seen: dict[str, int], *, in_class: bool = False) -> _Parts:
-        """Return the JSON text of a type, and number its new classes in `seen`. `in_class` bypasses the cache."""
+    def _type(self, schema: Schema, seen: dict[str, int], *, use_cache: bool = True) -> _Parts:
+        """Return the JSON text of a type, and number its new classes in `seen`."""
         kind = schema["kind"]
         if kind == "ref":
             name = schema["name"]
             if name in seen:
                 return ['{"seen": ', _Seen(name), "}"]
-            return (
-                self._class(name, seen)
-                if in_class
-                else self._shared(name, lambda: self._class(name, seen), seen)
-            )
-        if kind == "union" and not in_class:  # often the same union in many methods
-            return self._shared(id(schema), lambda: self._type(schema, seen, in_class=True), seen)
+            if use_cache:
+                return self._cached(name, lambda: self._class(name, seen), seen)
+            return self._class(name, seen)
+        if kind == "union" and use_cache:  # often the same union in many methods
+            return self._cached(id(schema), lambda: self._type(schema, seen, use_cache=False), seen)
         if kind in ("union", "tuple"):
             members = schema["members" if kind == "union" else "items"]
-            listed = _list(self._type(member, seen, in_class=in_class) for member in members)
+            listed = _list(self._type(member, seen, use_cache=use_cache) for member in members)
             names = f', "names": {json.dumps(schema["names"])}' if schema.get("untagged") else ""
             return [f'{{"{kind}": ', *listed, f"{names}}}"]
         if kind == "map":
-            pair = _list(self._type(schema[part], seen, in_class=in_class) for part in ("keys", "values"))
+            pair = _list(self._type(schema[part], seen, use_cache=use_cache) for part in ("keys", "values"))
             return ['{"map": ', *pair, "}"]
         if kind in ("array", "set"):
-            return [f'{{"{kind}": ', *self._type(schema["items"], seen, in_class=in_class), "}"]
+            return [f'{{"{kind}": ', *self._type(schema["items"], seen, use_cache=use_cache), "}"]
         if kind == "enum":
             return [json.dumps({"flags" if schema.get("flags") else "enum": schema["values"]})]
         return ['"reference"' if "reference" in schema else f'"{schema.get("message", kind)}"']
 
-    def _shared(self, key: str | int, write: Callable[[], _Parts], seen: dict[str, int]) -> _Parts:
+    def _cached(self, key: str | int, write: Callable[[], _Parts], seen: dict[str, int]) -> _Parts:
         """Return the result of `write`, from the cache if possible.
 
         The text depends on which classes the method has already used. A fragment fits if the classes that it refers
@@ -130,15 +128,17 @@ class Fingerprints:
         """
         fragments = self._fragments.setdefault(key, [])
         for fragment in fragments:
-            if seen.keys() >= fragment.known and seen.keys().isdisjoint(fragment.first_met):
-                for inner in fragment.first_met:
+            if seen.keys() >= fragment.earlier_classes and seen.keys().isdisjoint(fragment.new_classes):
+                for inner in fragment.new_classes:
                     seen[inner] = len(seen)
                 return [*fragment.parts]
         first = len(seen)
         parts = _joined(write())
         if len(fragments) < _MAX_FRAGMENTS:
-            known = {part.name for part in parts if isinstance(part, _Seen) and seen[part.name] < first}
-            fragments.append(_Fragment(tuple(parts), tuple(seen)[first:], frozenset(known)))
+            earlier_classes = {
+                part.name for part in parts if isinstance(part, _Seen) and seen[part.name] < first
+            }
+            fragments.append(_Fragment(tuple(parts), tuple(seen)[first:], frozenset(earlier_classes)))
         return parts
 
     def _class(self, name: str, seen: dict[str, int]) -> _Parts:
@@ -148,17 +148,17 @@ class Fingerprints:
         tag = f', "tag": {json.dumps(definition.get("tag"), sort_keys=True)}}}'
         if definition["layout"] == "map":
             fields = sorted(definition["fields"], key=_name)
-            listed = _list(self._named(field, seen, in_class=True) for field in fields)
+            listed = _list(self._named(field, seen, use_cache=False) for field in fields)
             return ["{", closed, ', "map": ', *listed, tag]
         listed = _list(
-            ["[", *self._type(field["type"], seen, in_class=True), f", {json.dumps(field['required'])}]"]
+            ["[", *self._type(field["type"], seen, use_cache=False), f", {json.dumps(field['required'])}]"]
             for field in definition["fields"]
         )
         return ['{"array": ', *listed, ", ", closed, tag]
 
-    def _named(self, named: Schema, seen: dict[str, int], *, in_class: bool = False) -> _Parts:
+    def _named(self, named: Schema, seen: dict[str, int], *, use_cache: bool = True) -> _Parts:
         head = f'{{"name": {json.dumps(named["name"])}, "required": {json.dumps(named["required"])}, "type": '
-        return [head, *self._type(named["type"], seen, in_class=in_class), "}"]
+        return [head, *self._type(named["type"], seen, use_cache=use_cache), "}"]
 
 
 def _list(items: Iterable[_Parts]) -> _Parts:

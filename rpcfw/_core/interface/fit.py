@@ -27,21 +27,20 @@ def misfit(function: Callable[..., Any], method: MethodSpec, provided: Collectio
     if _has_same_names(function, method):
         return ""
     try:
-        # `shown` is the signature of the outermost wrapper, which the server calls. `decorated` is the signature of the
-        # function inside the decorators. They are equal if there is no decorator.
-        shown = _without(signature_of(function, follow_wrapped=False), provided)
-        decorated = _without(signature_of(function), provided)
+        outermost = _without(signature_of(function, follow_wrapped=False), provided)
+        innermost = _without(signature_of(function), provided)
     except (TypeError, ValueError):  # some functions in C have no signature
         return ""
+    shown = outermost
     try:
-        problem = _misplaced(shown, method)
+        problem = _misplaced(outermost, method)
     except TypeError as error:
         problem = str(error)
     if not problem:
         # A wrapper with `*args` accepts any order, so also check the inner function for reordered parameters.
         # Ignore a failure to bind, because the decorator may add or remove arguments.
         with contextlib.suppress(TypeError):
-            problem, shown = _misplaced(decorated, method), decorated
+            problem, shown = _misplaced(innermost, method), innermost
     if not problem:
         return ""
     declared = _names(_declared_signature(method))
@@ -79,10 +78,10 @@ def _misplaced(signature: inspect.Signature, method: MethodSpec) -> str:
     by_name = {parameter.name: parameter.name for parameter in method.parameters if parameter.keyword_only}
     # Each argument's value is its name in the interface, so the result shows which parameter receives which argument.
     bound = signature.bind(*names[: len(names) - len(by_name)], **by_name)
-    for taken, given in bound.arguments.items():
-        is_one = isinstance(given, str)  # False for values collected by *args or **kwargs
-        if is_one and taken != given and (taken in names or given in signature.parameters):
-            return f"argument {given!r} would be passed to parameter {taken!r}"
+    for receiver, argument in bound.arguments.items():
+        is_single = isinstance(argument, str)  # False for values collected by *args or **kwargs
+        if is_single and receiver != argument and (receiver in names or argument in signature.parameters):
+            return f"argument {argument!r} would be passed to parameter {receiver!r}"
     return ""
 
 

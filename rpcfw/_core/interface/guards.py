@@ -18,7 +18,9 @@ from rpcfw._core.interface.dependencies import warn_once
 
 CACHED = type(functools.cache(len))
 """The class of the wrappers that `functools.cache` and `functools.lru_cache` return."""
-SKIPPED = "an override or a decorator can skip the access rule of {}; add the rule as its outermost decorator"
+_SKIP_WARNING = (
+    "an override or a decorator can skip the access rule of {}; add the rule as its outermost decorator"
+)
 
 Check = Callable[..., None]
 """Raises an error to reject a call. It may receive the call's positional arguments."""
@@ -34,7 +36,7 @@ def guarded(function: Callable[..., Any], check: Check) -> Callable[..., Any]:
         # If a module-level function's name refers to another object, a decorator was applied on top of this wrapper.
         outer = getattr(function, "__globals__", {}).get(function.__qualname__)
         if outer is not wrapper and _may_skip(outer):
-            warn_once(SKIPPED.format(function.__qualname__))
+            warn_once(_SKIP_WARNING.format(function.__qualname__))
         return function(*arguments, **keywords)
 
     async def call_async(*arguments: Any, **keywords: Any) -> Any:
@@ -88,13 +90,13 @@ def _may_skip(function: Any) -> bool:
 
 def report_skipped(cls: type, remote: Collection[str] = ()) -> None:
     """Warn if an override or a cache skips the check of a method. Middleware checks those in `remote`."""
-    # `[:-1]` omits `object`. `each` is a definition in any base, and `member` is the one that overrides the others.
-    for name, each in (item for base in cls.__mro__[:-1] for item in [*vars(base).items()]):
-        function = each.func if type(each) is functools.cached_property else each
-        if type(function) in (FunctionType, CACHED, staticmethod, classmethod) and checks_of(function):
-            member = inspect.getattr_static(cls, name)
-            if name not in remote and (_may_skip(member) or not checks_of(member)):
-                warn_once(SKIPPED.format(f"{cls.__name__}.{name}"))
+    for base in cls.__mro__[:-1]:  # without `object`
+        for name, member in [*vars(base).items()]:
+            function = member.func if type(member) is functools.cached_property else member
+            if type(function) in (FunctionType, CACHED, staticmethod, classmethod) and checks_of(function):
+                effective = inspect.getattr_static(cls, name)  # `member`, or its override
+                if name not in remote and (_may_skip(effective) or not checks_of(effective)):
+                    warn_once(_SKIP_WARNING.format(f"{cls.__name__}.{name}"))
 
 
 def unguarded(method: Any) -> Any:

@@ -3,8 +3,8 @@
 Middleware, routers and other tools read this data from the method's `MethodSpec`.
 """
 
-# A marker is stored both on the decorated object and in the `_Record` of the enclosing class body. The record preserves
-# the marker if another decorator or a mock hides the object.
+# A marker is stored both on the decorated object and in the `_ClassRecord` of the enclosing class body. The record
+# preserves the marker if another decorator or a mock hides the object.
 
 from __future__ import annotations
 
@@ -95,10 +95,11 @@ class Marker:
             setattr(target, _ATTRIBUTE, markers)
             return cast(T, target)
         if not isinstance(target, type) and (body := _class_body(sys._getframe(1))) is not None:
-            body.setdefault(_RECORD, _Record()).applied.append((self, target))
+            body.setdefault(_RECORD, _ClassRecord()).pending.append((self, target))
         elif (
             self.middleware and type(target) not in (FunctionType, CACHED) and hasattr(target, "__wrapped__")
         ):
+            # Outside a class body, the target is not a remote method. `_wrap` has not added a check to it either.
             warn_once(
                 f"{self!r} has no effect on {target!r}; move it below the {type(target).__name__} decorator"
             )
@@ -135,14 +136,15 @@ def guards_in(markers: Iterable[Marker]) -> list[Dependency]:
     return [each for marker in markers if isinstance(marker, Guard) for each in marker.dependencies]
 
 
-class _Record:
+class _ClassRecord:
     """Records the `Marker` decorators applied to each method of a class.
 
     This preserves them even if another decorator wraps the method without using `functools.wraps`.
     """
 
     def __init__(self) -> None:
-        self.applied: list[tuple[Marker, Any]] = []
+        self.pending: list[tuple[Marker, Any]] = []
+        """The markers that the class body has applied, each with its object. `__set_name__` finds their methods."""
         self.by_name: dict[str, tuple[Marker, ...]] = {}
         self.unplaced: list[tuple[Marker, Any]] = []
         """Markers that require a middleware and whose method is unknown, each with the object that it marks."""
@@ -153,8 +155,8 @@ class _Record:
         # a Protocol, however, the attribute would become a member that every implementation must have.
         if any(base.__name__ == "Protocol" for base in cls.__bases__):
             delattr(cls, name)
-        while self.applied:
-            marker, marked = self.applied.pop()
+        while self.pending:
+            marker, marked = self.pending.pop()
             # A marker applies to every name that is bound to the marked object, and to the method that the object
             # wraps.
             assigned = {attribute for attribute, each in vars(cls).items() if each is marked}
@@ -167,7 +169,7 @@ class _Record:
 
 _remote = weakref.WeakKeyDictionary[type, set[str]]()
 """The names of the remote methods of each class that has been served."""
-_records: weakref.WeakKeyDictionary[type, _Record] = weakref.WeakKeyDictionary()
+_records: weakref.WeakKeyDictionary[type, _ClassRecord] = weakref.WeakKeyDictionary()
 
 
 def markers_of(attribute: str, *classes: type, replaced: tuple[Marker, ...] = ()) -> tuple[Marker, ...]:
@@ -194,12 +196,13 @@ class _MarkerInheritance:
         definers = [cls for cls in self._lineage if attribute in vars(cls)]
         self._of_methods = [*(_of_method(cls, attribute) for cls in definers), replaced]
         self._marked = [cls for cls in self._lineage if _own(cls)]
-        # The base that first declares the method. Its own bases are never siblings.
+        # The base that first declares the method. Its own bases are never siblings. Nor is a mixin without public
+        # members, whose markers can only be meant for the methods of other classes.
         origin = definers[-1] if definers else object
         self._siblings = [
             cls
             for cls in self._marked
-            if _has_methods(cls) and not hasattr(cls, attribute) and cls not in origin.__mro__
+            if _has_public_members(cls) and not hasattr(cls, attribute) and cls not in origin.__mro__
         ]
 
     def overridable(self) -> tuple[Marker, ...]:
@@ -244,7 +247,7 @@ class _MarkerInheritance:
         return any(hasattr(each, self._attribute) and cls not in each.__mro__ for each in services)
 
 
-def _has_methods(cls: type) -> bool:
+def _has_public_members(cls: type) -> bool:
     return any(not name.startswith("_") for name in dir(cls))
 
 

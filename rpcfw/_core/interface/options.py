@@ -41,7 +41,7 @@ def attach(function: Any, options: MethodOptions) -> None:
     merged: dict[str, Any] = {}
     present = options_of(function) or NO_OPTIONS
     for field in dataclasses.fields(MethodOptions):
-        values = [getattr(given, field.name) for given in (present, options)]
+        values = [getattr(present, field.name), getattr(options, field.name)]
         given = [value for value in values if value != field.default]
         if len(given) == 2 and given[0] != given[1]:
             raise InterfaceError(

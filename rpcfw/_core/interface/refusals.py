@@ -108,7 +108,7 @@ def fix_for(node: Node) -> str:
 
 
 def ambiguity(distinction: Distinction, names: list[str]) -> str:
-    """Return the error message for a union whose members a receiver cannot tell apart, given their names."""
+    """Return the error message for a union whose members a receiver cannot distinguish, given their names."""
     rivals, family = distinction.rivals, distinction.family
     if all(isinstance(rival, Record) and rival.class_kind == "dataclass" for rival in rivals):
         fix = 'give each a field with its own Literal value, such as `kind: Literal["card"] = "card"`'

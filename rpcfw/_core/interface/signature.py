@@ -159,8 +159,7 @@ def _parameter(declared: Declaration, parameter: inspect.Parameter, hints: dict[
     if stream:
         if default is not REQUIRED:
             raise declared.fault(f"a stream parameter cannot have a default value, got {default!r}", name)
-        # This call only rejects constraints on the stream itself.
-        item_type(f"{declared.owner}.{declared.attribute}, parameter {name!r}", hint)
+        _check_stream_metadata(f"{declared.owner}.{declared.attribute}, parameter {name!r}", hint)
         hint = _item(declared, stream, name)
     return Parameter(name, hint, default, stream is not None, parameter.kind is parameter.KEYWORD_ONLY)
 
@@ -200,17 +199,20 @@ def _item(declared: Declaration, stream: Node, parameter: str = "") -> Any:
 
 def item_type(where: str, stream: Any) -> Any:
     """Return the item type of a stream, or `Any`. Raises InterfaceError if the stream itself has a constraint."""
+    _check_stream_metadata(where, stream)
+    arguments = node_of(stream).arguments
+    return arguments[0] if arguments else Any
+
+
+def _check_stream_metadata(where: str, stream: Any) -> None:
+    """Reject or warn about `Annotated` metadata that has no effect on a stream parameter."""
     notes = metadata_of(stream)
     if constraints_in(notes) or any(hasattr(note, "__get_pydantic_core_schema__") for note in notes):
         raise InterfaceError(
             f"{where}: a stream cannot have constraints; put them on its items, as in AsyncIterator[Annotated[...]]"
         )
-    # An alias, or a FastAPI-style `File()` or `Form()` annotation, has no effect on a stream parameter. Renaming the
-    # parameter replaces the alias, and `form=True` on the route replaces `File()` and `Form()`.
     if any(getattr(note, "alias", None) or type(note).__name__ in ("File", "Form") for note in notes):
         warn_once(f"{where}: a stream ignores aliases and File(); rename it, and pass form=True to its route")
-    arguments = node_of(stream).arguments
-    return arguments[0] if arguments else Any
 
 
 def _check_function(declared: Declaration, streams_out: bool, streams_in: list[str]) -> None:

@@ -3,7 +3,7 @@
 Options, markers, constraints and dependencies can be written on the interface, on the class, on a base class or under a
 decorator. None may be ignored silently, so each is either added to the server's `ServiceSpec` or reported.
 
-Throughout this module, `found` lists all definitions of one method, starting with the one that runs. A "safeguard" is
+Throughout this module, `definitions` belong to one method, and start with the one that runs. A "safeguard" is
 a marker that restricts calls, such as an access rule.
 """
 
@@ -53,7 +53,7 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
     The implementation's `offload` option takes precedence over the interface's. If neither is set, a sync method that
     does not return a stream runs in a thread, because it may block.
     """
-    function = _written(implementation, method.attribute)
+    function = _unbound_method(implementation, method.attribute)
     blocking = blocking_of(function)
     if blocking is not None:
         return blocking.offload
@@ -67,7 +67,7 @@ def offload_of(method: MethodSpec, implementation: Any) -> Offload:
     return declared or default_offload(function, method.kind)
 
 
-def _written(implementation: Any, attribute: str) -> Any:
+def _unbound_method(implementation: Any, attribute: str) -> Any:
     """Look up a method of a service instance without binding it."""
     # An instance attribute overrides the method on the class. The instance's `__dict__` is only read if necessary,
     # because doing so slows down later attribute access.
@@ -85,7 +85,7 @@ def implemented_spec(spec: ServiceSpec, implementation: Any) -> ServiceSpec:
     # For a mock, `__class__` is the class that it imitates, so it keeps the access rules of that class.
     cls: Any = implementation.__class__
     functions = {
-        name: _written(implementation, name) or getattr(implementation, name, None)
+        name: _unbound_method(implementation, name) or getattr(implementation, name, None)
         for name in (method.attribute for method in spec.methods.values())
     }
     assigned = {
@@ -109,11 +109,11 @@ def implemented_class_spec(spec: ServiceSpec, cls: type) -> ServiceSpec:
     ]
     # For type checkers only, which may not accept a class as hashable.
     key: Any = cls
-    return _remembered(spec, key, tuple(state))
+    return _cached_spec(spec, key, tuple(state))
 
 
 @functools.lru_cache(maxsize=1024)
-def _remembered(spec: ServiceSpec, cls: type, _state: object) -> ServiceSpec:
+def _cached_spec(spec: ServiceSpec, cls: type, _state: object) -> ServiceSpec:
     """Return a cached spec, so that servers of the same class share method specs and therefore codecs."""
     return _implemented(spec, cls, {})
 
@@ -123,18 +123,19 @@ def _implemented(spec: ServiceSpec, cls: type, assigned: dict[str, Any]) -> Serv
     methods = {}
     for name, method in spec.methods.items():
         record_remote(cls, method.attribute)
-        found = [*definitions_of(method.attribute, cls, spec.interface, assigned.get(method.attribute))]
-        parameters = _parameters(method, found, cls, getattr(spec.interface, method.attribute, None))
-        if found:
+        definitions = [*definitions_of(method.attribute, cls, spec.interface, assigned.get(method.attribute))]
+        parameters = _parameters(method, definitions, cls, getattr(spec.interface, method.attribute, None))
+        if definitions:
             report_hidden(
-                found[0].layers[0], [one for each in found for one in each.dependencies(method).values()]
+                definitions[0].layers[0],
+                [one for each in definitions for one in each.dependencies(method).values()],
             )
         # Arguments are copied with these parameters, so that the implementation's validators do not run twice.
         stored = _copied_parameters(method.parameters, parameters)
         values = {
             "markers": _markers(spec, method, cls),
-            "inherited": Inherited(_dependencies(method, found, cls), _offload(found), stored),
-            **_options(method, found),
+            "inherited": Inherited(_dependencies(method, definitions, cls), _offload(definitions), stored),
+            **_options(method, definitions),
             "parameters": parameters,
         }
         _report_replaced(spec, method, values["markers"], cls)
@@ -164,8 +165,8 @@ def _markers(spec: ServiceSpec, method: MethodSpec, implementation: type) -> tup
     """Return the `Marker` decorators of a method, from both the interface and its implementation."""
     # If the interface method was replaced, for example by a mock, the decorators of the original method are still
     # included.
-    is_replaced = markers_of(method.attribute, spec.interface) != method.markers
-    replaced = method.markers if is_replaced else ()
+    is_patched = markers_of(method.attribute, spec.interface) != method.markers
+    replaced = method.markers if is_patched else ()
     return markers_of(method.attribute, implementation, spec.interface, replaced=replaced)
 
 
@@ -185,15 +186,20 @@ def _report_replaced(spec: ServiceSpec, method: MethodSpec, markers: Sequence[Ma
             logger.warning(
                 "%s replaces the interface's %r with %r; repeat the first to apply both", where, each, new
             )
-            # Only the first replacement is reported. The method's other lost safeguards, including those that the loop
-            # below finds, are not reported until this one is fixed.
-            return
-    if cls is spec.interface:
-        return
-    # Conversely, a marker on the interface's method takes precedence over one on the implementing class as a whole. For
-    # a class, `unconsumed` returns the enforced markers that decorate the class itself.
+            return  # at most one replacement is reported for a method
+    if cls is not spec.interface:
+        _report_unused_class_safeguards(spec, method, markers, cls)
+
+
+def _report_unused_class_safeguards(
+    spec: ServiceSpec, method: MethodSpec, markers: Sequence[Marker], cls: type
+) -> None:
+    """Warn if a marker of the interface's method overrides a safeguard that decorates the implementing class."""
+    name = method.attribute
+    where = f"{cls.__name__}.{name}"
+    class_markers = unconsumed(cls)
     owners = [base for base in cls.__mro__ if name in vars(base) and base not in spec.interface.__mro__]
-    for each in _lost_safeguards(unconsumed(cls), markers):
+    for each in _lost_safeguards(class_markers, markers):
         is_deliberate = any(is_marked(owner, name, type(each)) for owner in owners)
         if not is_deliberate and (kept := method.marker(type(each))):
             logger.warning(
@@ -231,21 +237,21 @@ def _check_other_members(spec: ServiceSpec, cls: type) -> None:
             logger.warning("%s", problem)
 
 
-def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
+def _options(method: MethodSpec, definitions: Sequence[Definition]) -> dict[str, Any]:
     """Return the options that the server can apply by itself, and report those that stubs cannot see."""
     values: dict[str, Any] = {"timeout_s": method.timeout_s, "raises": method.raises}
-    is_base = False  # whether the loop has passed the interface and reached its base classes
-    for each in found:
+    is_interface_base = False  # the definitions after the interface are those of its bases
+    for each in definitions:
         # Compare with True, because an object's `__getattr__` may return a value for any name.
         if getattr(each.layers[0], BATCHED, False) is True:
             raise InterfaceError(
                 f"{each.where} is a remote method, so it cannot be @rpcfw.batched; rename it to "
                 f"_{method.attribute}_many, and add a method that returns `await self._{method.attribute}_many(item)`"
             )
-        is_base = is_base or each.is_interface
+        is_interface_base = is_interface_base or each.is_interface
         if (own := options_of(each.function)) is None or each.is_interface:
             continue
-        if own.local and not is_base:
+        if own.local and not is_interface_base:
             raise InterfaceError(
                 f"{each.where} is marked as local, but {method.service} exposes it; remove the decorator, or remove "
                 "the method from the interface"
@@ -254,17 +260,15 @@ def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
             logger.warning(
                 "%s is local, but its override is a remote method; repeat the decorator there", each.where
             )
-        ignored = _differing_stub_options(method, own, is_base=is_base)
+        ignored = _differing_stub_options(method, own, is_interface_base=is_interface_base)
         if isinstance(own.timeout_s, int | float) and own.timeout_s > 0:
             values["timeout_s"] = values["timeout_s"] or own.timeout_s
         errors = _combined_errors(values["raises"], own.raises)
-        if errors is None:
+        if errors is None or (method.oneway and errors):
             # The warning asks to move the option to the interface, where `@service` explains why it is invalid.
             ignored.append("raises")
         else:
-            if method.oneway and errors:
-                ignored.append("raises")
-            values["raises"] = () if method.oneway else errors
+            values["raises"] = errors
         if ignored:
             logger.warning(
                 "%s sets %s, which stubs cannot see; set that on the interface, %s",
@@ -273,10 +277,10 @@ def _options(method: MethodSpec, found: Sequence[Definition]) -> dict[str, Any]:
     return values
 
 
-def _differing_stub_options(method: MethodSpec, own: MethodOptions, *, is_base: bool) -> list[str]:
+def _differing_stub_options(method: MethodSpec, own: MethodOptions, *, is_interface_base: bool) -> list[str]:
     """Return the options that clients read from the interface, and that a definition sets differently."""
     names = ["timeout_s", "idempotent", "oneway", "name"]
-    if is_base and method.timeout_s:  # an interface may override the timeout of its base class
+    if is_interface_base and method.timeout_s:  # an interface may override the timeout of its base class
         names.remove("timeout_s")
     return [name for name in names if getattr(own, name) not in (None, False, getattr(method, name))]
 
@@ -292,33 +296,34 @@ def _combined_errors(known: Sequence[type[Exception]], added: object) -> tuple[t
     return errors
 
 
-def _offload(found: Sequence[Definition]) -> Offload | None:
+def _offload(definitions: Sequence[Definition]) -> Offload | None:
     """Return the `offload` mode that an abstract or a wrapped definition selects, and warn if it has no effect."""
-    for each in found:
-        if each.is_replaced and not each.is_interface:
+    for each in definitions:
+        if each.is_overridden and not each.is_interface:
             continue
         option = _offload_option(each.function)
         offload = _offload_decorator(each) or option
         if offload is None:
             continue
-        outermost = found[0].layers[0]
+        outermost = definitions[0].layers[0]
         has_own_mode = blocking_of(outermost) or _offload_option(outermost)
         is_valid = offload in node_of(Offload).arguments
-        # Warn about an unknown mode, or about "thread" on a method that is `async def` below all of its decorators.
-        if not is_valid or (has_own_mode and offload == "thread" and is_async(inspect.unwrap(outermost))):
+        # A thread cannot run a method that is `async def` below all of its decorators.
+        is_thread_for_async = has_own_mode and offload == "thread" and is_async(inspect.unwrap(outermost))
+        # The mode comes from another definition or an inner decorator, and a server never offloads an async method.
+        stays_on_loop = not has_own_mode and is_async(outermost)
+        if not is_valid or is_thread_for_async:
             logger.warning(
                 "%s: offload=%r has no effect; use @rpcfw.in_thread on a `def` method", each.where, offload
             )
-        elif not has_own_mode and is_async(outermost) and (offload == "process" or option == "thread"):
-            # The mode comes from another definition or an inner decorator, but the running method is async, so it stays
-            # on the event loop. "thread" is only reported if it was set as an option. `@in_thread` under an async
-            # decorator, for example, causes no warning, whereas `@in_process` does.
+        elif stays_on_loop and (offload == "process" or option == "thread"):
+            # `@in_thread` is exempt, because it still uses a thread when an outer decorator calls it.
             logger.warning(
                 "%s does not run in another %s; use @rpcfw.in_%s as the outermost decorator of a `def` method",
-                *(found[0].where, offload, offload),
+                *(definitions[0].where, offload, offload),
             )
         # A mode is only inherited if the running method has none of its own, and never from an overridden method.
-        return None if has_own_mode or each.is_replaced or not is_valid else offload
+        return None if has_own_mode or each.is_overridden or not is_valid else offload
     return None
 
 
@@ -342,14 +347,14 @@ class _ScheduledDependencies:
         entries: Pairs of a parameter's name and the dependency that the parameter declares.
     """
 
-    def __init__(self, method: MethodSpec, found: Sequence[Definition], cls: type) -> None:
+    def __init__(self, method: MethodSpec, definitions: Sequence[Definition], cls: type) -> None:
         self.entries: list[tuple[str, Dependency]] = []
-        running = next((each for each in found if each.runs), None)
+        running = next((each for each in definitions if each.runs), None)
         if running is not None and running.function is running.layers[0]:
             self.entries += running.dependencies(method).items()
         self._member_names = {id(value): name for base in cls.__mro__ for name, value in vars(base).items()}
         self._global_ids = {
-            id(value) for each in found for value in inspect.unwrap(each.function).__globals__.values()
+            id(value) for each in definitions for value in inspect.unwrap(each.function).__globals__.values()
         }
 
     def has_parameter(self, name: str) -> bool:
@@ -373,33 +378,33 @@ class _ScheduledDependencies:
 
 
 def _dependencies(
-    method: MethodSpec, found: Sequence[Definition], cls: type
+    method: MethodSpec, definitions: Sequence[Definition], cls: type
 ) -> tuple[tuple[str, Dependency], ...]:
     """Return the dependencies that the signature of the running function lacks, in the order in which they run.
 
     Each comes with the name of the parameter that receives its value, or with "" if the value is not passed.
     """
-    if not any(each.dependencies(method) for each in found):
+    if not any(each.dependencies(method) for each in definitions):
         return ()
     if _is_mock(inspect.getattr_static(cls, method.attribute, None)):
         return ()
-    running = [each for each in found if each.runs]
+    running = [each for each in definitions if each.runs]
     sent = {parameter.name for parameter in method.parameters}
-    scheduled = _ScheduledDependencies(method, found, cls)
+    scheduled = _ScheduledDependencies(method, definitions, cls)
     added: list[tuple[str, Dependency]] = []
-    for each in found:
+    for each in definitions:
         # The dependencies in `added` run before those of the running function. If this definition declares A and then
         # B, and only A is scheduled, adding B alone would run B first. `earlier` therefore collects A, to add it before
         # B. A still runs only once, because its value is cached.
         earlier: list[tuple[str, Dependency]] = []
         for name, dependency in each.dependencies(method).items():
-            if not scheduled.has_parameter(name) and name not in sent and _accepts(running, each, name):
+            if not scheduled.has_parameter(name) and name not in sent and _expects_value(running, each, name):
                 receiver = name
             elif same := scheduled.find_same(name, dependency):
                 if same.use_cache:
                     earlier.append(("", same))
                 continue
-            elif each.is_replaced:
+            elif each.is_overridden:
                 # An override may give a parameter another provider. A name such as `_` only marks an unused value, so
                 # two such parameters may be unrelated checks.
                 is_replaced_by_name = scheduled.has_parameter(name) and not name.startswith("_")
@@ -440,7 +445,7 @@ def _is_mock(function: Any) -> bool:
     return isinstance(function, if_loaded("unittest.mock", "NonCallableMock"))
 
 
-def _accepts(running: Sequence[Definition], source: Definition, name: str) -> bool:
+def _expects_value(running: Sequence[Definition], source: Definition, name: str) -> bool:
     """Return whether the running method expects the value of another definition's dependency. Warn if in doubt."""
     # A decorator without `functools.wraps` is a definition of its own, so several definitions can run. `running[-1]` is
     # the innermost one. They all share `layers`, which lists the wrappers before the method itself.
@@ -456,7 +461,7 @@ def _accepts(running: Sequence[Definition], source: Definition, name: str) -> bo
         # may be the intended source of the value.
         placeholders: list[object] = [parameter.empty, ..., None]
         # The dependency of an abstract method runs in any case, so its value also replaces a default such as "" or 0.
-        if not source.is_replaced:
+        if not source.is_overridden:
             placeholders += ["", 0]
         is_expected = not wrappers and parameter.default in placeholders
     if not is_expected:
@@ -470,14 +475,14 @@ def _accepts(running: Sequence[Definition], source: Definition, name: str) -> bo
 
 
 def _parameters(
-    method: MethodSpec, found: Sequence[Definition], cls: type, declared: Any
+    method: MethodSpec, definitions: Sequence[Definition], cls: type, declared: Any
 ) -> tuple[Parameter, ...]:
     """Return the parameters with the constraints of all definitions."""
     parameters = {each.name: each for each in method.parameters}
     # An override that annotates a parameter replaces the constraints of the method that it overrides. `redeclared` has
     # the parameters that the definitions so far have annotated. The interface counts as annotating all of them.
     redeclared = set[str]()
-    for each in found:
+    for each in definitions:
         if each.is_interface:
             redeclared.update(parameters)
             continue
@@ -491,19 +496,19 @@ def _parameters(
                 continue
             if isinstance(own.default, if_loaded("pydantic.fields", "FieldInfo")):
                 hint = Annotated[hint, own.default]
-            if each is found[0] and _has_other_default(own, sent.default):
+            if each is definitions[0] and _has_other_default(own, sent.default):
                 logger.warning(
                     "%s: the default %r has no effect; change it on the interface", where, own.default
                 )
             merged = _merged(where, sent.type, item_type(where, hint) if sent.is_stream else hint)
             # Apply the constraints, unless they belong to an overridden method and the parameter was annotated again.
-            if not (each.is_replaced and name in redeclared):
+            if not (each.is_overridden and name in redeclared):
                 parameters[name] = sent if merged is sent.type else dataclasses.replace(sent, type=merged)
             elif merged is not sent.type:
                 logger.warning("%s: an override drops the constraints; repeat them if you need them", where)
             if hint is not Any:
                 redeclared.add(name)
-        if not each.is_replaced:
+        if not each.is_overridden:
             _report_result(method, each.where, each.hint("return", cls, declared))
     return tuple(parameters.values())
 

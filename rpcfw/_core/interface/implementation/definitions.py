@@ -34,7 +34,7 @@ class Definition:
         where: The class and the method, for messages.
         layers: The class attribute, and the objects that it wraps.
         is_interface: Whether `@service` has read this function.
-        is_replaced: Whether it is a concrete method that a subclass overrides.
+        is_overridden: Whether it is a concrete method that a subclass overrides.
         runs: Whether it is a part of the method that the server calls.
     """
 
@@ -43,7 +43,7 @@ class Definition:
     function: Any
     layers: tuple[Any, ...]
     is_interface: bool
-    is_replaced: bool
+    is_overridden: bool
     runs: bool
 
     def dependencies(self, method: MethodSpec) -> Mapping[str, Dependency]:
@@ -59,16 +59,14 @@ class Definition:
             written = written[1:]  # without `self`
         own = [each for each in written if each.name not in provided]
         # If `get(self, key)` implements `get(self, order_id)`, `key` is matched to `order_id` by its position. That is
-        # unreliable under `wrapper(self, token, *args)`, which may pass other values on. `is_outermost` is only false
-        # under a wrapper function like this one, which names positional parameters besides `self`.
+        # unreliable under `wrapper(self, token, *args)`, which may pass other values on.
         outer = self.layers[0]
-        is_outermost = (
-            outer is self.function or type(outer) is not FunctionType or outer.__code__.co_argcount < 2
-        )
+        is_wrapped = outer is not self.function and type(outer) is FunctionType
+        may_shift_arguments = is_wrapped and outer.__code__.co_argcount > 1  # more than `self`
         renamed = {
             each.name: sent.name
             for each, sent in zip(own, method.parameters, strict=False)
-            if is_outermost
+            if not may_shift_arguments
             and each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)
             and not sent.keyword_only
             and each.name not in names
@@ -122,16 +120,17 @@ def definitions_of(
         unbound = getattr(assigned, "__func__", None) or staticmethod(assigned)
         found.insert(0, (implementation, (unbound,)))
     for place, (cls, layers) in enumerate(found):
+        runs = place == 0
         # Skip an overridden method of the same name that belongs to another service of the class.
-        if place and SERVICE_ATTRIBUTE in vars(cls) and cls not in interface.__mro__:
+        if not runs and SERVICE_ATTRIBUTE in vars(cls) and cls not in interface.__mro__:
             continue
         where = f"{cls.__qualname__.rpartition('<locals>.')[2]}.{attribute}"
-        is_replaced = place > 0 and not is_abstract(cls, attribute)
+        is_overridden = not runs and not is_abstract(cls, attribute)
         # Layers that `functools.wraps` links unwrap to the same function, and count as one definition. They are added
         # from the inside out, so the dict keeps the outermost layer. The loop restores the original order.
         functions = {inspect.unwrap(each): each for each in reversed(layers) if _is_function(each)}
         for function in reversed(functions.values()):
-            yield Definition(where, cls, function, layers, function is declared, is_replaced, place == 0)
+            yield Definition(where, cls, function, layers, function is declared, is_overridden, runs)
 
 
 def _is_function(layer: Any) -> bool:

@@ -52,7 +52,7 @@ _REFINEMENTS = (
     "PastDatetime",
     "FutureDatetime",
 )
-"""pydantic's classes that stand for a built-in type with a constraint."""
+"""pydantic's classes that represent a built-in type with a constraint."""
 _MAX_DEPTH = 8
 """Stops the expansion of recursive aliases."""
 
@@ -79,7 +79,9 @@ def merged_type(declared: Any, implemented: Any, report: _Report, depth: int = 0
     members, candidates = _members(interface.type), _members(implementation.type)
     # If the types are unrelated, as with `str` and `Annotated[int, Field(gt=0)]`, the implementation's notes cannot
     # apply to any value of the interface's type. Report the annotation as not enforced.
-    if implementation.notes and not any(_includes(each, member) for each in candidates for member in members):
+    if implementation.notes and not any(
+        _can_apply_to(each, member) for each in candidates for member in members
+    ):
         report(label(implemented))
         return declared
     if len(members) > 1 and len(candidates) == 1:
@@ -121,7 +123,11 @@ def _added_notes(interface: _Annotation, implementation: _Annotation, report: _R
     # A FastAPI marker such as `Query(gt=0)` holds both a constraint and the source of the value. If the marker was
     # dropped or wrapped above because of its constraint, add a copy that only names the source.
     for note in implementation.notes:
-        if _source(note) and _overlaps(note, known) and _source(note) not in map(_source, known):
+        if (
+            _request_source(note)
+            and _overlaps(note, known)
+            and _request_source(note) not in map(_request_source, known)
+        ):
             source_only = copy.copy(note)
             source_only.metadata = []
             added.append(source_only)
@@ -158,7 +164,7 @@ def _merged_union(interface: _Annotation, candidates: tuple[Any, ...], report: _
 def _adds_rules_by_position(declared: Any, implemented: Any) -> bool:
     """Return whether `implemented` is a fixed-length tuple with rules, which a type such as a list cannot take."""
     is_fixed_tuple = _class_of(implemented) is tuple and ... not in parts_of(implemented)
-    return is_fixed_tuple and _class_of(declared) is not tuple and _has_rules(implemented)
+    return is_fixed_tuple and _class_of(declared) is not tuple and _may_validate(implemented)
 
 
 def _paired_arguments(declared: Any, implemented: Any) -> list[tuple[Any, Any]]:
@@ -187,27 +193,27 @@ def _replaces_output(note: Any) -> bool:
     return _has_function(note) and type(note).__name__ != "BeforeValidator"
 
 
-def copied_type(declared: Any, merged: Any, is_changed: bool = False, depth: int = 0) -> Any:
+def copied_type(declared: Any, merged: Any, has_validator: bool = False, depth: int = 0) -> Any:
     """Return the type with which a validated argument is copied, for example to another process.
 
     The result is based on `declared`, so that the implementation's validators do not run again. A validator may have
     turned 1 into 0 although the interface requires `gt=0`, and the copy would then fail. Constraints are therefore
-    removed from each part of the type that the implementation adds a validator to. `is_changed` is true if an
-    enclosing type has an added validator.
+    removed from each part of the type that the implementation adds a validator to. `has_validator` is true if
+    an enclosing type has an added validator.
     """
-    if (merged == declared and not is_changed) or declared is ... or depth > _MAX_DEPTH:
+    if (merged == declared and not has_validator) or declared is ... or depth > _MAX_DEPTH:
         return declared
     inner, notes = _unwrapped(declared)
     merged_inner, merged_notes = _unwrapped(merged)
-    is_changed = is_changed or any(_has_function(note) and note not in notes for note in merged_notes)
+    has_validator = has_validator or any(_has_function(note) and note not in notes for note in merged_notes)
     declared_parts, merged_parts = parts_of(inner), parts_of(merged_inner)
     pairs = zip(
         declared_parts,
         merged_parts if len(declared_parts) == len(merged_parts) else declared_parts,
         strict=True,
     )
-    parts = tuple(copied_type(*pair, is_changed, depth + 1) for pair in pairs)
-    kept = [note for note in notes if not (is_changed and _constraint_names(note))]
+    parts = tuple(copied_type(*pair, has_validator, depth + 1) for pair in pairs)
+    kept = [note for note in notes if not (has_validator and _constraint_names(note))]
     if parts != tuple(declared_parts):
         inner = rebuilt(inner, parts)
     elif len(kept) == len(notes):
@@ -253,7 +259,7 @@ def _class_of(hint: Any) -> Any:
 
 def _counterpart(member: Any, candidates: tuple[Any, ...], report: _Report) -> Any:
     """Return the member of the implementation's union that corresponds to one of the interface's, or `Any`."""
-    choices = [each for each in candidates if each is not types.NoneType and _includes(each, member)]
+    choices = [each for each in candidates if each is not types.NoneType and _can_apply_to(each, member)]
     if member is types.NoneType or member in candidates:
         return Any
     # Prefer the exact class: for the member `int`, choose `int` from `int | float`. With `PositiveInt | Literal[-1]`,
@@ -266,7 +272,7 @@ def _counterpart(member: Any, candidates: tuple[Any, ...], report: _Report) -> A
     if choices and _can_check_twice(choices) and _class_of(member) in (str, int, float):
         return Annotated[_class_of(member), _SecondCheck(Union[tuple(choices)])]  # noqa: UP007  # a tuple of members
     if any(
-        _has_rules(each) or _is_stricter(each, member) for each in candidates if each is not types.NoneType
+        _may_validate(each) or _is_stricter(each, member) for each in candidates if each is not types.NoneType
     ):
         report(" | ".join(map(label, candidates)))
     return Any
@@ -278,11 +284,8 @@ def _can_check_twice(choices: list[Any]) -> bool:
     return not any(_has_function(note) or type(note).__module__ == "msgspec" for note in notes)
 
 
-def _has_rules(hint: Any, depth: int = 0) -> bool:
-    """Return whether a type contains a note, a message class, an enum or a class with its own pydantic schema.
-
-    Every note counts, even one for which `_is_rule` is false.
-    """
+def _may_validate(hint: Any, depth: int = 0) -> bool:
+    """Return whether a type contains a note, a message class, an enum or a class with its own pydantic schema."""
     inner, notes = _unwrapped(hint)
     is_checked = (
         notes
@@ -291,11 +294,11 @@ def _has_rules(hint: Any, depth: int = 0) -> bool:
         or hasattr(inner, "__get_pydantic_core_schema__")
     )
     return bool(is_checked) or (
-        depth < _MAX_DEPTH and any(_has_rules(part, depth + 1) for part in parts_of(inner))
+        depth < _MAX_DEPTH and any(_may_validate(part, depth + 1) for part in parts_of(inner))
     )
 
 
-def _includes(implemented: Any, declared: Any) -> bool:
+def _can_apply_to(implemented: Any, declared: Any) -> bool:
     """Return whether the metadata of the implementation's type can apply to the values of the interface's."""
     declared_cls, implemented_cls = _class_of(declared), _class_of(implemented)
     if Any in (declared_cls, implemented_cls) or declared_cls is implemented_cls:
@@ -331,12 +334,12 @@ def _is_stricter(implemented: Any, declared: Any) -> bool:
     # If the interface declares `str` and the implementation expects `Path`, the method still receives a `str`. An
     # unrelated class therefore counts as stricter, so that it is reported. Abstract classes are exempt: a `list`
     # satisfies `Sized`, for example, without inheriting from it.
-    is_class = (
+    is_unrelated_class = (
         isinstance(implemented, type)
         and not inspect.isabstract(implemented)
-        and not _includes(implemented, declared)
+        and not _can_apply_to(implemented, declared)
     )
-    return is_class or _has_rules(implemented)
+    return is_unrelated_class or _may_validate(implemented)
 
 
 def _is_rule(note: Any) -> bool:
@@ -423,7 +426,7 @@ def _identity(note: Any) -> Any:
     return repr(getattr(note, "metadata", None) or note)  # the description of a `Field` does not matter
 
 
-def _source(note: Any) -> Any:
-    """Return what one of FastAPI's parameter markers says about the place of its value, or None for other notes."""
+def _request_source(note: Any) -> Any:
+    """Return the part of the request that a FastAPI marker such as `Query()` selects, or None for other notes."""
     is_marker = type(note).__module__ == "fastapi.params"
     return (type(note), note.alias, getattr(note, "embed", None)) if is_marker else None
