@@ -47,7 +47,7 @@ class ReplyStream(Items):
         self._reply.interrupted()
 
     def __del__(self) -> None:
-        self._reply.let_go(over=self._over)
+        self._reply.release(has_ended=self._over)
 
 
 class _Reply:
@@ -68,32 +68,32 @@ class _Reply:
         self._context: contextvars.Context | None = None
         self._task: asyncio.Task[None] | None = None
         self._closing: asyncio.Task[None] | None = None
-        self._given: Batch | BaseException | None = None  # the task's output, until a reader takes it
+        self._unread: Batch | BaseException | None = None  # the task's output, until a reader takes it
         self._readers = Notifier()
         self._start = StreamStart()
-        self._asked: asyncio.Future[None] | None = None  # a reader resolves it to request the next batch
+        self._batch_requested: asyncio.Future[None] | None = None  # resolved by a reader
         self._creator = _current_task()
-        # `_interrupted` is true from a cancelled read until the next read.
-        self._watches_creator = self._interrupted = False
+        self._watches_creator = self._last_read_cancelled = False
 
     def __aiter__(self) -> Self:
         return self
 
     def __anext__(self) -> Awaitable[Batch]:
-        self._interrupted = False
-        if self._batches is None or self._given is not None:
-            return self._relayed()
+        self._last_read_cancelled = False
+        if self._batches is None or self._unread is not None:
+            return self._read_through_task()
         return self._batches.__anext__()
 
     async def wait_started(self) -> None:
         """Wait for the start of the stream. Its outcome, even an error, remains available to readers."""
-        start, self._interrupted = self._start, False
+        self._last_read_cancelled = False
+        start = self._start
         if start.waiter is None:
             start.waiter = asyncio.get_running_loop().create_future()
             if start.is_set:
                 start.wake(None)
             elif self._over:
-                start.wake(self._given if isinstance(self._given, BaseException) else self._closed())
+                start.wake(self._unread if isinstance(self._unread, BaseException) else self._closed_error())
             elif self._task is None:
                 self._begin()
         if (error := await asyncio.shield(start.waiter)) is not None:
@@ -106,10 +106,10 @@ class _Reply:
             self._task.cancel()
             await asyncio.wait([self._task])
             self._task = None  # its exception references the cancelled frames
-        self._given = None
+        self._unread = None
         self._readers.notify()
         if self._start.waiter is not None:
-            self._start.wake(self._closed())
+            self._start.wake(self._closed_error())
         await self._close_items()
 
     async def _close_items(self) -> None:
@@ -123,7 +123,7 @@ class _Reply:
         """Handle the cancellation of a task that was waiting for the next item."""
         # The stream remains readable, as after a timeout of `asyncio.wait_for`. But if the task that created the stream
         # ends as cancelled before the next read, close the call. That task's traceback could keep the stream alive.
-        self._interrupted = True
+        self._last_read_cancelled = True
         creator = self._creator()
         if creator is not None and not self._watches_creator:
             self._watches_creator = True
@@ -131,55 +131,54 @@ class _Reply:
 
     def _creator_ended(self, creator: asyncio.Task[Any]) -> None:
         self._watches_creator = False
-        if creator.cancelled() and self._interrupted:
-            self._leave()
+        if creator.cancelled() and self._last_read_cancelled:
+            self._close_abandoned()
 
-    def let_go(self, *, over: bool) -> None:
+    def release(self, *, has_ended: bool) -> None:
         """Release the call after its `ReplyStream` was garbage collected. This may be called from any thread."""
         loop = self._loop
-        # `over` means that the stream was exhausted or closed, so `_leave` has no call to cancel.
-        self._over |= over
+        self._over |= has_ended
         if loop is None or loop.is_closed():
             return
         if running_loop() is loop:
-            self._leave()
+            self._close_abandoned()
         else:
-            loop.call_soon_threadsafe(self._leave, context=self._context)
+            loop.call_soon_threadsafe(self._close_abandoned, context=self._context)
 
-    def _leave(self) -> None:
+    def _close_abandoned(self) -> None:
         """Close an abandoned stream in the background, unless it has already ended."""
         creator = self._creator()
         if creator is not None and self._watches_creator:
             creator.remove_done_callback(self._creator_ended)
         if self._over:
-            self._given = None  # an unretrieved error whose traceback references this object
+            self._unread = None  # an unretrieved error whose traceback references this object
         elif self._loop is not None:
             self._closing = self._loop.create_task(self.aclose(), context=self._context)
 
     # Reading through the task
 
-    async def _relayed(self) -> Batch:
+    async def _read_through_task(self) -> Batch:
         """Ask the task for the next batch, starting the task if necessary, and return the batch or raise its error."""
-        asked = False  # whether this reader has already waited for a batch
-        while self._given is None:
+        has_waited = False
+        while self._unread is None:
             if self._batches is not None:  # another reader took the first batch
                 return await self._batches.__anext__()
             if self._over:
                 # A reader that was already waiting must not mistake `aclose` for the normal end of the stream.
-                raise self._closed() if asked else StopAsyncIteration
+                raise self._closed_error() if has_waited else StopAsyncIteration
             if self._task is None:
                 self._begin()
-            if self._asked is not None and not self._asked.done():
-                self._asked.set_result(None)
-            asked = True
+            if self._batch_requested is not None and not self._batch_requested.done():
+                self._batch_requested.set_result(None)
+            has_waited = True
             await self._readers.next_change()
-        given, self._given = self._given, None
+        output, self._unread = self._unread, None
         try:
-            if isinstance(given, BaseException):
-                raise given
-            return given
+            if isinstance(output, BaseException):
+                raise output
+            return output
         finally:
-            del given  # its traceback references this frame, which would form a cycle
+            del output  # its traceback references this frame, which would form a cycle
 
     def _begin(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -188,7 +187,7 @@ class _Reply:
 
     async def _relay(self) -> None:
         """Start the streaming call, and fetch a batch of reply items each time the consumer asks for more."""
-        outcome: BaseException = self._closed()
+        outcome: BaseException = self._closed_error()
         stream_start.set(self._start)
         try:
             self._items = await self._call()
@@ -197,11 +196,11 @@ class _Reply:
                 # Once the stream survives a cancelled read, readers use it directly and this task ends.
                 if is_cancel_safe(batches):
                     self._batches = batches
-                self._give(batch)
+                self._deliver(batch)
                 if self._batches is not None:
                     return
-                self._asked = asyncio.get_running_loop().create_future()
-                await self._asked
+                self._batch_requested = asyncio.get_running_loop().create_future()
+                await self._batch_requested
             outcome = StopAsyncIteration()
         except Exception as error:
             outcome = error
@@ -211,19 +210,19 @@ class _Reply:
                 try:
                     await self._close_items()
                 finally:
-                    self._give(outcome)
+                    self._deliver(outcome)
             del outcome  # its traceback references this frame, which would form a cycle
 
-    def _give(self, what: Batch | BaseException) -> None:
+    def _deliver(self, output: Batch | BaseException) -> None:
         """Pass a batch, an error or the end of the stream to the readers. Each of them also ends `wait_started`."""
-        self._given = what
-        if isinstance(what, BaseException) and not isinstance(what, StopAsyncIteration):
-            self._start.wake(what)
+        self._unread = output
+        if isinstance(output, BaseException) and not isinstance(output, StopAsyncIteration):
+            self._start.wake(output)
         elif not self._start.is_set:
             self._start.set()
         self._readers.notify()
 
-    def _closed(self) -> RpcError:
+    def _closed_error(self) -> RpcError:
         return RpcError(Code.CANCELLED, f"{self._path}: the stream was closed before all items were received")
 
 

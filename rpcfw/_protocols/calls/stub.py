@@ -44,7 +44,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 _FOREVER = math.inf
 _NAMED_CALLS = 100
 """How many calls of a stub and its copies get the method's name for their coroutine, for "never awaited" warnings."""
-_PASSED_S = -1e-9
+_EXPIRED_TIMEOUT_S = -1e-9
 """The value for a timeout that has already expired. It is negative because 0 would be treated as unset."""
 _UNARY = CallKind.UNARY
 
@@ -183,7 +183,7 @@ class Stub(core.Stub):
             wait_for_ready = earlier.waits if wait_for_ready is None else wait_for_ready
         if timeout_s is not None:
             check_timeout(timeout_s, "with_options", may_have_passed=True)
-            stub._timeout_s = timeout_s if timeout_s > 0 else _PASSED_S
+            stub._timeout_s = timeout_s if timeout_s > 0 else _EXPIRED_TIMEOUT_S
             stub._handler = self._client.handler  # bypass the timeouts of traffic rules
         if metadata is not None:
             stub._metadata = add_metadata(self._metadata, metadata)
@@ -202,9 +202,11 @@ class Stub(core.Stub):
         # the loop and names the coroutine. On Python 3.11 (`ASKS_SYSTEM`), `get_running_loop` makes a system call, so
         # test a lock that only the loop's thread owns instead.
         loop: Any = self._loop
-        if not (
-            self._thread._is_owned() and loop.is_running() if ASKS_SYSTEM else get_running_loop() is loop
-        ):
+        if ASKS_SYSTEM:
+            is_on_loop = self._thread._is_owned() and loop.is_running()
+        else:
+            is_on_loop = get_running_loop() is loop
+        if not is_on_loop:
             return self._call_by_name(method, arguments)
         timeout_s = self._timeout_s or method.timeout_s
         if timeout_s is None and method.kind is _UNARY:

@@ -102,8 +102,8 @@ class CompiledDispatch:
         `body` is the encoded result, if the core has encoded it. `begun` has the start time and the request's size.
         """
         context: Any = call.server_context
-        # False means that there is no task to cancel, whereas None would mean that the call has ended. `_cancellable`
-        # sets the task if this coroutine waits.
+        # The handler has ended, so there is nothing to cancel unless sending has to wait (see `_cancellable`).
+        # `task` is False while a call has no task to cancel. None would mark the whole call as ended.
         context.task = False
         if self.is_timed:
             # No local variable for the observation: it will hold the error, whose traceback refers to this frame.

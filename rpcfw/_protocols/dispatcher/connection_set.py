@@ -12,7 +12,7 @@ from rpcfw._core.runtime.notifier import Notifier
 _CHECK_INTERVAL_S = 0.25
 _BUSY_CHECK_INTERVAL_S = 1.0
 _FEW_CONNECTIONS = 256
-_BLOCKED_S = 1.0
+_LOOP_BLOCKED_S = 1.0
 _BUFFER_BYTES = 64 * 1024
 
 
@@ -45,7 +45,7 @@ class ConnectionSet:
         self._open: dict[TrackedConnection, None] = {}
         self._changed = Notifier()
         self._timer: asyncio.TimerHandle | None = None
-        self.closed = self._skipped = False
+        self.closed = self._is_check_skipped = False
         self.draining = False
 
     def __len__(self) -> int:
@@ -78,7 +78,7 @@ class ConnectionSet:
         self.draining = True
         for connection in list(self._open):
             connection.shut_down()
-        await self._emptied()
+        await self._wait_until_empty()
 
     async def close(self) -> None:
         """Close all connections and wait until their data is sent. If this is cancelled, the data is discarded."""
@@ -86,7 +86,7 @@ class ConnectionSet:
         try:
             for connection in list(self._open):
                 connection.close()
-            await self._emptied()
+            await self._wait_until_empty()
         finally:
             if self._timer is not None:
                 self._timer.cancel()
@@ -94,7 +94,7 @@ class ConnectionSet:
             for connection in list(self._open):
                 connection.abort()
 
-    async def _emptied(self) -> None:
+    async def _wait_until_empty(self) -> None:
         while self._open:
             await self._changed.next_change()
 
@@ -113,8 +113,8 @@ class ConnectionSet:
         now = asyncio.get_running_loop().time()
         # After the event loop was blocked, skip one check, so that the data that has arrived in the meantime is read
         # first. Never skip two in a row, or an overloaded server would enforce no timeouts.
-        self._skipped = now - due > _BLOCKED_S and not self._skipped
-        if self._skipped:
+        self._is_check_skipped = now - due > _LOOP_BLOCKED_S and not self._is_check_skipped
+        if self._is_check_skipped:
             return
         for connection in list(self._open):
             connection.check_timeouts(now)

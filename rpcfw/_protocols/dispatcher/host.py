@@ -208,8 +208,8 @@ class ProtocolDetector(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._link = transport
         sock = transport.get_extra_info("socket")
-        # `free_connections` is negative above the limit, and does not count this connection yet.
-        is_full = self._host.free_connections <= -OVERFLOW_CONNECTIONS
+        connections_over_limit = -self._host.free_connections  # not counting this one
+        is_full = connections_over_limit >= OVERFLOW_CONNECTIONS
         if (
             not self._host.connections.add(self)
             or is_full

@@ -37,8 +37,8 @@ _DOWNSTREAM_VIEWS = {
     Code.UNAUTHENTICATED: PublicView("the credentials are missing or invalid", logging.INFO),
 }
 """What the public sees of another service's errors. Those were written for an rpcfw client, and may hold advice."""
-_PLAIN = (str, int, float, type(None))
-_FOR_RETRIES = ("retry_after_s", "waited_s", "outcome")
+_SCALAR_TYPES = (str, int, float, type(None))
+_RETRY_DETAILS = ("retry_after_s", "waited_s", "outcome")
 """The error details that clients use to decide whether to retry."""
 
 
@@ -133,7 +133,7 @@ def outward(path: str, answer: RpcError, error: RpcError, *, dev: bool = False) 
         "%s: a downstream call failed: %s: %s", path, error.code.name, error.message
     )
     message = f"{path}: a downstream call failed; see the server's log for details"
-    details = {name: value for name, value in answer.details.items() if name in _FOR_RETRIES}
+    details = {name: value for name, value in answer.details.items() if name in _RETRY_DETAILS}
     hidden = RpcError(error.code, message, details, executed=answer.executed)
     return with_view(hidden, PublicView(f"{path}: a downstream call failed"))
 
@@ -153,7 +153,7 @@ def unsendable(codec: MethodCodec, error: BaseException, problem: MessageError) 
 def decoding_error(error: RpcError, cause: Exception) -> RpcError:
     """Return the error for a request that cannot be decoded, given the default error and the decoder's exception.
 
-    The public is not told how to raise a limit, or why a validator has crashed. An ``HTTPException`` gives its status.
+    The public view omits how to raise a limit, and why a validator has crashed. An ``HTTPException`` keeps its status.
     """
     if isinstance(cause, MessageTooLarge):
         message = "decoding the message would use too much memory; send less data at a time, or use a stream"
@@ -203,7 +203,7 @@ def _narrowed(declared: ErrorCodec, error: Exception) -> Exception:
         return narrowed
     if type(error) is cls:
         return error
-    if all(isinstance(arg, _PLAIN) for arg in error.args):
+    if all(isinstance(arg, _SCALAR_TYPES) for arg in error.args):
         # The round trip creates an instance of the declared class, as the caller would.
         return declared.decode(declared.encode(error))
     return declared.error(str(error))  # for example, UnicodeDecodeError holds its entire input

@@ -157,7 +157,8 @@ async def send_items(
         encode: Serializes an item.
         write: Sends a batch. It receives the data and the number of items.
         drain: Waits until more data can be sent.
-        sender: Its attribute `use_gzip` says whether to compress the next message if it is large.
+        sender: Its attribute `use_gzip` says whether to compress the next message if it is large. It is read for
+            each item, because a grpcio servicer can change it during the stream.
     """
     loop = asyncio.get_running_loop()
     clock = clock_of(loop)

@@ -121,9 +121,8 @@ def status_of(
             )
     except (TypeError, ValueError, OverflowError, RecursionError):
         return GrpcStatus(code, f"{message} (the details cannot be serialized)")
-    # The last argument is `is_rich`. An error from `error_with_details` has the key `DETAILS`, and is sent as a
-    # google.rpc.Status even if its list of details is empty.
-    return GrpcStatus(code, str(message), details, DETAILS in error.details)
+    # An error from `error_with_details` is sent as a google.rpc.Status even if its list of details is empty.
+    return GrpcStatus(code, str(message), details, is_rich=DETAILS in error.details)
 
 
 def error_from(trailers: Mapping[str, str], codec: ProtoMethod) -> Exception:

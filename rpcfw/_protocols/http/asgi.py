@@ -1,7 +1,7 @@
 """Adapts an ASGI request to an `Exchange`.
 
 rpcfw can be mounted inside a *parent* application, such as FastAPI or Litestar. ASGI passes a decoded path, in which
-``%2F`` can no longer be told from a slash, and each framework reports the mount point differently. So the path for
+``%2F`` is indistinguishable from a slash, and each framework reports the mount point differently. So the path for
 routing is rebuilt from the decoded path and the raw one.
 """
 
@@ -128,20 +128,20 @@ class AsgiExchange(Exchange):
 
     async def _read(self, receive: Receive, stall_s: float) -> None:
         loop = asyncio.get_running_loop()
-        # The deadline for the next part of the body, or None once the body is complete.
-        read_by: float | None = loop.time() + stall_s
+        read_by = loop.time() + stall_s  # the deadline for the next part of the body
+        is_body_complete = False
         received = 0
         try:
             while not self._finished:
-                while self._paused and read_by is not None:
+                while self._paused and not is_body_complete:
                     await self._changed.next_change()
                     read_by = loop.time() + stall_s
-                async with asyncio.timeout_at(read_by):
+                async with asyncio.timeout_at(None if is_body_complete else read_by):
                     message = await receive()
                 if message["type"] != "http.request":
                     self._is_abandoned = not self.started
                     break
-                if read_by is None:
+                if is_body_complete:
                     continue
                 body, latest = message.get("body", b""), loop.time() + stall_s
                 read_by = latest if self.is_upload else min(latest, read_by + len(body) / MIN_BODY_RATE)
@@ -153,7 +153,7 @@ class AsgiExchange(Exchange):
                 if body and self.listener is not None:
                     self.listener.on_body(body)
                 if not message.get("more_body"):
-                    read_by = None  # the next message is the disconnect
+                    is_body_complete = True  # keep reading to detect a disconnect
                     if self.listener is not None:
                         self.listener.on_body_end()
         except TimeoutError:

@@ -37,6 +37,8 @@ MAX_PIPELINED: Final = 32
 MIN_BODY_RATE: Final = 1024
 """The minimum rate of a request body, in bytes per second. Receiving this much extends its deadline by one second."""
 _READ_AHEAD_BYTES: Final = 64 * 1024
+_COPY_LIMIT_BYTES: Final = 64 * 1024
+"""A body of this size is not joined to its headers, which would copy it."""
 _WRITE_HIGH_BYTES: Final = 256 * 1024
 _LAST_REQUEST_S: Final = 0.25
 """During shutdown, how long an idle connection stays open, so that a request that is on its way is not lost."""
@@ -76,8 +78,7 @@ class Http1Exchange(Exchange):
         received: Whether the whole request has been received.
         finished: Whether the response has ended or the client has disconnected.
         paused: Whether the listener has stopped reading the body.
-        is_chunked: Whether a streamed response is sent in chunks. False for every HTTP/1.0 request, and for a stream
-            with a Content-Length.
+        is_http11: False for an HTTP/1.0 client, which does not support chunked responses.
         number: The position of this request on its connection.
         error: The error to send instead of passing the request to the application.
     """
@@ -86,7 +87,8 @@ class Http1Exchange(Exchange):
     error: HttpError | None = None
     number = 0
     received = finished = paused = is_streaming = expects_continue = False
-    keep_alive = is_chunked = True
+    keep_alive = is_http11 = True
+    _is_chunked = _has_content_length = False  # the framing of a streamed response, which `start` selects
 
     def __init__(
         self, connection: Http1Connection, method: str, target: str, headers: dict[str, str]
@@ -118,12 +120,11 @@ class Http1Exchange(Exchange):
         # large, has an unknown size, or may never come because the client waits for 100 Continue.
         if not self.received:
             length = self.headers.get("content-length")
-            if self.expects_continue or length is None or int(length) > _READ_AHEAD_BYTES:
-                # A request without a body also gets here, because it has no Content-Length. It has no Transfer-Encoding
-                # either, and is the only request here whose connection stays open.
-                self.keep_alive = (
-                    self.keep_alive and length is None and "transfer-encoding" not in self.headers
-                )
+            if length is None:
+                if "transfer-encoding" in self.headers:  # otherwise, the request has no body
+                    self.keep_alive = False
+            elif self.expects_continue or int(length) > _READ_AHEAD_BYTES:
+                self.keep_alive = False
         if status in (204, 304):
             self._connection.write(self._head(status, headers, b"\r\n"))
         else:
@@ -136,20 +137,22 @@ class Http1Exchange(Exchange):
             self.resume_body()
             self.is_streaming = True
             if any(name == "content-length" for name, _ in headers):
-                self.is_chunked = False
-            elif not self.is_chunked:
+                self._has_content_length = True
+            elif self.is_http11:
+                self._is_chunked = True
+            else:
                 # In HTTP/1.0, only closing the connection can end a body of unknown length.
                 self.keep_alive = False
-            end = b"transfer-encoding: chunked\r\n\r\n" if self.is_chunked else b"\r\n"
+            end = b"transfer-encoding: chunked\r\n\r\n" if self._is_chunked else b"\r\n"
             self._connection.write(self._head(status, headers, end))
 
     def write(self, data: bytes) -> None:
         if data and not self.finished and self.method != "HEAD":
-            self._connection.write(b"%x\r\n%b\r\n" % (len(data), data) if self.is_chunked else data)
+            self._connection.write(b"%x\r\n%b\r\n" % (len(data), data) if self._is_chunked else data)
 
     def end(self, trailers: Headers = ()) -> None:
         if not self.finished:
-            if self.is_chunked and self.method != "HEAD":
+            if self._is_chunked and self.method != "HEAD":
                 self._connection.write(f"0\r\n{_lines(trailers)}\r\n".encode())
             self.keep_alive = self.keep_alive and self.received
             self._connection.finish(self)
@@ -157,7 +160,8 @@ class Http1Exchange(Exchange):
     def abort(self) -> None:
         if not self.finished:
             self.keep_alive = False
-            if not self.is_chunked:  # closing the connection normally would mark the end of the body
+            # A client detects a missing last chunk. Without chunks, a normal close could pass for the end of the body.
+            if not self.is_http11 or self._has_content_length:
                 self._connection.abort()
             self._connection.finish(self)
         elif self._connection.is_blocked_by(self):
@@ -187,9 +191,9 @@ class Http1Exchange(Exchange):
         if not self.keep_alive or connection.is_ending:
             self.keep_alive = False
             end = b"connection: close\r\n" + end
-        elif not self.is_chunked:
-            # `is_chunked` is False for every HTTP/1.0 client, which assumes that the connection closes unless it
-            # receives this header. An HTTP/1.1 stream with a Content-Length also gets the header, which is harmless.
+        elif not self.is_http11 or self._has_content_length:
+            # An HTTP/1.0 client assumes that the connection closes unless it receives this header. For an HTTP/1.1
+            # stream with a Content-Length, the header is unnecessary but harmless.
             end = b"connection: keep-alive\r\n" + end
         every = self.with_extra(headers) if self.extra_headers else tuple(headers)
         # The time is rounded to seconds, so that `response_start` can cache its result.
@@ -237,7 +241,7 @@ class Http1Connection(asyncio.BufferedProtocol):
         self._queue: deque[Http1Exchange] = deque()
         self._current: Http1Exchange | None = None
         self._early_bytes = 0  # the total size of the bodies in `_queue`
-        self._begun = 0  # the number of requests that have been started
+        self._requests_begun = 0
         self._opened_at = self._active_at = self._loop.time()
         self._read_by = math.inf  # the deadline for more data, while a request is incomplete
         self._close_by = math.inf  # see `_close_after`
@@ -292,7 +296,7 @@ class Http1Connection(asyncio.BufferedProtocol):
 
     def pause_writing(self) -> None:
         self._write_paused = True
-        # The buffer has filled up anew, so `_check_write_timeout` must not compare it with its earlier size.
+        # The buffer has filled up again, so `_check_write_timeout` must not compare it with its earlier size.
         self._unsent_bytes = 0
 
     def resume_writing(self) -> None:
@@ -315,7 +319,7 @@ class Http1Connection(asyncio.BufferedProtocol):
     ) -> Http1Exchange:
         exchange = Http1Exchange(self, method, target, headers)
         exchange.keep_alive = keep_alive
-        exchange.is_chunked = is_http11
+        exchange.is_http11 = is_http11
         self._read_by = self._first_request_by = math.inf
         if "expect" in headers:
             exchange.expects_continue = is_http11 and headers["expect"].lower() == "100-continue"
@@ -357,15 +361,14 @@ class Http1Connection(asyncio.BufferedProtocol):
     def write(self, data: bytes, body: bytes = b"") -> None:
         if self._lost or self._link.is_closing():
             return
-        # Avoid copying a large body. The constant only serves as a size threshold here.
-        if len(body) < _READ_AHEAD_BYTES:
+        if len(body) < _COPY_LIMIT_BYTES:
             self._link.write(data + body)
         else:
             vectored_write(self._link)([data, body])
 
     def is_blocked_by(self, exchange: Http1Exchange) -> bool:
         """Return whether the write buffer is full with the response to a request."""
-        return self._write_paused and not self._lost and exchange.number == self._begun
+        return self._write_paused and not self._lost and exchange.number == self._requests_begun
 
     async def drain(self, exchange: Http1Exchange) -> None:
         while self.is_blocked_by(exchange):
@@ -477,7 +480,7 @@ class Http1Connection(asyncio.BufferedProtocol):
     def _begin(self, exchange: Http1Exchange) -> None:
         """Make a request the current one and pass it to the application, or send its error if it is invalid."""
         self._current = exchange
-        exchange.number = self._begun = self._begun + 1
+        exchange.number = self._requests_begun = self._requests_begun + 1
         try:
             if exchange.error is not None:
                 send_error(exchange, exchange.error)

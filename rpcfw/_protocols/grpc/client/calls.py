@@ -28,7 +28,7 @@ from rpcfw._protocols.calls.attempts import Unsent, source_error
 from rpcfw._protocols.grpc.client.headers import reply_metadata
 from rpcfw._protocols.grpc.client.session import ClientSession
 from rpcfw._protocols.grpc.http2.link import RawHeaders, ResetCode
-from rpcfw._protocols.grpc.messages import MessageReader, send_items
+from rpcfw._protocols.grpc.messages import MessageReader, pack_prefix, send_items
 from rpcfw._protocols.grpc.status import error_from
 from rpcfw._protocols.http.exchange import HeaderDecoder, decode_header
 from rpcfw._protocols.protobuf.method import ProtoMethod
@@ -120,7 +120,7 @@ class ClientCall:
                     owner.usual_trailers = raw
                 self._on_status(headers)
             elif self._reader is not None:
-                raise self._broken("the trailers have no grpc-status")
+                raise self._protocol_error("the trailers have no grpc-status")
             elif (
                 is_last
                 or headers[":status"] != "200"
@@ -139,17 +139,15 @@ class ClientCall:
                 self._reader = MessageReader(limit, headers.get("grpc-encoding", "identity"))
                 owner.usual_head = raw, headers, self._reader
         except RpcError as error:
-            self.fail(self._unreadable(error))
+            self.fail(self._response_error(error))
 
     def on_data(self, data: bytes, is_last: bool) -> None:
         """Handle a part of the response."""
         assert self._reader is not None
         self.owner.session.consume(self.stream, len(data))
         self.owner.session.may_ping_at = 0.0
-        # The data is usually exactly one uncompressed message, which needs no reader. The flag byte is then zero, so
-        # the five-byte prefix, read as one number, equals `len(data) - 5`. That difference is negative for very short
-        # data, and `to_bytes` would raise OverflowError without `signed`.
-        is_whole = data[:5] == (len(data) - 5).to_bytes(5, "big", signed=True)
+        # The data is usually exactly one uncompressed message, which needs no reader.
+        is_whole = len(data) >= 5 and data[:5] == pack_prefix(0, len(data) - 5)
         is_first = self._message is None and not self._owns_reader
         if is_whole and is_first and not is_last and len(data) <= self.owner.session.limits.max_message_bytes:
             self._message = data[5:]
@@ -165,7 +163,7 @@ class ClientCall:
             if self._reader.pending:
                 self._hold(self._reader.pending)
         except RpcError as error:
-            self.fail(self._unreadable(error))
+            self.fail(self._response_error(error))
         else:
             if is_last:
                 self._on_missing_trailers()
@@ -181,10 +179,10 @@ class ClientCall:
         """End a call whose response ends with data. Some proxies append empty data to a status-only response."""
         try:
             if "grpc-status" not in self._headers:
-                raise self._broken("the response ended without a grpc-status")
+                raise self._protocol_error("the response ended without a grpc-status")
             self._on_status(self._headers)
         except RpcError as error:
-            self.fail(self._unreadable(error))
+            self.fail(self._response_error(error))
 
     def on_closed(self, code: int) -> None:
         """Fail the call, because its stream closed before the status arrived."""
@@ -259,7 +257,7 @@ class ClientCall:
                 )
             self._held = size
 
-    def _unreadable(self, error: RpcError) -> RpcError:
+    def _response_error(self, error: RpcError) -> RpcError:
         """Return the caller's error for a problem that occurred while reading the response."""
         # Only errors with the default origin, LOCAL, still need the method's path and their real origin.
         if error.origin is not Origin.LOCAL:
@@ -270,7 +268,7 @@ class ClientCall:
         origin = Origin.LOCAL if code is Code.RESOURCE_EXHAUSTED else Origin.CONNECTION
         return RpcError(code, f"{self.codec.path}: {error.message}", origin=origin, executed=True)
 
-    def _broken(self, problem: str) -> RpcError:
+    def _protocol_error(self, problem: str) -> RpcError:
         return RpcError(Code.INTERNAL, f"{self.codec.path}: {problem}", origin=Origin.CONNECTION)
 
     # The client stream
@@ -356,7 +354,7 @@ class StreamingCall(ClientCall):
                 if not self._is_over:
                     self._is_over = True
                     if self._error is None and self._reader is not None and self._reader.pending:
-                        self._error = self._broken("the stream ended in the middle of a message")
+                        self._error = self._protocol_error("the stream ended in the middle of a message")
             else:
                 await self._changed.next_change()
         error, self._error = self._error, None
@@ -380,7 +378,7 @@ class StreamingCall(ClientCall):
             if self._reader is not None and not self.future.done():
                 self._hold(self._reader.pending)
         except RpcError as error:
-            self._error = self._unreadable(error)
+            self._error = self._response_error(error)
             self._drop()
         if batch and self.call.traffic is not None:
             self.call.traffic.items(len(batch), size, is_sent=False)

@@ -133,7 +133,7 @@ class GrpcConnection(PooledConnection):
         if has_waited and not await self._queue.turn(call):
             raise unsent_error(f"{self.peer} is not responding", has_waited=has_waited)
         if self.draining:
-            raise self._closing(has_waited)
+            raise self._closing_error(has_waited)
         started = self._send(call, self.clock())
         # A GOAWAY frame discards queued requests, and the pool cannot resend a streaming or one-way call. `must_write`
         # makes the session write the request before it parses more incoming frames.
@@ -175,20 +175,18 @@ class GrpcConnection(PooledConnection):
                 headers.remove(_USER_AGENT)
             headers += self._metadata_headers
         if self._services and spec.service in self._services:
-            _address_to(headers, *self._services[spec.service])
+            _address_dubbo_provider(headers, *self._services[spec.service])
         items = _client_stream(call) if spec.kind.streams_in else None
         try:
-            data = (
-                frame(codec.encode_request(call.arguments), self.use_gzip)
-                if items is None or codec.has_header
-                else b""
-            )
+            # A client stream only starts with a message of arguments if the method has other parameters.
+            sends_arguments = items is None or codec.has_header
+            data = frame(codec.encode_request(call.arguments), self.use_gzip) if sends_arguments else b""
         except Exception as error:
             raise RpcError(Code.INVALID_ARGUMENT, f"{spec.path}: {error}", executed=False) from error
         stream = session.request(headers, data, items is None)
         if not stream:
             self._stop_accepting()
-            raise self._closing(has_waited=False)
+            raise self._closing_error(has_waited=False)
         call_class = StreamingCall if spec.kind.streams_out else ClientCall
         started = call_class(self, call, codec, self._loop.create_future())
         started.stream = session.last_stream = stream
@@ -308,8 +306,8 @@ class GrpcConnection(PooledConnection):
         for stream, started in list(self._calls.items()):
             message = f"the connection to {self.peer} was lost: {reason}"
             # A request that was never written can be sent on another connection, unless it has consumed a stream.
-            if stream > self.session.written and not started.call.method.kind.streams_in:
-                started.fail(self._closing(has_waited=False))
+            if stream > self.session.last_written_stream and not started.call.method.kind.streams_in:
+                started.fail(self._closing_error(has_waited=False))
             else:
                 started.fail(RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION))
         self._on_closed()
@@ -319,7 +317,7 @@ class GrpcConnection(PooledConnection):
         self._queue.dismiss()
         self._on_closed()
 
-    def _closing(self, has_waited: bool) -> Unsent:
+    def _closing_error(self, has_waited: bool) -> Unsent:
         """Return the error for a request that was not sent, so that the pool tries another connection."""
         why = f": {self.farewell}" if self.farewell else ""
         return unsent_error(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)
@@ -341,7 +339,9 @@ def _label_headers(labels: Mapping[str, str]) -> RawHeaders:
     return [(name.encode(), labels[name].encode()) for name in _HEADER_LABELS if name in labels]
 
 
-def _address_to(headers: list[tuple[bytes, bytes]], labels: Mapping[str, str], token: str) -> None:
+def _address_dubbo_provider(
+    headers: list[tuple[bytes, bytes]], labels: Mapping[str, str], token: str
+) -> None:
     """Direct a request to one Dubbo provider. As in Java, the caller's own token takes precedence."""
     headers += _label_headers(labels)
     if token and all(name != b"token" for name, _ in headers):

@@ -83,13 +83,12 @@ class DynamicMethod(ProtoMethod):
 def _fill(message: Any, value: Any) -> None:
     """Store a built-in value in an empty message."""
     name = message.DESCRIPTOR.full_name
+    is_mask_text = name == "google.protobuf.FieldMask" and value == str(value)
     if name in well_known.UNTYPED:
         fill, _ = well_known.UNTYPED[name]
         fill(message, value)
-    # This branch takes text such as "user_id,name". For JSON data, `value == str(value)` is equivalent to
-    # `isinstance(value, str)`.
-    elif name == "google.protobuf.FieldMask" and value == str(value) and "_" in value:
-        # Protobuf's JSON parser only accepts camelCase paths, so text with the original names is split here.
+    elif is_mask_text and "_" in value:
+        # Protobuf's JSON parser only accepts camelCase paths, so it would reject a mask such as "user_id,name".
         message.paths.extend(value.split(","))
     elif _is_json_form(name, value):
         message.SetInParent()

@@ -29,12 +29,12 @@ logger = get_logger("rpcfw")
 
 # Just over the five minutes that a gRPC server requires between pings by default.
 MIN_PING_INTERVAL_S: Final = 301.0
-_SILENCE_S: Final = 0.1
-"""A short time, with two uses.
-
-`beat` only uses one of a server's limited pings after this much silence. If `_check` runs this much too late, it
-assumes that the process was paused, and waits this long for a response that may be unread.
-"""
+_HEARTBEAT_SILENCE_S: Final = 0.1
+"""`beat` only uses one of a server's limited pings after this much silence."""
+_PAUSE_S: Final = 0.1
+"""If a timer runs this late, the process was paused, and may not have read the response to a ping yet."""
+_RECHECK_S: Final = 0.1
+"""The time allowed for reading that response after a pause."""
 _CHECK_INTERVAL_S: Final = 1.0
 _LINGER_S: Final = 5.0
 
@@ -64,7 +64,7 @@ class ClientSession(Http2Link):
     Attributes:
         may_ping_at: The loop time from which the server's ping policy allows another ping. `calls.py` sets it to 0
             when headers or data arrive, so 0 also means that the server has reset its limits since the last ping.
-        written: The highest stream ID whose request may have been written to the transport.
+        last_written_stream: The highest stream ID whose request may have been written to the transport.
         must_write: Whether a streaming or one-way request is queued. Such a request is written before the next read is
             parsed, because a GOAWAY frame would discard it, and the pool only resends ordinary unary calls.
         peer_load: Always empty, because gRPC servers do not report their load in heartbeats.
@@ -80,26 +80,26 @@ class ClientSession(Http2Link):
         self.may_ping_at = 0.0
         # `GrpcConnection` stores the newest stream ID in `last_stream`. `_pinged_stream` is its value at the last
         # ping.
-        self.written = self.last_stream = self._pinged_stream = 0
+        self.last_written_stream = self.last_stream = self._pinged_stream = 0
         self.must_write = self._may_ping_early = False
         self._events = events
         self._keepalive = keepalive
         self._min_interval_s = keepalive.interval_s or MIN_PING_INTERVAL_S
-        self._assumed_at = self._pinged_at = -math.inf
-        self._is_pinging = self._has_settings = False
+        self._assumed_alive_at = self._pinged_at = -math.inf
+        self._awaits_ping_ack = self._has_settings = False
         self._timer: asyncio.TimerHandle | None = None
         self._gone = Notifier()
 
     @property
     def heard_at(self) -> float:
         """The last time at which the server was known or assumed to be alive."""
-        return max(self.read_at, self._assumed_at)
+        return max(self.read_at, self._assumed_alive_at)
 
     def beat(self) -> None:
         """Ping the server if its policy allows a ping."""
-        if not self._ping_after(0.0 if self.allows_pings else _SILENCE_S):
+        if not self._ping_if_silent(0.0 if self.allows_pings else _HEARTBEAT_SILENCE_S):
             # No ping was sent, so the cluster's failure detector must not count the silence against the server.
-            self._assumed_at = self.loop.time()
+            self._assumed_alive_at = self.loop.time()
 
     def keep_alive(self, interval_s: float | None, timeout_s: float) -> None:
         """Ping the server after `interval_s` seconds of silence, and disconnect if it does not respond."""
@@ -114,41 +114,39 @@ class ClientSession(Http2Link):
         if self.closed:
             return
         now = self.loop.time()
-        # `next_at` is the next time to act: to send a ping or, if a ping is unanswered, to abort the connection.
-        next_at = self.read_at + interval_s
-        if self._ping_after(interval_s):
-            # A ping is unanswered. Its timeout normally starts at the ping or at the last read, whichever is later. For
-            # an rpcfw server (`allows_pings`), the ping may be a heartbeat from `beat`, sent long before keepalive
-            # would ping. As in the native protocol, the timeout then only starts after `interval_s` of silence.
-            next_at = max(self._pinged_at, next_at if self.allows_pings else self.read_at) + timeout_s
-            if now >= next_at:
-                # The ping has timed out. If this check ran late, the response may be unread, so check once more. Only
-                # that second check is scheduled for a time after the timeout.
-                is_on_time = now - due < _SILENCE_S
-                is_second_check = due > next_at
-                if is_on_time or is_second_check:
+        next_at = ping_at = self.read_at + interval_s
+        is_unanswered = self._ping_if_silent(interval_s)
+        if is_unanswered:
+            # An rpcfw server also gets heartbeats from `beat`, long before keepalive would ping it. A missed heartbeat
+            # must not close the connection sooner, so its timeout starts no earlier than `ping_at`.
+            earliest_start = ping_at if self.allows_pings else self.read_at
+            next_at = abort_at = max(self._pinged_at, earliest_start) + timeout_s
+            if now >= abort_at:
+                was_paused = now - due >= _PAUSE_S
+                is_recheck = due > abort_at
+                if is_recheck or not was_paused:
                     self.abort(f"the server did not respond to a ping within {timeout_s:g} s")
                     return
-                next_at = now + _SILENCE_S  # this process was paused, so the response may be unread
+                next_at = now + _RECHECK_S
         due = now + min(interval_s, timeout_s, _CHECK_INTERVAL_S if self.streams else math.inf)
         due = min(due, next_at) if next_at > now else due
         self._timer = self.loop.call_at(due, self._check, interval_s, timeout_s, due, context=self.context)
 
-    def _ping_after(self, silence_s: float) -> bool:
+    def _ping_if_silent(self, silence_s: float) -> bool:
         """Send a ping if one is needed and allowed. Return whether a ping is unanswered."""
         now = self.loop.time()
         is_wanted = self.streams or self.allows_pings or self._keepalive.without_calls
-        if not is_wanted or self._is_pinging or now < self.read_at + silence_s:
-            return self._is_pinging
+        if not is_wanted or self._awaits_ping_ack or now < self.read_at + silence_s:
+            return self._awaits_ping_ack
         if now >= self.may_ping_at or self.allows_pings:
-            # A regular ping. If the server has sent headers or data since the last ping, `may_ping_at` is 0 and the
-            # server has reset its count of early pings, so one is available again.
-            self._may_ping_early = self._may_ping_early or not self.may_ping_at
+            has_reset_limits = self.may_ping_at == 0
+            if has_reset_limits:
+                self._may_ping_early = True
         elif self._may_ping_early and self.last_stream > self._pinged_stream:
             self._may_ping_early = False
         else:
             return False
-        self._is_pinging = True
+        self._awaits_ping_ack = True
         self._pinged_at = now
         self.may_ping_at = now + self._min_interval_s
         self._pinged_stream = self.last_stream
@@ -158,7 +156,7 @@ class ClientSession(Http2Link):
         return True
 
     def flush(self) -> None:
-        self.written = self.last_stream
+        self.last_written_stream = self.last_stream
         self.must_write = False
         super().flush()
 
@@ -201,7 +199,7 @@ class ClientSession(Http2Link):
         self._events.on_settings(max_streams)
 
     def on_ping_ack(self, data: bytes) -> None:
-        self._is_pinging = False
+        self._awaits_ping_ack = False
         if self.may_ping_at:  # the server counts from the arrival of the ping
             self.may_ping_at = self.read_at + self._min_interval_s
 

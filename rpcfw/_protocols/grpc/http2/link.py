@@ -114,16 +114,16 @@ class Http2Link(asyncio.BufferedProtocol):
         )
         self._engine = ngh2.Connection(ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER, configuration)
         self.max_header_bytes = _UNLIMITED if is_client else min(4 * limits.max_metadata_bytes, _UNLIMITED)
-        own: dict[Any, int] = {ngh2.Setting.ENABLE_PUSH: 0}
+        role_settings: dict[Any, int] = {ngh2.Setting.ENABLE_PUSH: 0}
         if not is_client:
-            own = {
+            role_settings = {
                 ngh2.Setting.MAX_CONCURRENT_STREAMS: limits.max_streams,
                 ngh2.Setting.MAX_HEADER_LIST_SIZE: self.max_header_bytes,
                 ALLOWS_PINGS: 1,
             }
         self._engine.initiate_connection(
             {
-                **own,
+                **role_settings,
                 ngh2.Setting.INITIAL_WINDOW_SIZE: max(limits.window_bytes, _DEFAULT_WINDOW),
                 ngh2.Setting.MAX_FRAME_SIZE: min(limits.max_frame_bytes, _MAX_FRAME_BYTES),
             }

@@ -82,12 +82,13 @@ class Http2Exchange(Exchange):
     """
 
     # Every call uses these. Without a slot, Python does not optimize an attribute that has a default in a class.
-    __slots__ = ("_arrived", "_connection", "_stream", "_withheld", "finished", "headers", "listener", "memo",
-                 "method", "path", "query", "raw_headers", "received", "started")  # fmt: skip
+    __slots__ = ("_arrived", "_connection", "_is_paused", "_stream", "_withheld", "finished", "headers", "listener",
+                 "memo", "method", "path", "query", "raw_headers", "received", "started")  # fmt: skip
 
-    is_streaming = _has_continued = False
-    _withheld: int  # the bytes received since the body was paused, or -1 if it is not paused
-    _progress = (0, math.inf)  # the unsent bytes at the last check, and the time at which they last decreased
+    is_streaming = _has_sent_continue = False
+    _withheld: int  # the bytes that have not been acknowledged, because the body is paused
+    _unsent_bytes = 0  # at the last check that found any
+    _progressed_at = math.inf  # when the client was last seen to read the response
     _read_by = math.inf  # the deadline for more of the request body
     _reset_at = math.inf  # when to reset a stream that the client keeps open after the response
 
@@ -103,7 +104,8 @@ class Http2Exchange(Exchange):
         self.query = decoder.query
         self.listener = None
         self.received = self.started = self.finished = False
-        self._withheld = -1
+        self._is_paused = False
+        self._withheld = 0
         # The bytes of the body that have arrived since `check_timeouts` last extended `_read_by`.
         self._arrived = 0
 
@@ -131,7 +133,7 @@ class Http2Exchange(Exchange):
             if trailers is not None:
                 self.finished = True
                 self.listener = None
-                if self._withheld >= 0:
+                if self._is_paused:
                     self.resume_body()
             else:
                 self.is_streaming = True
@@ -143,7 +145,7 @@ class Http2Exchange(Exchange):
         self.started = self.finished = True
         self.listener = None
         self._connection.send_unary(self._stream, headers, data, trailers)
-        if self._withheld >= 0:
+        if self._is_paused:
             self.resume_body()
 
     def _head(self, status: int, headers: Headers) -> RawHeaders:
@@ -192,13 +194,14 @@ class Http2Exchange(Exchange):
     def pause_body(self) -> None:
         # From now on, `on_data` does not acknowledge data, so the client stops once its flow control window is used
         # up.
-        self._withheld = max(self._withheld, 0)
+        self._is_paused = True
 
     def resume_body(self) -> None:
-        if not (self._has_continued or self.started or self.received) and "expect" in self.headers:
-            self._has_continued = True
+        if not (self._has_sent_continue or self.started or self.received) and "expect" in self.headers:
+            self._has_sent_continue = True
             self._connection.send_continue(self._stream)
-        withheld, self._withheld = self._withheld, -1
+        self._is_paused = False
+        withheld, self._withheld = self._withheld, 0
         if withheld > 0:
             self._connection.consume(self._stream, withheld)
 
@@ -211,7 +214,7 @@ class Http2Exchange(Exchange):
             if self.listener is not None:
                 self.listener.on_body(data)
             self._arrived += len(data)
-            if self._withheld >= 0:
+            if self._is_paused:
                 self._withheld += len(data)
             else:
                 self._connection.consume(self._stream, len(data))
@@ -230,11 +233,12 @@ class Http2Exchange(Exchange):
         connection = self._connection
         limits = self._connection.settings.limits
         if unsent := connection.unsent(self._stream):
-            before, since = self._progress
-            # Keep the old time if data was already waiting at the last check, and has not decreased since.
-            self._progress = (unsent, since if 0 < before <= unsent else now)
+            is_stalled = 0 < self._unsent_bytes <= unsent
+            self._unsent_bytes = unsent
+            if not is_stalled:
+                self._progressed_at = now
             # A streaming response may wait indefinitely, as in the native protocol. Keepalive detects a dead client.
-            if not self.is_streaming and now - self._progress[1] >= limits.stall_s:
+            if not self.is_streaming and now - self._progressed_at >= limits.stall_s:
                 connection.reset(self._stream, ResetCode.CANCEL)
         elif self.finished:
             # The client has not ended its request. All data has been sent, so a reset no longer discards any.
@@ -276,7 +280,7 @@ class Http2Connection(Http2Link):
         self._pinged_at = -math.inf
         # `check_timeouts` acts at these times. Infinity means that the step is not scheduled.
         self._final_goaway_at = self._abort_at = math.inf
-        self._is_leaving = False
+        self._is_shutting_down = False
 
     def set_handshake_deadline(self, deadline: float) -> None:
         """Set the deadline for the client's settings. `ProtocolDetector` passes its own, so detection time counts."""
@@ -332,8 +336,11 @@ class Http2Connection(Http2Link):
 
     def on_ping_ack(self, data: bytes) -> None:
         if data == _SHUTDOWN_PING and self._final_goaway_at != math.inf:
-            self._final_goaway_at = math.inf
-            self.send_goaway(is_final=True)
+            self._send_final_goaway()
+
+    def _send_final_goaway(self) -> None:
+        self._final_goaway_at = math.inf
+        self.send_goaway(is_final=True)
 
     def on_finished(self) -> None:
         # Closing a socket that has unread data resets the connection, which could destroy the last responses.
@@ -351,8 +358,8 @@ class Http2Connection(Http2Link):
 
     def shut_down(self) -> None:
         """Send GOAWAY twice with a round trip in between, so that requests that are on their way are still served."""
-        if not self._is_leaving:
-            self._is_leaving, self._final_goaway_at = True, self.loop.time() + _LINGER_S
+        if not self._is_shutting_down:
+            self._is_shutting_down, self._final_goaway_at = True, self.loop.time() + _LINGER_S
             self.send_goaway(is_final=False)
             self.flush()  # otherwise the ping would overtake the GOAWAY frame
             self.send_ping(_SHUTDOWN_PING)
@@ -366,7 +373,7 @@ class Http2Connection(Http2Link):
             return
         if now >= self._final_goaway_at:
             # The client has not acknowledged the ping in time, so continue the shutdown without it.
-            self.on_ping_ack(_SHUTDOWN_PING)
+            self._send_final_goaway()
         is_unanswered = self._pinged_at > self.read_at
         if now >= self._handshake_by or (
             is_unanswered and now - self._pinged_at >= limits.keepalive_timeout_s

@@ -94,7 +94,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         self._routes: dict[str, GrpcRoute] = {}
         self._unavailable: dict[str, str] = {}
         # The services that also have grpc-gateway routes. Their calls get X-Forwarded-For metadata on every protocol.
-        self._forwarded: Collection[str] = ()
+        self._gateway_services: Collection[str] = ()
 
     def attach(self, host: Host) -> None:
         """Build the protobuf codecs of a server's methods. Raises InterfaceError if a type is not supported."""
@@ -124,7 +124,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
             codec = proto_method(method.spec)
             self._routes[codec.path] = GrpcRoute(method, codec)
         if (http := self._http()) is not None:
-            self._forwarded = http._gateway.proto_services
+            self._gateway_services = http._gateway.proto_services
         await super().start(dispatcher)
         if warning := missing_locks(self._specs):
             logger.warning("%s", warning)
@@ -196,7 +196,7 @@ class Grpc(HttpProtocol, GrpcProtocol):
         if http and dialect is None and not is_own_preflight:
             http.handle(exchange)
         else:
-            self._for_browser(exchange, dialect, route)
+            self._call_from_browser(exchange, dialect, route)
 
     def _handle_shared_path(
         self, exchange: Exchange, dialect: GrpcDialect, route: GrpcRoute, http: Http, operation: HttpOperation
@@ -206,7 +206,9 @@ class Grpc(HttpProtocol, GrpcProtocol):
         call = exchange.listener
         is_certainly_http = operation.is_rest or operation.stream or exchange.query
         if isinstance(call, HttpCall) and not is_certainly_http:
-            exchange.listener = SharedPath(call, route, lambda: self._for_browser(exchange, dialect, route))
+            exchange.listener = SharedPath(
+                call, route, lambda: self._call_from_browser(exchange, dialect, route)
+            )
 
     def _planner(self, settings: HttpSettings) -> Planner | None:
         """Let the compiled core run the requests that `handle` would pass to `Http` unchanged."""
@@ -221,7 +223,9 @@ class Grpc(HttpProtocol, GrpcProtocol):
             planner.is_other_protocol = _is_grpc_or_connect
         return planner
 
-    def _for_browser(self, exchange: Exchange, dialect: GrpcDialect | None, route: GrpcRoute | None) -> None:
+    def _call_from_browser(
+        self, exchange: Exchange, dialect: GrpcDialect | None, route: GrpcRoute | None
+    ) -> None:
         """Start a gRPC-Web or Connect call, if the browser policy allows it."""
         http = None if self._has_own_policy else self._http()
         if not (http.policy if http else self._policy).allows(exchange):
@@ -258,10 +262,12 @@ class Grpc(HttpProtocol, GrpcProtocol):
             method = route.method
             codec = route.codec
             call_class = route.call_class
-            if self._forwarded and method.spec.service in self._forwarded:
+            if self._gateway_services and method.spec.service in self._gateway_services:
                 metadata = with_forwarded(dict(headers), exchange, dispatcher.settings.max_metadata_bytes)
-            # `_check_get` also rejects a POST with an unsupported codec, so only a valid GET becomes a `GetCall`.
-            if exchange.method != "POST" or not dialect.is_supported:
+            if not dialect.is_supported:
+                name = query_of(exchange).get("encoding", headers.get("content-type", ""))
+                raise _unsupported_type(f"unsupported codec {name!r:.100}; use proto or json")
+            if exchange.method != "POST":
                 _check_get(exchange, dialect, route)
                 call_class = GetCall
             if codec.described is not None and model_fields.HEADER in headers:
@@ -329,10 +335,7 @@ def _operation(http: Http, exchange: Exchange) -> HttpOperation | None:
 
 
 def _check_get(exchange: Exchange, dialect: GrpcDialect, route: GrpcRoute) -> None:
-    """Raise HttpError unless a request is a Connect GET with a known codec, for a method that allows it."""
-    if not dialect.is_supported:
-        name = query_of(exchange).get("encoding", exchange.headers.get("content-type", ""))
-        raise _unsupported_type(f"unsupported codec {name!r:.100}; use proto or json")
+    """Raise HttpError unless a request is a Connect GET for a method that allows it."""
     allowed = "GET, POST" if allows_get(route) and not dialect.is_framed else "POST"
     if allowed == "POST" or exchange.method != "GET":
         raise HttpError(

@@ -46,7 +46,7 @@ def standard_routes(
     hidden = {spec.name for spec in host.specs} - {spec.name for spec in specs}
 
     def statuses(_: object) -> dict[str, Any]:
-        # The empty name stands for the whole server. `_custom` has the names that are not services, such as "liveness".
+        # The empty name means the whole server. `_custom` has the names that are not services, such as "liveness".
         names = [name for name in ("", *host.health.services(), *host.health._custom) if name not in hidden]
         return {"statuses": {name: _status(host.health.status(name)) for name in names}}
 

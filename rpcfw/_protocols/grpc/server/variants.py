@@ -144,26 +144,28 @@ class SharedPath:
         is_whole = self._route.method.spec.marker(ProtoDescriptors) or any(
             hasattr(each.type, "DESCRIPTOR") for each in parameters
         )
-        if len(parameters) == 1 and parameters[0].default is REQUIRED and is_whole:
-            with contextlib.suppress(RpcError, ValueError, msgspec.DecodeError, RecursionError):
-                if self._call.is_gzip:
-                    is_ambiguous = parameters[0].name in message.fields_by_name
-                    if self._call.awaits_login() and not is_ambiguous and (start := _start_if_large(body)):
-                        return _starts_with_field(start, message)
-                    body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
-                members = _members(parameters[0].name, message)
-                # `wrapped` is the raw JSON under the parameter's name, and `fields` has the raw JSON of the message's
-                # other fields. The value for a missing key is false.
-                wrapped, *fields = msgspec.structs.astuple(members.decode(body))
-                # If the message has a field with the parameter's name, that key is ambiguous. The key is the parameter
-                # only if its value looks like the message (`{}`, or an object with a known field), and the body has no
-                # other fields, which `Http` would drop.
-                if wrapped and parameters[0].name in message.fields_by_name:
-                    is_message = re.match(rb"{\s*}", wrapped) or (
-                        re.match(rb"{", wrapped) and any(msgspec.structs.astuple(members.decode(wrapped)))
-                    )
-                    return any(fields) or not is_message
-                return not wrapped and bool(any(fields) or re.match(rb"\s*{\s*}", body))
+        if len(parameters) != 1 or parameters[0].default is not REQUIRED or not is_whole:
+            return False
+        name = parameters[0].name
+        is_also_field = name in message.fields_by_name
+        with contextlib.suppress(RpcError, ValueError, msgspec.DecodeError, RecursionError):
+            if self._call.is_gzip:
+                if self._call.awaits_login() and not is_also_field and (start := _start_if_large(body)):
+                    return _starts_with_field(start, message)
+                body = decompress(body, self._call.dispatcher.settings.max_message_bytes)
+            members = _members(name, message)
+            # Each value is raw JSON, or false if its key is missing.
+            under_name, *other_fields = msgspec.structs.astuple(members.decode(body))
+            if not under_name:
+                return bool(any(other_fields) or re.match(rb"\s*{\s*}", body))
+            if not is_also_field:
+                return False
+            # The key could be the parameter or the field. It is the parameter only if its value looks like the message
+            # (`{}`, or an object with a known field), and the body has no other fields, which `Http` would drop.
+            looks_like_message = re.match(rb"{\s*}", under_name) or (
+                re.match(rb"{", under_name) and any(msgspec.structs.astuple(members.decode(under_name)))
+            )
+            return any(other_fields) or not looks_like_message
         return False
 
 

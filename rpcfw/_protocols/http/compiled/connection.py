@@ -155,7 +155,7 @@ class CompiledConnection(Http1Connection):
 
     def _make_current(self, context: Any) -> None:
         self._current = exchange = context.exchange
-        exchange.number = self._begun = self._begun + 1
+        exchange.number = self._requests_begun = self._requests_begun + 1
         exchange.listener = context
 
     def forget(self, context: Any) -> None:
@@ -191,7 +191,7 @@ class _CompiledExchange(Http1Exchange):
         outline = plan.outline
         self.method = outline.method
         self.keep_alive = outline.keep_alive
-        self.is_chunked = outline.is_chunked
+        self.is_http11 = outline.is_http11
         self.extra_headers = outline.extra_headers
         self.has_credentials = outline.has_credentials
 

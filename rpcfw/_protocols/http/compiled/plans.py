@@ -137,9 +137,7 @@ class Planner:
         self.observers.counter_for(call.codec.method)
         status = operation.result.status
         headers = exchange.with_extra(call.usual_headers)
-        # Before a response starts, `is_chunked` says whether the client supports chunks, which requires HTTP/1.1.
-        is_http11 = exchange.is_chunked
-        needs_connection_header = not (is_http11 and exchange.keep_alive)
+        needs_connection_header = not (exchange.is_http11 and exchange.keep_alive)
         # The core always sends a body. From 204 on, a status may need special handling, which `HttpCall._send` has.
         sends_result = exchange.method != "HEAD" and status < HTTPStatus.NO_CONTENT
         return RequestPlan(
