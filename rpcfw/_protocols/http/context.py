@@ -88,20 +88,19 @@ def current_request() -> Request | None:
     pairs = (each.partition("=") for each in headers.get("cookie", "").split(";") if "=" in each)
     unquote = http.cookies.SimpleCookie().value_decode
     cookies = {name.strip(): unquote(value.strip())[0] for name, _, value in pairs}
-    # The content type, length and filename of the upload. They stay empty for a gRPC call.
-    upload: tuple[str, int | None, str] = "", None, ""
+    content_type = filename = ""
+    length: int | None = None
     if file := getattr(context, "file", None):  # a form with a streamed file
-        upload = file.content_type, None, file.filename
-    elif hasattr(context, "is_gzip"):  # any other `HttpCall`
+        content_type, filename = file.content_type, file.filename
+    elif hasattr(context, "is_gzip"):  # an `HttpCall`; the body of a gRPC call is not described
         parsed = email.message.Message()
         parsed["content-disposition"] = headers.get("content-disposition", "")
         # The header of a gzipped body has the compressed size, but the handler reads the decompressed data.
-        length = (
-            int(headers["content-length"]) if "content-length" in headers and not context.is_gzip else None
-        )
-        upload = headers.get("content-type", ""), length, parsed.get_filename("")
+        if "content-length" in headers and not context.is_gzip:
+            length = int(headers["content-length"])
+        content_type, filename = headers.get("content-type", ""), parsed.get_filename("")
     query = parse_qs(exchange.query, keep_blank_values=True)
-    return Request(exchange.method, scheme, url, {**headers}, cookies, query, *upload)
+    return Request(exchange.method, scheme, url, {**headers}, cookies, query, content_type, length, filename)
 
 
 def set_response(
@@ -136,7 +135,7 @@ def set_response(
         # `join` returns the value of a string enum, where `str` would return its name.
         pairs.append((name.lower(), "".join(value) if isinstance(value, str) else str(value)))
         if name.lower() != "content-length":
-            next(headers_of({name.lower(): ""}))  # checks the name on every protocol
+            next(headers_of({name.lower(): ""}))  # raises for an invalid name, even without HTTP
         elif not re.fullmatch("[0-9]{1,19}", str(value)):
             raise ValueError(f"Content-Length must be a number of bytes, got {value!r}")
     call = current_call()

@@ -161,7 +161,8 @@ def _declared_body(error: Exception, codec: MethodCodec) -> bytes:
         fields: Any = {"args": values}
     else:
         try:
-            values = tuple(  # text in a secret field must be masked too
+            # A plain `str` in a field that is declared as a secret would be sent unmasked, so convert it first.
+            values = tuple(
                 instance_maker(field)(value) if type(value) is str and holds_secrets(field) else value
                 for field, value in zip(node_of(declared.plan.type).children, values, strict=True)
             )

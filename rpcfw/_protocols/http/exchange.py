@@ -14,9 +14,8 @@ from rpcfw._core.interface import MethodSpec
 from rpcfw._core.metadata import grouped
 from rpcfw.errors import RpcError
 
-# The number of headers, and the size of each, up to which `HeaderDecoder` caches them.
-_KEPT_HEADERS: Final = 32
-_KEPT_HEADER_BYTES: Final = 2048
+_MAX_CACHED_HEADERS: Final = 32
+_MAX_CACHED_HEADER_BYTES: Final = 2048
 _NOT_IN_MEMO: Final = frozenset([":path", "content-length", "grpc-timeout"])
 """The headers that can change without invalidating `Exchange.memo`."""
 _NAME: Final = re.compile(r"[0-9a-z!#$%&'*+.^_`|~-]+")
@@ -80,7 +79,7 @@ class Exchange(abc.ABC):
         raw_path: If a parent application has decoded slashes in `path`, the path in which they are still encoded.
         forwarded_peer: The address of the client, if a trusted proxy has reported it.
         forwarded_scheme: The scheme that the client used, if a trusted proxy has reported it.
-        has_credentials: Whether CORS allows credentials, in which case a browser only shows the headers that are named.
+        has_credentials: Whether CORS allows credentials, such as cookies.
         error_format: Applies the error hook.
         spec: The method that the request was routed to.
     """
@@ -139,6 +138,7 @@ class Exchange(abc.ABC):
         own = {name for name, _ in headers if name.startswith("access-control-allow")}
         every = (*headers, *(pair for pair in self.extra_headers if pair[0] not in own))
         if self.has_credentials:
+            # With credentials, browsers do not treat "*" as a wildcard, so list each header that scripts may read.
             names = dict.fromkeys(name for name, _ in every if not name.startswith("access-control-"))
             every += (("access-control-expose-headers", ", ".join(names)),)
         return every
@@ -161,7 +161,7 @@ class Exchange(abc.ABC):
 
     @abc.abstractmethod
     def abort(self) -> None:
-        """End the response in a way that tells the client that it is incomplete."""
+        """End the response so that the client can detect that it is incomplete."""
 
     @abc.abstractmethod
     async def drain(self) -> None:
@@ -233,7 +233,7 @@ class HeaderDecoder:
         for new, old, name in zip(raw, last, self._names):  # noqa: B905  # `strict` is slow
             if new == old:
                 continue
-            if new[0] != old[0] or len(new[1]) > _KEPT_HEADER_BYTES:
+            if new[0] != old[0] or len(new[1]) > _MAX_CACHED_HEADER_BYTES:
                 return self._decode_all(raw)
             if not self._replace(name, header_text(new[1]).rstrip(" \t")):
                 return self._decode_all(raw)
@@ -254,9 +254,9 @@ class HeaderDecoder:
             repeated = grouped(itertools.starmap(decode_header, raw)).items()
             headers = {name: ("; " if name == "cookie" else ", ").join(values) for name, values in repeated}
         self._normalize(headers)
-        if has_repeats or len(raw) > _KEPT_HEADERS:
+        if has_repeats or len(raw) > _MAX_CACHED_HEADERS:
             return headers
-        if max(map(len, itertools.chain(*raw)), default=0) <= _KEPT_HEADER_BYTES:
+        if max(map(len, itertools.chain(*raw)), default=0) <= _MAX_CACHED_HEADER_BYTES:
             self._raw = raw
             self._names = names
             self._headers = headers.copy()
@@ -266,6 +266,6 @@ class HeaderDecoder:
         """Modify headers before they are cached. HTTP/2 overrides this and `_replace` for its pseudo-headers."""
 
     def _replace(self, name: str, text: str) -> bool:
-        """Change the value of a kept header. Return False if the whole list must be decoded instead."""
+        """Change the value of a cached header. Return False if the whole list must be decoded instead."""
         self._headers[name] = text
         return True

@@ -28,7 +28,7 @@ _MAX_FRAMING_BYTES: Final = 256 * 1024
 """The limit for the boundaries and headers of all parts, some of which are parsed byte by byte."""
 _TRUNCATED: Final = "it ends before its closing boundary"
 _MISSING: Final = {"type": "missing", "msg": "Field required", "input": None}
-_SILENT: Final = logging.Logger("multipart", logging.CRITICAL)  # noqa: LOG001  # must not inherit any handlers
+_SILENT_LOGGER: Final = logging.Logger("multipart", logging.CRITICAL)  # noqa: LOG001  # must not inherit any handlers
 
 
 def multipart_module(where: str = "") -> Any:
@@ -55,12 +55,14 @@ class MultipartReader:
     def __init__(self, content_type: str, codec: OperationCodec) -> None:
         self.parts: FormParts = {}
         self.file: File | None = None
-        self.size = self._count = self._framing = 0
+        self.size = 0
+        self._part_count = 0
+        self._framing_bytes = 0
         self.is_complete = self._is_streaming = False
         self._codec = codec
         self._module = multipart_module()
         self._headers: dict[bytes, bytes] = {}
-        self._header = self._value = b""
+        self._header_name = self._header_value = b""
         self._name = self._filename = self._content_type = ""  # of the part that is being read
         self._data = bytearray()
         self._streamed: list[bytes] = []
@@ -68,15 +70,15 @@ class MultipartReader:
             raise ValueError("the Content-Type header has no boundary; let your HTTP client set that header")
         callbacks = {name: getattr(self, name) for name in vars(MultipartReader) if name.startswith("on_")}
         self._parser: Any = self._module.MultipartParser(boundary, callbacks)
-        self._parser.logger = _SILENT  # it would log a warning for each invalid request
+        self._parser.logger = _SILENT_LOGGER  # it would log a warning for each invalid request
 
     def feed(self, data: bytes) -> bytes:
         """Parse more of the body, and return its data for the streamed file. Raises ValueError or HttpError."""
         for start in range(0, len(data), LARGE_BYTES):
             piece = data[start : start + LARGE_BYTES]
-            self._framing += len(piece)  # `on_part_data` subtracts the bytes that turn out to be values
+            self._framing_bytes += len(piece)  # `on_part_data` subtracts the bytes that turn out to be values
             self._parser.write(piece)
-            if self._framing > _MAX_FRAMING_BYTES:
+            if self._framing_bytes > _MAX_FRAMING_BYTES:
                 raise HttpError(
                     413, f"the form has more than {_MAX_FRAMING_BYTES:,} bytes outside of its values"
                 )
@@ -88,18 +90,19 @@ class MultipartReader:
         self._parser, self.parts, self._data, self._streamed = None, {}, bytearray(), []
 
     def on_header_field(self, data: bytes, start: int, end: int) -> None:
-        self._header += data[start:end]
+        self._header_name += data[start:end]
 
     def on_header_value(self, data: bytes, start: int, end: int) -> None:
-        self._value += data[start:end]
+        self._header_value += data[start:end]
 
     def on_header_end(self) -> None:
-        self._headers[self._header.lower()] = self._value.strip()
-        self._header = self._value = b""
+        self._headers[self._header_name.lower()] = self._header_value.strip()
+        self._header_name = self._header_value = b""
 
     def on_headers_finished(self) -> None:
-        headers, self._headers, self._count = self._headers, {}, self._count + 1
-        if self._count > _MAX_PARTS:
+        headers, self._headers = self._headers, {}
+        self._part_count += 1
+        if self._part_count > _MAX_PARTS:
             raise _too_many_fields()
         options = self._module.parse_options_header(headers.get(b"content-disposition"))[1]
         if b"name" not in options:
@@ -124,7 +127,7 @@ class MultipartReader:
             self.file = File(self._filename, self._content_type, b"")
 
     def on_part_data(self, data: bytes, start: int, end: int) -> None:
-        self._framing -= end - start
+        self._framing_bytes -= end - start
         if self._is_streaming:
             self._streamed.append(data[start:end])
         elif self.file is None:
@@ -146,26 +149,26 @@ class FormCall(HttpCall, eq=False):
     """A call whose request is a form. The handler starts at the end of the form, or where its streamed file begins.
 
     Attributes:
-        is_buffered: Whether a multipart body is kept whole, to be parsed once `Login` has accepted the caller.
+        parses_after_login: Whether a multipart body is kept whole, to be parsed once `Login` has accepted the caller.
     """
 
     reader: MultipartReader | None = None
     # The name and type of the streamed file, once it has begun. `current_request` passes them to the handler.
     file: File | None = None
-    is_buffered: bool = False
+    parses_after_login: bool = False
     # Set when a form with a streamed file has arrived completely. See `_until_received`.
     received: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     def begin(self) -> None:
         """Start receiving the form."""
         self.exchange.listener = self
-        self.is_buffered = self.codec.stream is None and self.awaits_login()
+        self.parses_after_login = self.codec.stream is None and self.awaits_login()
         self.exchange.resume_body()
 
     def on_body(self, data: bytes) -> None:
         """Parse the next part of the form."""
         try:
-            if self.content_type[0] == MULTIPART and self.is_buffered:
+            if self.content_type[0] == MULTIPART and self.parses_after_login:
                 self._append(data)
             elif self.content_type[0] == MULTIPART:
                 self._feed(data)
@@ -182,9 +185,9 @@ class FormCall(HttpCall, eq=False):
             self._stop(_invalid_multipart(error))
 
     def _feed(self, data: bytes) -> None:
-        reader = self.reader = self.reader or MultipartReader(
-            self.exchange.headers["content-type"], self.codec
-        )
+        if self.reader is None:
+            self.reader = MultipartReader(self.exchange.headers["content-type"], self.codec)
+        reader = self.reader
         streamed = reader.feed(data)
         limit = self.dispatcher.settings.max_message_bytes
         if self.file is None:
@@ -211,10 +214,12 @@ class FormCall(HttpCall, eq=False):
             self._dispatch()
 
     def _stop(self, error: Any) -> None:
-        # Until the streamed file begins, the call has not been dispatched. `task` is False until a handler starts.
-        if self.file is None:
+        """Stop reading an invalid form, and fail the call."""
+        is_dispatched = self.file is not None  # `_feed` dispatches the call when the streamed file begins
+        handler_has_started = self.task is not False
+        if not is_dispatched:
             self.reject(self.codec.method, error)
-        elif self.task is not False:  # the handler has started
+        elif handler_has_started:
             fail_request(self.exchange, error)
         else:  # the dispatcher is already rejecting the call
             self.exchange.listener = None

@@ -100,8 +100,8 @@ class HttpGateway:
             from rpcfw._protocols.http.transcoding import calls
 
             self._proto_calls = calls
-        is_rest = all(operation.is_rest for operation in self._codecs)
-        self._hint = "" if is_rest else "; call a method with POST /Service/method"
+        is_rest_only = all(operation.is_rest for operation in self._codecs)
+        self._not_found_hint = "" if is_rest_only else "; call a method with POST /Service/method"
 
     def __call__(self, exchange: Exchange) -> None:
         """Start the call for a request, or reject the request."""
@@ -119,7 +119,7 @@ class HttpGateway:
             if operation is None and self._proto_calls:
                 operation, values = self._with_resource_names(exchange)
             if values and exchange.path in self.docs_paths and exchange.method in ("GET", "HEAD"):
-                operation = None  # a literal path takes precedence over a parameter
+                operation = None  # a route such as /{name} must not hide /docs
             if operation is not None:
                 exchange.spec = operation.method
                 call = self.call_for(exchange, operation, values, metadata)
@@ -129,7 +129,7 @@ class HttpGateway:
                 others = self.router.at(exchange.path) or self.router.at(exchange.raw_path)
                 # If only the verb is wrong, the rejection below is attributed to a method that has this path.
                 operation = others[0] if others else None
-                raise _no_route(exchange, others, self._hint)
+                raise _no_route(exchange, others, self._not_found_hint)
         except RpcError as error:
             if self._proto_calls and (operation is None or operation.is_proto):
                 self._proto_calls.use_status_errors(exchange)
@@ -171,26 +171,29 @@ class HttpGateway:
         """Check the headers of a request and return its call. Raises RpcError."""
         headers = exchange.headers
         length = int(headers["content-length"]) if "content-length" in headers else 0
-        is_chunked = "transfer-encoding" in headers
-        # A chunked request counts as having a body, unless it has no Content-Type and is not a stream. In that case the
-        # body may turn out to be empty, so the missing type is only reported once data arrives.
-        may_be_empty = is_chunked and "content-type" not in headers and operation.stream is None
-        has_body = not may_be_empty if is_chunked else length > 0
+        if "transfer-encoding" in headers:
+            # The size of a chunked body is unknown. An empty one needs no Content-Type, so a missing type is only
+            # reported once data arrives. A client stream cannot wait for that, because its handler starts at once.
+            defers_type_check = "content-type" not in headers and operation.stream is None
+            requires_type = not defers_type_check
+        else:
+            defers_type_check = False
+            requires_type = length > 0
         codec, content_type, media_type, is_gzip = self._formats(
             operation,
             headers.get("content-type", ""),
             headers.get("content-encoding", "identity"),
             headers.get("accept", ""),
-            has_body,
+            requires_type,
         )
-        if may_be_empty:
+        if defers_type_check:
             # If data does arrive, the empty type makes `BodyReader.normalized` or `FormCall.on_body` respond with 415.
             content_type = ("", "")
         if length > self._limits.max_message_bytes and not operation.method.kind.streams_in:
             raise body_too_large(self._limits.max_message_bytes)
         # A service that was written for grpc-gateway trusts the last address in X-Forwarded-For. A caller could forge
         # that address through one of the service's other routes, so append the peer's address there too.
-        if self._proto_calls and not operation.is_proto and operation.method.service in self.proto_services:
+        if operation.method.service in self.proto_services and not operation.is_proto:
             metadata = with_forwarded(dict(headers), exchange, self._limits.max_metadata_bytes)
         timeout_s = timeout_of(headers[TIMEOUT]) if TIMEOUT in headers else operation.method.timeout_s
         cls: type[HttpCall] = HttpCall
@@ -203,7 +206,7 @@ class HttpGateway:
         )
 
     def _select_formats(
-        self, operation: HttpOperation, content_type: str, coding: str, accept: str, has_body: bool
+        self, operation: HttpOperation, content_type: str, coding: str, accept: str, requires_type: bool
     ) -> tuple[OperationCodec, tuple[str, str], str, bool]:
         """Return the codec, the request's type and charset, the response's type, and whether the request is gzipped."""
         codec = self._codecs[operation]
@@ -230,7 +233,8 @@ class HttpGateway:
             supported = (*NDJSON, JSON)
         # The type of an empty body is ignored, except for a posted form. Otherwise, an HTML form without fields, which
         # any website can submit, could call a method that has no required arguments in its body.
-        if media_type not in supported and (has_body or (media_type in FORMS and operation.verb == "POST")):
+        is_posted_form = media_type in FORMS and operation.verb == "POST"
+        if media_type not in supported and (requires_type or is_posted_form):
             problem = (
                 f"unsupported Content-Type {media_type!r:.100}"
                 if media_type
@@ -249,7 +253,7 @@ class HttpGateway:
         spec = operation.method
         offers = self._media_types
         if operation.result.media_type:
-            # `BINARY` stands for any raw body. The Content-Type header comes from the route's `media_type`.
+            # `BINARY` selects a raw body of any type. The Content-Type header comes from the route's `media_type`.
             return BINARY
         if operation.is_proto:
             return (spec.kind.streams_out and negotiate(accept, (JSON, *_STREAM_TYPES))) or JSON

@@ -21,7 +21,7 @@ TIMEOUT: Final = "rpcfw-timeout"
 # The key under which `Exchange.memo` caches the encoded metadata.
 METADATA: Final = "metadata"
 RESERVED_METADATA: Final = {"idempotency-key": KEY, "rpcfw-priority": PRIORITY}
-"""The headers that stand for reserved metadata keys, which are not valid header names."""
+"""Maps a header to the reserved metadata key that it sets. Those keys are not valid header names."""
 
 _RESERVED: Final = frozenset(RESERVED_METADATA)
 NOT_METADATA: Final = FRAMING | {
@@ -71,19 +71,19 @@ def metadata_of(headers: Mapping[str, str], max_bytes: int) -> bytes:
     if not special.isdisjoint(_RESERVED):
         metadata |= {key: headers[name] for name, key in RESERVED_METADATA.items() if name in headers}
     packed = _pack(metadata) if metadata else b""
-    repeats = 0  # the bytes that repeated header names add; 0 if no binary header has several values
+    repeated_name_bytes = 0
     # Binary headers are rare, so search the encoded data once instead of testing each name. `in` is slower than
     # `find`.
     if packed.find(b"-bin") >= 0:
         for name in [name for name in metadata if name.endswith("-bin")]:
             # Each comma starts another value, which is encoded with its own copy of the name. Stop decoding once
             # those copies alone exceed the limit.
-            repeats += len(name) * headers[name].count(",")
-            metadata[name] = decode_binary(name, headers[name]) if repeats <= max_bytes else b""
-        packed = pack_metadata(metadata) if repeats else _pack(metadata)
-    if len(packed) > max_bytes or repeats > max_bytes:
+            repeated_name_bytes += len(name) * headers[name].count(",")
+            metadata[name] = decode_binary(name, headers[name]) if repeated_name_bytes <= max_bytes else b""
+        packed = pack_metadata(metadata) if repeated_name_bytes else _pack(metadata)
+    if len(packed) > max_bytes or repeated_name_bytes > max_bytes:
         raise HttpError(431, f"the request headers exceed the limit of {max_bytes:,} bytes")
-    # The class tells the dispatcher that the metadata has an idempotency key.
+    # The dispatcher recognizes metadata with an idempotency key by its class.
     return KeyedMetadata(packed) if KEY in metadata else packed
 
 
@@ -92,7 +92,7 @@ def decode_binary(name: str, value: str) -> bytes:
     if count := value.count(","):
         if count >= _MAX_VALUES:
             raise HttpError(431, f"the header {name!r} has more than {_MAX_VALUES:,} values")
-        # The result equals the last value, but also keeps the others.
+        # `repeated` returns bytes that equal the last value, and from which `parts_of` recovers all values.
         last: bytes = repeated([decode_binary(name, part) for part in value.split(",")])
         return last
     value = value.strip()

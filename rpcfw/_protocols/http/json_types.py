@@ -28,7 +28,7 @@ from rpcfw._core.tree.classes import reads_input
 from rpcfw._core.tree.traits import is_encoded, takes_input
 from rpcfw._protocols.http.context import File
 
-Form = Literal["value", "list", "json"]
+UrlStyle = Literal["value", "list", "json"]
 """How a parameter appears in a URL: as one value, as a repeated query parameter, or as JSON text."""
 
 
@@ -96,7 +96,7 @@ def file_type(declared: Any) -> Any:
     return members[0] if len(members) == 1 and (members[0] is File or is_bytes(members[0])) else None
 
 
-def form_of(declared: Any) -> Form:
+def url_style(declared: Any) -> UrlStyle:
     """Return how a value of a type is written in a URL."""
     node = node_of(declared)
     if _is_single(node) or is_encoded(node):  # such as `Json[...]`, which parses text
@@ -109,12 +109,12 @@ def repeated_items(declared: object) -> list[Any]:
     """Return the item types of a sequence that is written as JSON in a URL, but that FastAPI reads as repeated."""
     # For example, `tuple[int, str]` is normally written as `?a=[1,"x"]`. With a marker such as `Query()`, rpcfw also
     # accepts FastAPI's form `?a=1&a=x`, and needs the item types to convert each value.
-    if form_of(declared) != "json":
+    if url_style(declared) != "json":
         return []
     for member in json_members(node_of(declared)):
         if isinstance(member, Items | Positions):
             items = [str if child.declared is Any else child.declared for child in member.children]
-            return items if all(form_of(each) == "value" for each in items) else []
+            return items if all(url_style(each) == "value" for each in items) else []
     return []
 
 

@@ -106,9 +106,9 @@ class HttpProtocol(BuiltinProtocol):
         self._planners = {}
         self._specs = exposed_specs(host.specs, self._expose)
         for other in self._on_same_ports():
-            if (self.serves_all and other._expose is not None) or (
-                other.serves_all and self._expose is not None
-            ):
+            reveals_other = self.serves_all and other._expose is not None
+            is_revealed_by_other = other.serves_all and self._expose is not None
+            if reveals_other or is_revealed_by_other:
                 names = " and ".join(sorted([type(self).__name__, type(other).__name__], reverse=True))
                 raise ValueError(
                     f"{names} share a port, so callers could use one to reach the methods that the other hides; "
@@ -142,7 +142,8 @@ class HttpProtocol(BuiltinProtocol):
         if key not in self._planners:
             self._planners[key] = self._planner(self.settings(endpoint))
         planner = self._planners[key]
-        if planner is None or may_nest():  # nest_asyncio can be applied while the server runs
+        # The compiled path is not used with nest_asyncio, which a program can apply after the planner was cached.
+        if planner is None or may_nest():
             return Http1Connection(self.settings(endpoint))
         return CompiledConnection(planner)
 
@@ -176,7 +177,7 @@ class HttpProtocol(BuiltinProtocol):
                 )
             if self._host.shares_ports and not endpoint.port:
                 raise ValueError(f"several workers cannot share {endpoint.address}; use a fixed TCP port")
-            # Workers bind with SO_REUSEPORT, which succeeds even if another protocol of this server has the address.
+            # Workers bind with SO_REUSEPORT, so binding would not detect another protocol at the same address.
             if self._host.shares_ports:
                 await self._check_free(endpoint)
             transport = self._host.transports[endpoint.scheme]
@@ -185,13 +186,16 @@ class HttpProtocol(BuiltinProtocol):
             )
         elif self is next((each for each in self._on_same_ports() if each._expose is not None), None):
             # Only the first protocol with `expose` gets here, so that the warning is logged once.
-            for shared in self._host.endpoints():
-                if shared.scheme in _TRANSPORTS and not _is_loopback(shared.host):
-                    get_logger("rpcfw").warning(
-                        "native clients can call all methods at %s, including those that are not exposed; "
-                        "give HTTP and gRPC their own addresses, or publish this one only through a proxy",
-                        shared.address,
-                    )
+            self._warn_about_native_access()
+
+    def _warn_about_native_access(self) -> None:
+        for shared in self._host.endpoints():
+            if shared.scheme in _TRANSPORTS and not _is_loopback(shared.host):
+                get_logger("rpcfw").warning(
+                    "native clients can call all methods at %s, including those that are not exposed; "
+                    "give HTTP and gRPC their own addresses, or publish this one only through a proxy",
+                    shared.address,
+                )
 
     async def _check_free(self, endpoint: Endpoint) -> None:
         async def addresses(at: Endpoint) -> set[object]:
@@ -202,10 +206,9 @@ class HttpProtocol(BuiltinProtocol):
             *self._host.endpoints(),
             *(each.listen for each in self._host.protocols if each is not self),
         ):
-            is_same_port = (
-                other is not None and other.transport.scheme in _TRANSPORTS and other.port == endpoint.port
-            )
-            if other and is_same_port and await addresses(other) & await addresses(endpoint):
+            if other is None or other.transport.scheme not in _TRANSPORTS or other.port != endpoint.port:
+                continue
+            if await addresses(other) & await addresses(endpoint):
                 raise ValueError(
                     f"two protocols listen at {endpoint.address}; to share a port, omit their own addresses"
                 )

@@ -20,7 +20,7 @@ from rpcfw._core.interface.dependencies import warn_once
 from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._protocols.http.errors import HttpError
 from rpcfw._protocols.http.fastapi_parameters import marker_of
-from rpcfw._protocols.http.json_types import form_of, message_fields, message_keys, validates_input
+from rpcfw._protocols.http.json_types import message_fields, message_keys, url_style, validates_input
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.body import check_aliases, object_members
 from rpcfw._protocols.http.parts.query import field_owners
@@ -51,12 +51,12 @@ class MisplacedNames:
         elsewhere = (*operation.in_body, *operation.path.parameters, *filter(None, [operation.stream]))
         self.not_in_query = {each.name: each for each in elsewhere if each.name not in in_query}
         self.renamed = {name: alias for alias, name in operation.aliases.items() if name not in taken}
-        self._provided = {*provided} - taken
+        self._provider_parameters = {*provided} - taken
         # For each field of a message, the name of the parameter that holds the message.
         self._query_owners = field_owners(operation.query.parameters, taken)
         self._body_owners = field_owners(operation.in_body, taken)
         self.checks_names = bool(self.renamed or self._query_owners)
-        self.checks_values = bool(self.not_in_query or self._provided)
+        self.checks_values = bool(self.not_in_query or self._provider_parameters)
 
     def check_query_names(self, names: Collection[str]) -> None:
         """Reject a Python name in place of an alias, and a field of a message that must be sent as JSON."""
@@ -81,14 +81,14 @@ class MisplacedNames:
                         # method whose body parameter is also named `event`.
                         continue
                     raise _misplaced(operation, name) from None
-                _check_repeated(operation, name, data, values, is_msgpack=False)
+                _check_same_value(operation, name, data, values, is_msgpack=False)
             elif name in self._body_owners and (operation.bind or not has_body):
                 # If a request has a body, a query parameter may share a field's name by coincidence. But the callers of
                 # a google.api.http route (`bind`) do set fields in the query string, so it is always checked.
                 raise MessageError(
                     f"{name}: this is a field of {self._body_owners[name]!r}; pass it in the body"
                 )
-            elif name in self._provided:
+            elif name in self._provider_parameters:
                 warn_once(
                     f"{operation.method.path}: providers do not receive ?{name}=; declare it on the method"
                 )
@@ -119,31 +119,31 @@ class MisplacedKeys:
         self._embedded = body.embedded
         # Version 0.3.0 ignored `Query` markers, so callers that were written for it send those parameters in the
         # body.
-        self._has_moved = bool(moved_to_query(operation))
+        self._layout_has_changed = bool(moved_to_query(operation))
         # If a list or a message is read from the query string, a body with unknown keys may be meant as that value.
-        self._rejects_body = not operation.in_body and any(form_of(each.type) != "value" for each in query)
+        self._rejects_body = not operation.in_body and any(url_style(each.type) != "value" for each in query)
         # If the body is one parameter's value: the keys of that value, and whether it also accepts unknown keys.
-        self._own_keys: set[str] = set()
-        self._is_open = False
+        self._whole_body_keys: set[str] = set()
+        self._accepts_any_key = False
         # A caller may wrongly wrap that value, as in {"order": {...}}. If all fields are optional, the decoder would
-        # ignore the key and return the defaults. `_wrapper` is then the parameter's name, and otherwise empty.
-        self._wrapper = ""
+        # ignore the key and return the defaults. `_wrapper_key` is then the parameter's name, and otherwise empty.
+        self._wrapper_key = ""
         if body.whole is not None:
             self._describe_whole(body.whole.name, body.whole.type)
         from_url = self._names_from_url()
-        self._declared = {*from_url, *(each.name for each in operation.in_body)}
-        self._misplaced_names = [name for name in from_url if name not in self._own_keys]
+        self._parameter_names = {*from_url, *(each.name for each in operation.in_body)}
+        self._url_names = [name for name in from_url if name not in self._whole_body_keys]
         self._embedded_keys: set[str] = set()
         if body.embedded is not None and not validates_input(body.embedded.type):
             self._embedded_keys = message_keys(body.embedded.type) or set()
-        self.is_needed = operation.is_rest and bool(self._misplaced_names or self._wrapper or body.embedded)
+        self.is_needed = operation.is_rest and bool(self._url_names or self._wrapper_key or body.embedded)
 
     def _names_from_url(self) -> list[str]:
         """Return the parameters in the URL that a caller might put into the body instead."""
         operation = self._operation
         # If the body accepts any key, as a dict does, a key with a parameter's name may be ordinary data. Only check
         # the parameters that a marker has moved out of the body.
-        if self._is_open:
+        if self._accepts_any_key:
             return moved_to_query(operation)
         # Path parameters are only checked if the body's keys are parameter names. For example, if the whole body of
         # PUT /orders/{id} is an order, its key "id" is not compared with the path.
@@ -153,64 +153,70 @@ class MisplacedKeys:
     def _describe_whole(self, name: str, declared: object) -> None:
         fields = message_fields(declared)
         keys = message_keys(declared)
-        self._own_keys = keys or {*fields}
-        self._is_open = keys is None
-        is_optional = all(field.default is not REQUIRED for field in fields.values())
-        # {"order": {...}} may be a valid value of `order` if the type accepts any key, or if a validator sees the raw
-        # input. For these types, only detect wrapping if `_has_moved`, because callers written for 0.3.0 do wrap.
-        if is_optional and (self._has_moved or not (self._is_open or validates_input(declared))):
-            self._wrapper = name
+        self._whole_body_keys = keys or {*fields}
+        self._accepts_any_key = keys is None
+        all_fields_optional = all(field.default is not REQUIRED for field in fields.values())
+        may_read_any_key = self._accepts_any_key or validates_input(declared)
+        # If the type may read any key, {"order": {...}} can be a valid value of `order`. It is still treated as
+        # wrapped on a route whose layout has changed, because callers written for 0.3.0 do wrap the value.
+        if all_fields_optional and (self._layout_has_changed or not may_read_any_key):
+            self._wrapper_key = name
 
-    def check(self, body: bytes, values: Sequence[Any], ignored: Collection[str], is_msgpack: bool) -> None:
+    def check(
+        self, body: bytes, values: Sequence[Any], set_by_query: Collection[str], is_msgpack: bool
+    ) -> None:
         """Raise MessageError if a body has the wrong layout, or an argument that differs from the one in the URL.
 
         Args:
             body: The request body.
             values: The decoded value of each of the operation's parameters.
-            ignored: The names that the query string has set. Their values in the body may differ.
+            set_by_query: The names that the query string has set. Their values in the body may differ.
             is_msgpack: Whether the body is msgpack instead of JSON.
         """
         found = object_members(body, is_msgpack) or {}
-        unknown = found.keys() - self._declared
-        if unknown and self._rejects_body:
+        non_parameters = found.keys() - self._parameter_names
+        if non_parameters and self._rejects_body:
             raise MessageError("this route has no request body; remove it, and pass any arguments in the URL")
-        if self._wrapper and self._wrapper in found and self._is_wrapped(found, unknown, is_msgpack):
-            raise _misplaced(self._operation, self._wrapper)
-        if self._embedded and self._is_unwrapped(self._embedded.name, found, unknown):
+        if (
+            self._wrapper_key
+            and self._wrapper_key in found
+            and self._is_wrapped(found, non_parameters, is_msgpack)
+        ):
+            raise _misplaced(self._operation, self._wrapper_key)
+        if self._embedded and self._is_unwrapped(self._embedded.name, found, non_parameters):
             name = self._embedded.name
             raise MessageError(f'{name}: pass this parameter under its name, as in {{"{name}": ...}}')
-        for name in self._misplaced_names:
-            if name in found and name not in ignored:
-                _check_repeated(self._operation, name, bytes(found[name]), values, is_msgpack=is_msgpack)
+        for name in self._url_names:
+            if name in found and name not in set_by_query:
+                _check_same_value(self._operation, name, bytes(found[name]), values, is_msgpack=is_msgpack)
 
-    def _is_wrapped(self, found: dict[str, msgspec.Raw], unknown: set[str], is_msgpack: bool) -> bool:
+    def _is_wrapped(self, found: dict[str, msgspec.Raw], non_parameters: set[str], is_msgpack: bool) -> bool:
         """Return whether the value that must be the whole body was sent under its parameter's name."""
-        if self._wrapper in self._own_keys:
+        if self._wrapper_key in self._whole_body_keys:
             return False
-        # `unknown` has the keys that are not parameter names, which includes the value's own fields. A field at the
-        # top level shows that the value is not wrapped.
-        has_own_keys = unknown if self._is_open else self._own_keys & unknown
-        if has_own_keys:
+        top_level_fields = non_parameters if self._accepts_any_key else self._whole_body_keys & non_parameters
+        if top_level_fields:
             return False
-        value = found[self._wrapper]
+        value = found[self._wrapper_key]
         # A caller that was written for 0.3.0 sends {"order": null} to pass None.
-        if self._has_moved and as_text(value, is_msgpack) == "null":
+        if self._layout_has_changed and as_text(value, is_msgpack) == "null":
             return True
         return object_members(value, is_msgpack) is not None
 
-    def _is_unwrapped(self, name: str, found: dict[str, msgspec.Raw], unknown: set[str]) -> bool:
+    def _is_unwrapped(self, name: str, found: dict[str, msgspec.Raw], non_parameters: set[str]) -> bool:
         """Return whether the message that must be under its parameter's name was sent as the whole body."""
+        # The key "order" shows that the layout is right, unless the message itself has a field of that name.
         if name in found and name not in self._embedded_keys:
             return False
         # The message is unwrapped if one of its fields is at the top level. `_embedded_keys` is empty if the message
         # may read any key, and then every key that is not a parameter name counts as a field.
-        return bool(unknown & self._embedded_keys if self._embedded_keys else unknown)
+        return bool(non_parameters & self._embedded_keys if self._embedded_keys else non_parameters)
 
 
 def moved_to_query(operation: HttpOperation) -> list[str]:
     """Return the query parameters that would be in the body without their markers."""
     query = operation.query.parameters
-    return [each.name for each in query if form_of(each.type) != "value" and marker_of(each)[0]]
+    return [each.name for each in query if url_style(each.type) != "value" and marker_of(each)[0]]
 
 
 def as_text(data: Any, is_msgpack: bool = False) -> str | None:
@@ -232,7 +238,7 @@ def check_connect_query(query: str, fields: Iterable[Any], body: bytes) -> None:
             raise HttpError(400, f"{min(names)}: pass this parameter in the body")
 
 
-def _check_repeated(
+def _check_same_value(
     operation: HttpOperation, name: str, data: bytes, values: Sequence[Any], *, is_msgpack: bool
 ) -> None:
     """Raise MessageError unless a misplaced value equals the argument, as an ID in both path and body does."""
@@ -242,13 +248,7 @@ def _check_repeated(
         # For the path /orders/7, the body may have the ID as 7, as "7", or as null if the caller has left it unset.
         if parameter in operation.path.parameters and as_text(data, is_msgpack) in ("null", str(value)):
             return
-        # `reveal` does not affect decoding, but it is part of the cache key of plans. Passing True, here and in
-        # `_json_decoder`, selects the same plan as the readers in `parts/`.
-        decode = (
-            plan_of(parameter.type, reveal=True).decode
-            if is_msgpack
-            else _json_decoder(node_of(parameter.type))
-        )
+        decode = plan_of(parameter.type).decode if is_msgpack else _json_decoder(node_of(parameter.type))
         with contextlib.suppress(Exception):  # a validator or `__eq__` can raise anything
             if decode(data) == value:
                 return
@@ -257,7 +257,7 @@ def _check_repeated(
 
 @per_node
 def _json_decoder(node: Node) -> Callable[[bytes], Any]:
-    return plan_of(node.declared, reveal=True).json_decoder()
+    return plan_of(node.declared).json_decoder()
 
 
 def _misplaced(operation: HttpOperation, name: str) -> MessageError:

@@ -91,8 +91,10 @@ class RequestReader(Generic[T]):
         if self._pending_bytes > self._max_header_bytes + MAX_TARGET_BYTES:
             self._check_target()
             raise self._headers_too_large()
-        # Empty lines between requests do not start a new one.
-        return self.exchange is not None or bool(self._target or (self._pending_bytes and data.strip()))
+        if self.exchange is not None or self._target:
+            return True
+        # The data may end before the URL, as "GE" does. Empty lines between requests do not start a new one.
+        return bool(self._pending_bytes and data.strip())
 
     def _decline_upgrade(self) -> bytes:
         """Replace the parser after an Upgrade header, and return a request head that prepares it for the body.
@@ -135,7 +137,7 @@ class RequestReader(Generic[T]):
             address, mark, query = target.partition("://")[2].partition("?")
             headers["host"], _, path = address.partition("/")
             target = f"/{path}{mark}{query}"
-            self.memo = {}
+            self.memo = {}  # the cached metadata has the old Host header
         self._is_upgrade = parser.should_upgrade()
         self.exchange = self._events.on_request(
             parser.get_method().decode(), target, headers, version == "1.1", parser.should_keep_alive()
@@ -174,7 +176,8 @@ def _check_framing(version: str, headers: dict[str, str]) -> None:
         raise HttpError(400, "Transfer-Encoding must be 'chunked', and requires HTTP/1.1")
     if len(headers.get("content-length", "")) > _MAX_LENGTH_DIGITS:
         raise HttpError(400, f"Content-Length has more than {_MAX_LENGTH_DIGITS} digits")
-    # Repeated headers have been joined with commas, so a comma means several Host headers. HTTP/1.1 also requires the
-    # header, so a missing Host defaults to "," and fails the same test.
-    if "," in headers.get("host", "," if version == "1.1" else ""):
+    host = headers.get("host")
+    is_missing = host is None and version == "1.1"
+    is_repeated = host is not None and "," in host  # repeated headers have been joined with commas
+    if is_missing or is_repeated:
         raise HttpError(400, "the request must have exactly one Host header")

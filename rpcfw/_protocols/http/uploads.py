@@ -48,10 +48,12 @@ class Upload:
         # A stream has no maximum length, so the number of its gzip members is not limited either.
         self._gzip = GzipReader(math.inf) if is_gzip else None
         self._chunks: deque[bytes] = deque()
-        self._buffered = self._count = 0
+        self._buffered = 0
+        self._items_requested = 0
         self._items: Iterator[Any] = iter(())
         self._changed = Notifier()
-        self._is_received = self._is_done = False
+        self._is_received = False  # the whole body has arrived
+        self._is_done = False  # the iteration ends after `_items`, and further data is dropped
         self._error: RpcError | None = None
 
     def feed(self, data: bytes) -> None:
@@ -81,8 +83,8 @@ class Upload:
         return self
 
     async def __anext__(self) -> Any:
-        self._count += 1
-        if not self._count % _ITEMS_PER_TURN:
+        self._items_requested += 1
+        if not self._items_requested % _ITEMS_PER_TURN:
             await asyncio.sleep(0)
         while True:
             try:
@@ -163,32 +165,33 @@ class JsonLinesUpload(Upload):
         super().__init__(*arguments)
         self._codec = codec
         media_type, self._charset = content_type
-        self._decode_array = codec.decode_array if media_type == JSON else None
+        self._may_start_array = media_type == JSON and codec.decode_array is not None
         self._is_array = False
-        # The first bytes of the body, or None once they have been checked for a byte-order mark.
-        self._first: bytes | None = b""
+        self._knows_charset = False
+        self._first_bytes = b""
         self._decoder: codecs.IncrementalDecoder | None = None
         self._line = bytearray()
-        self._number = 0
+        self._line_number = 0
 
     def _split(self, data: bytes, *, final: bool) -> Iterator[Any]:
-        if self._first is not None:  # wait for enough bytes to recognize a byte-order mark
-            data = self._first = self._first + data
+        if not self._knows_charset:  # wait for enough bytes to recognize a byte-order mark
+            data = self._first_bytes = self._first_bytes + data
             # A complete short line, such as "1" and a line break, must not wait for more data.
             if len(data) < len(codecs.BOM_UTF8) and not final and b"\n" not in data:
                 return
-            self._first, self._decoder = None, text_decoder(data, self._charset)
+            self._decoder = text_decoder(data, self._charset)
+            self._knows_charset = True
+            self._first_bytes = b""
             data = data.removeprefix(codecs.BOM_UTF8)
         data = as_utf8(data, self._decoder, final=final)
-        # The first character other than whitespace decides whether the body is an array or has one item per line. For
-        # one item per line, clear `_decode_array`, so that a later chunk cannot be mistaken for an array.
-        if self._decode_array and not self._is_array and (start := data.lstrip()[:1]):
+        # The first character other than whitespace decides whether the body is an array or has one item per line.
+        if self._may_start_array and (start := data.lstrip()[:1]):
             self._is_array = start == b"["
-            self._decode_array = self._decode_array if self._is_array else None
+            self._may_start_array = False
         if self._is_array:
             self._extend(data)
             if final:
-                yield from self._decode(bytes(self._line), self._decode_array, "")
+                yield from self._decode(bytes(self._line), self._codec.decode_array, "")
             return
         if final:
             data += b"\n"  # the last line may have no line break
@@ -197,10 +200,10 @@ class JsonLinesUpload(Upload):
             if self._line:
                 self._extend(line)
                 line, self._line = bytes(self._line), bytearray()
-            self._number += 1
+            self._line_number += 1
             self._check_size(len(line))
             if line and not line.isspace():
-                yield self._decode(line, self._codec.decode_item, f"line {self._number}: ")
+                yield self._decode(line, self._codec.decode_item, f"line {self._line_number}: ")
         self._extend(rest)
 
     def _extend(self, data: bytes) -> None:
@@ -214,7 +217,8 @@ class JsonLinesUpload(Upload):
             raise RpcError(
                 Code.RESOURCE_EXHAUSTED,
                 f"a line of the request exceeds the limit of {limit:,} bytes",
-                {"outcome": "unknown"} if self._count > 1 else None,  # earlier items may have taken effect
+                # Earlier items may have taken effect.
+                {"outcome": "unknown"} if self._items_requested > 1 else None,
             )
 
     def _decode(self, data: bytes, decode: Any, where: str) -> Any:

@@ -1,4 +1,4 @@
-"""Tells clients where to get a token (RFC 9728), and selects the tools that a caller may use."""
+"""Publishes where clients can get a token (RFC 9728), and selects the tools that a caller may use."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class ProtectedResource:
         _check(scopes, "scopes", _SCOPE, "orders:read")
         self._path = path
         self._url = url
-        self._given = [*servers]
+        self._configured_servers = [*servers]
         self._scopes = [*scopes]
         self.paths: set[str] = set()
         self._servers: list[str] = []
@@ -56,10 +56,10 @@ class ProtectedResource:
         verifiers = [each for login in logins for each in getattr(login, "authenticators", ())]
         # `JwtTokens` has `_issuers`, which is None if no issuer is configured. Other authenticators lack it.
         issuers = [issuer for each in verifiers for issuer in getattr(each, "_issuers", None) or ()]
-        self._servers = self._given or [*filter(_URL.fullmatch, dict.fromkeys(issuers))]
+        self._servers = self._configured_servers or [*filter(_URL.fullmatch, dict.fromkeys(issuers))]
         suffixes = ("", self._path, urlsplit(self._url or "").path.rstrip("/"))
         self.paths = {_WELL_KNOWN + suffix for suffix in suffixes if self._servers}
-        if (self._given or self._scopes) and not logins:
+        if (self._configured_servers or self._scopes) and not logins:
             raise ValueError(
                 "Mcp has authorization_servers or scopes, but no tool checks tokens; add Login(...)"
             )
@@ -137,7 +137,7 @@ class ProtectedResource:
         if applied:  # the last `Login` has authenticated the listing itself, so reuse its result
             callers = {(id(applied[-1]), tool.spec.service): call.principal for tool in tools}
         found = []
-        missing = None
+        authentication_error = None
         for tool in tools:
             try:
                 for login in logins_of(self._middleware, tool.spec):
@@ -145,7 +145,7 @@ class ProtectedResource:
                 found.append(tool)
             except RpcError as error:
                 if error.code is Code.UNAUTHENTICATED:
-                    missing = error
+                    authentication_error = error
                 elif error.code is not Code.PERMISSION_DENIED:
                     raise
             except (LookupError, ValueError) as error:
@@ -154,11 +154,12 @@ class ProtectedResource:
                     f"MCP hides {tool.spec.path}, because an authenticator raised {type(error).__name__}; "
                     "it must accept a call without arguments"
                 )
-        # Ask the caller to authenticate if it can use no tool at all, or if it has sent a token that nothing accepts.
-        if missing is not None and (
-            not found or ("authorization" in call.metadata and not _is_authenticated(callers))
-        ):
-            raise missing
+        if authentication_error is not None:
+            if not found:
+                raise authentication_error
+            # A client with an expired token must renew it, instead of seeing only the public tools.
+            if "authorization" in call.metadata and not _is_authenticated(callers):
+                raise authentication_error
         return found
 
     async def _admit(self, login: Any, call: Call, method: MethodSpec, callers: _Callers) -> None:
@@ -167,7 +168,8 @@ class ProtectedResource:
         A `Login` authenticates once for each service, and again if the caller seems to lack a role, because roles can
         depend on the method.
         """
-        call, key = msgspec.structs.replace(call, method=method), (id(login), method.service)
+        call = msgspec.structs.replace(call, method=method)
+        key = id(login), method.service
         # A custom `admit` may decide on anything, so its results are not reused.
         if getattr(login.admit, "__func__", None) is not Login.admit:
             await login.admit(call)

@@ -46,7 +46,7 @@ class Failure:
         reason: The reason of a declared error, or else the name of the code.
         message: A message that is safe to send.
         details: The details of an `RpcError` or the fields of a declared error, as JSON values.
-        error: The `RpcError` or the declared error. If it stands for an ``HTTPException``, that is its ``__cause__``.
+        error: The `RpcError` or the declared error. If it replaces an ``HTTPException``, that is its ``__cause__``.
         method: The method that was called, or None if the request has no route.
         fields: The invalid fields of the request, as dicts with the keys ``type``, ``loc`` and ``msg``, as in FastAPI.
     """
@@ -77,7 +77,7 @@ class ErrorFormat:
     """Applies an error hook.
 
     Attributes:
-        bodies: The body types in the hook's return annotation, by their literal status or None.
+        bodies: The body types in the hook's return annotation, by status. The key None means any status.
         keeps_default: Whether that annotation allows None.
     """
 
@@ -134,12 +134,13 @@ class ErrorFormat:
             status, body = answer
             if not (isinstance(status, int) and 200 <= status <= 599) or status in WITHOUT_BODY:
                 raise ValueError(f"expected a status that allows a body, got {status!r}")
-            # Encode the body as its annotated type if only one is possible for this status, or else as its own class.
-            declared = self.bodies.get(status) or self.bodies.get(None, [])
-            # The key None stands for a plain `int` status. With `tuple[Literal[422], A] | tuple[int, B]`, status 422
-            # can have either body. The type is therefore ambiguous if both the status and None are keys.
-            is_exact = len(declared) == 1 and (status not in self.bodies or None not in self.bodies)
-            data = _encoder_of(declared[0] if is_exact else type(body))(body)
+            # With `tuple[Literal[422], A] | tuple[int, B]`, status 422 can have either body. If the annotation leaves
+            # such a choice, the body is encoded as its own class.
+            for_status: Sequence[Any] = self.bodies.get(status, ())
+            for_any_status: Sequence[Any] = self.bodies.get(None, ())
+            is_unambiguous = len(for_status) + len(for_any_status) == 1
+            body_type = (for_status or for_any_status)[0] if is_unambiguous else type(body)
+            data = _encoder_of(body_type)(body)
         except Exception:
             get_logger("rpcfw").exception("the error hook %s failed", name_of(self._hook))
             return default

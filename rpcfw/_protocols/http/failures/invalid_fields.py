@@ -24,14 +24,16 @@ from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.tree import Node, node_of, per_node
 from rpcfw._core.tree.traits import holds_secrets
 from rpcfw._protocols.http.context import File
-from rpcfw._protocols.http.json_types import file_type, form_of, message_fields
+from rpcfw._protocols.http.json_types import file_type, message_fields, url_style
 from rpcfw._protocols.http.operation import HttpOperation
+from rpcfw._protocols.http.parts.form import MAX_FORM_TEXT_BYTES
 from rpcfw._protocols.http.parts.query import QueryParameters
 from rpcfw.errors import RpcError
 
 _Input = tuple[list[Any], Parameter, Any]
 """The location of a parameter, the parameter, and its unconverted value or `REQUIRED` if it is missing."""
 _MAX_BYTES: Final = 256 * 1024
+"""The size limit for JSON that is parsed again, and for all reported entries together."""
 _MAX_COST: Final = 250_000
 """A value is not validated again if `_Weights.cost` exceeds this, because its errors could use too much memory."""
 _MAX_FIELDS: Final = 1000
@@ -69,11 +71,10 @@ def invalid_fields(
 def _from_body(operation: HttpOperation, body: bytes | Mapping[str, list[File]] | None) -> Iterator[_Input]:
     if isinstance(body, Mapping) and operation.form:
         files = {each.name for each in operation.form.fields if file_type(each.type)}
-        # Only the presence of a file matters. Text is cut at `4 * _MAX_BYTES` (1 MiB). A form has the same limit for
-        # its text (`MAX_FORM_TEXT_BYTES`), so no field within that limit is shortened.
+        # Only the presence of a file matters, so its data is not decoded.
         texts = {
             name: [
-                "" if name in files else each.data[: 4 * _MAX_BYTES].decode(errors="replace")
+                "" if name in files else each.data[:MAX_FORM_TEXT_BYTES].decode(errors="replace")
                 for each in parts
                 if each.filename or each.data
             ]
@@ -102,10 +103,10 @@ def _from_texts(place: str, part: QueryParameters, texts: dict[str, list[str]]) 
         [Parameter(name, each.type) for name, each in message_fields(model.type).items()] if model else []
     )
     for each in (each for each in (*others, *fields) if each.name in texts):
-        values[each.name] = texts[each.name] if form_of(each.type) == "list" else texts[each.name][-1]
+        values[each.name] = texts[each.name] if url_style(each.type) == "list" else texts[each.name][-1]
         if file_type(each.type):
             opaque.add(each.name)
-        elif form_of(each.type) == "json":
+        elif url_style(each.type) == "json":
             try:
                 values[each.name] = json.loads(texts[each.name][-1][:_MAX_BYTES])
             except ValueError:
@@ -114,6 +115,7 @@ def _from_texts(place: str, part: QueryParameters, texts: dict[str, list[str]]) 
         value = values.pop(each.name, REQUIRED)
         if each.name not in opaque:
             yield [place, each.name], each, value
+    # The remaining values are the fields of the model. Without any, an optional model keeps its default.
     if model and not opaque and (values or model.default is REQUIRED):
         yield [place], model, values
 

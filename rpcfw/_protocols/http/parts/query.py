@@ -15,10 +15,10 @@ from rpcfw._core.tree.classes import config_of
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_types import (
     file_type,
-    form_of,
     json_members,
     message_fields,
     message_shapes,
+    url_style,
     validates_input,
 )
 from rpcfw._protocols.http.parts.body import object_members
@@ -40,6 +40,7 @@ class QueryParameters:
             return None
         model = messages[0]
         others = {each.name for each in self.parameters if each is not model}
+        # If a field has the name of another parameter, that name would be ambiguous.
         return model if others.isdisjoint(message_fields(model.type)) else None
 
     def _model_candidates(self) -> Sequence[Parameter]:
@@ -74,7 +75,7 @@ class QueryParameters:
 
 def _is_single_message(parameter: Parameter) -> bool:
     declared = parameter.type
-    return form_of(declared) == "json" and len(message_shapes(declared)) == 1 and not file_type(declared)
+    return url_style(declared) == "json" and len(message_shapes(declared)) == 1 and not file_type(declared)
 
 
 class ModelReader:
@@ -92,7 +93,7 @@ class ModelReader:
         checks_extra = any(shape.closed or shape.allows_extra for shape in message_shapes(declared))
         self.reads_extra = checks_extra or validates_input(declared)
         # Maps a name that the message would ignore to the names that the caller must use instead.
-        self._required_names = _required_names(declared, self.reads_extra)
+        self._replacement_names = _replacement_names(declared, self.reads_extra)
         self._readers = {
             name: text_reader(
                 Parameter(name, field.type), is_field=True, is_raw=validates_input(declared, field.name)
@@ -133,7 +134,7 @@ class ModelReader:
     def _fields(self, texts: Texts, named: set[str]) -> dict[str, Any]:
         """Return the members of the message's JSON object."""
         for name in texts:
-            if (accepted := self._required_names.get(name)) and named.isdisjoint(accepted):
+            if (accepted := self._replacement_names.get(name)) and named.isdisjoint(accepted):
                 raise MessageError(f"{name}: pass this field as {accepted[0]!r}")
         fields = {}
         for name, values in texts.items():
@@ -147,16 +148,18 @@ class ModelReader:
     def _have_no_effect(self, fields: dict[str, Any]) -> bool:
         """Return whether a message with these members equals an empty one."""
         with contextlib.suppress(MessageError):
-            return bool(_set_fields(self._decode(encode_json(fields))) == _set_fields(self._decode(b"{}")))
+            return bool(
+                _without_unset_fields(self._decode(encode_json(fields)))
+                == _without_unset_fields(self._decode(b"{}"))
+            )
         return False
 
     @functools.cached_property
     def _decode(self) -> Callable[[bytes], Any]:
-        # `reveal` only selects which cached plan is used. Both plans decode the same data.
-        return plan_of(self._model.type, reveal=True).json_decoder()
+        return plan_of(self._model.type).json_decoder()
 
 
-def _required_names(declared: object, reads_extra: bool) -> dict[str, Sequence[str]]:
+def _replacement_names(declared: object, reads_extra: bool) -> dict[str, Sequence[str]]:
     """Map each name that a message would silently ignore to the names that the message accepts for that field."""
     fields = message_fields(declared)
     config = config_of(json_members(node_of(declared))[0].cls)
@@ -173,7 +176,7 @@ def _required_names(declared: object, reads_extra: bool) -> dict[str, Sequence[s
     return names
 
 
-def _set_fields(value: Any) -> Any:
+def _without_unset_fields(value: Any) -> Any:
     # Omit a model's unset fields, because a default from a factory, such as a timestamp, can differ each time.
     return value.model_dump(exclude_unset=True) if hasattr(value, "model_dump") else value
 

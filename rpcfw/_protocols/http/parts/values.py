@@ -17,11 +17,11 @@ from rpcfw._core.interface import REQUIRED, Parameter
 from rpcfw._core.tree import Choice, node_of
 from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_types import (
-    form_of,
     item_type,
     json_members,
     members_of,
     repeated_items,
+    url_style,
     validates_input,
 )
 
@@ -84,17 +84,17 @@ def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = 
     """
     name = parameter.name
     declared = parameter.type
-    form = form_of(declared)
-    # `is_list` means that a list's items are converted to their type. If a validator expects the raw list, `_converter`
-    # gets the whole type instead, and leaves text unchanged. `read` returns a list in both cases.
-    is_list = form == "list" and not validates_input(declared)
-    convert = _converter(item_type(declared) if is_list else declared, is_raw)
+    style = url_style(declared)
+    if style == "list" and not validates_input(declared):
+        convert = _converter(item_type(declared), is_raw)
+    else:
+        convert = _converter(declared, is_raw)
     is_binary = members_of(declared) == [bytes]
     has_items = bool(item_type(declared))
     is_marked = is_field or marker_of(parameter)[0] in ("Query", "Form")
     # A type such as tuple[int, str] is normally sent as JSON. With a marker, it can also be a repeated name, as in
     # FastAPI. There is one converter for each position of a tuple, or one for all items of a list.
-    items = [_converter(each, is_raw) for each in repeated_items(declared) if is_marked]
+    item_converters = [_converter(each, is_raw) for each in repeated_items(declared) if is_marked]
     choices = [value for choice in _choices(declared) for value in choice.values]
 
     def read(texts: list[Any]) -> Any:
@@ -103,18 +103,18 @@ def text_reader(parameter: Parameter, *, is_field: bool = False, is_raw: bool = 
                 return texts
             if len(texts) == 1:
                 return texts[0]
-        if items and not _is_one_json_value(texts):
+        if item_converters and not _is_one_json_value(texts):
             # In a union such as `int | list[int]`, a lone number or literal stays a single value.
             single = convert(texts[0])
             if len(texts) == 1 and (not isinstance(single, str) or single in choices):
                 return single
-            # `items` holds the converters. A list has only one, which the modulo selects for every text.
-            return [items[index % len(items)](text) for index, text in enumerate(texts)]
-        if form == "list":
+            # A list has only one converter, which the modulo selects for every text.
+            return [item_converters[index % len(item_converters)](text) for index, text in enumerate(texts)]
+        if style == "list":
             return list(map(convert, texts))
         if len(texts) > 1:
             raise MessageError(f"{name}: expected one value, got {len(texts)}")
-        if form == "value" or is_binary:
+        if style == "value" or is_binary:
             return convert(texts[0])
         return checked_json(texts[0].encode(), name)
 

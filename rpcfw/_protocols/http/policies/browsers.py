@@ -22,8 +22,9 @@ _ORIGIN: Final = re.compile(
 )
 """Matches "*" or an origin, with wildcards as in `http://localhost:*` or `https://pr-*.shop.example`."""
 _HOST: Final = re.compile(r"\*|(\*\.)?[a-z0-9._-]+")
+_MATCHES_NOTHING: Final = "(?!)"
 _SENT_WITHOUT_PREFLIGHT: Final = ("", "text/plain", *FORMS)
-_SENT_BY_BROWSERS: Final = ("basic", "digest", "negotiate", "ntlm")
+_AUTOMATIC_AUTH_SCHEMES: Final = ("basic", "digest", "negotiate", "ntlm")
 """The authentication schemes whose credentials a browser adds on its own, like cookies."""
 CHECKED_HEADERS: Final = ("host", "origin", "sec-fetch-site", "content-type")
 """The headers that `BrowserPolicy.check` reads, apart from credentials and those of a preflight request."""
@@ -51,7 +52,7 @@ class BrowserPolicy:
         is_mcp: bool = False,
     ) -> None:
         self._is_mcp = is_mcp
-        self._owner = "Mcp" if is_mcp else "Http"
+        self._protocol_name = "Mcp" if is_mcp else "Http"
         self._origins = _checked(cors_origins, "cors_origins", _ORIGIN, "https://shop.example")
         self._hosts = _checked(allowed_hosts, "allowed_hosts", _HOST, "api.shop.example")
         if credentials and ("*" in self._origins or not self._origins):
@@ -59,11 +60,8 @@ class BrowserPolicy:
                 "cors_credentials requires a list of trusted origins in cors_origins, without '*'"
             )
         self._credentials = credentials
-        # "(?!)" never matches.
-        patterns = "|".join(map(re.escape, self._origins - {"*"})) or "(?!)"
-        self._is_listed = re.compile(
-            patterns.replace(r":\*", "(:[0-9]+)?").replace(r"\*", "[a-z0-9_-]+")
-        ).fullmatch
+        patterns = [_origin_pattern(each) for each in self._origins - {"*"}]
+        self._is_listed = re.compile("|".join(patterns) or _MATCHES_NOTHING).fullmatch
         self._allows_host = functools.lru_cache(maxsize=16)(self._check_host)
 
     def with_defaults(self, other: BrowserPolicy) -> BrowserPolicy:
@@ -89,7 +87,7 @@ class BrowserPolicy:
         """Set the CORS headers of a request's response. Raises HttpError if its host or origin is not allowed."""
         host = exchange.headers.get("host", "localhost")
         if (self._hosts or exchange.is_loopback) and not self._allows_host(host):
-            fix = f"add it to {self._owner}(allowed_hosts=[...]) or pass --allowed-host"
+            fix = f"add it to {self._protocol_name}(allowed_hosts=[...]) or pass --allowed-host"
             raise with_advice(HttpError(403, f"the host {host!r:.100} is not allowed"), fix)
         if self._origins:
             exchange.extra_headers = [("vary", "Origin")]
@@ -101,7 +99,7 @@ class BrowserPolicy:
         is_open = "*" in self._origins
         is_listed = self._is_listed(origin)
         if not is_listed and self._denies(exchange, origin, is_open):
-            fix = f"add it to {self._owner}(cors_origins=[...]) or pass --cors-origin"
+            fix = f"add it to {self._protocol_name}(cors_origins=[...]) or pass --cors-origin"
             raise with_advice(HttpError(403, f"the origin {origin!r:.100} is not allowed"), fix)
         if is_open or is_listed:
             exchange.has_credentials = self._credentials
@@ -137,6 +135,11 @@ class BrowserPolicy:
         except ValueError:
             return False
         return True
+
+
+def _origin_pattern(origin: str) -> str:
+    """Return the regex for an origin. ``:*`` matches any port or none, and another ``*`` matches within one label."""
+    return re.escape(origin).replace(r":\*", "(:[0-9]+)?").replace(r"\*", "[a-z0-9_-]+")
 
 
 def _is_from_browser(exchange: Exchange) -> bool:
@@ -189,7 +192,7 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool, as_form: bool = F
         return False
     is_form = as_form or media_type in FORMS
     scheme = headers.get("authorization", "").partition(" ")[0].lower()
-    if scheme and scheme not in _SENT_BY_BROWSERS:
+    if scheme and scheme not in _AUTOMATIC_AUTH_SCHEMES:
         return False  # the header required a preflight request
     # Let plain text or an untyped body pass if the policy is open or the request names no origin. JSON routes reject
     # these bodies with 415, and routes that read any body call `check_untyped_body`. Forms get no such exemption,
@@ -197,9 +200,9 @@ def _is_forged(exchange: Exchange, origin: str, is_open: bool, as_form: bool = F
     if not is_form and (is_open or "origin" not in headers):
         return False
     has_credentials = bool(scheme or "cookie" in headers or exchange.certificate)
-    # Two kinds of request are still trusted: one without credentials under an open policy, and one whose origin a
-    # parent ASGI application allows. Any other request may be forged.
-    return not ((is_open and not has_credentials) or exchange.parent_allows(origin, has_credentials))
+    if is_open and not has_credentials:
+        return False  # "*" allows anonymous requests from every site
+    return not exchange.parent_allows(origin, has_credentials)
 
 
 def _preflight_headers(exchange: Exchange) -> list[tuple[str, str]]:

@@ -58,25 +58,26 @@ class TrustedProxies:
         """Return the caller that the headers of a request name, if its direct peer is a trusted proxy."""
         # A peer looks like "10.0.0.1:5000", followed by " (CN=ada)" if it has a certificate.
         host, is_trusted = self._parse(peer.partition(" ")[0].rpartition(":")[0])
-        if not (is_trusted or self._trusts_any or (self._trusts_unix and not host)):
+        is_unix_socket = not host  # the peer has no IP address
+        if not (is_trusted or self._trusts_any or (self._trusts_unix and is_unix_socket)):
             return Forwarded()
         header = headers.get("x-forwarded-for", "").lower()
         hops = header.rsplit(",", _MAX_HOPS) if header else []
         caller = ""
-        count = 0
-        # Each proxy appends its own peer, so entries before the last untrusted one come from the caller.
+        hops_read = 0
+        # Each proxy appends its own peer, so the last untrusted entry is the caller. Earlier ones may be forged.
         for hop in reversed(hops):
-            count += 1
+            hops_read += 1
             found = _HOP.fullmatch(hop.strip())
             # Exactly one group of `_HOP` matches, and holds the address. `or 0` is only for the type checker.
             host, is_trusted = self._parse(found[found.lastindex or 0] if found else "")
-            # A peer has the form "host:port", so 0 stands in for the caller's port.
+            # A peer has the form "host:port", so use 0 as a placeholder for the caller's port.
             caller = f"{host or 'unknown'}:0"
             if not is_trusted:
                 break
         schemes = headers.get("x-forwarded-proto", "").lower().rsplit(",", _MAX_HOPS)
         # Take the scheme at the caller's position from the end, or the first one if the proxies have sent fewer.
-        scheme = schemes[-(count or 1) :][0].strip()
+        scheme = schemes[-(hops_read or 1) :][0].strip()
         return Forwarded(caller, scheme if scheme in ("http", "https") else "")
 
     def _parse_host(self, host: str) -> tuple[str, bool]:

@@ -11,7 +11,7 @@ from rpcfw._core.interface.http_mapping import PARAMETER
 from rpcfw._core.tree import PydanticClass
 from rpcfw._protocols.http.context import File, Query
 from rpcfw._protocols.http.fastapi_parameters import alias_of, marker_of, with_default
-from rpcfw._protocols.http.json_types import file_type, form_of, is_bytes, item_type, message_nodes
+from rpcfw._protocols.http.json_types import file_type, is_bytes, item_type, message_nodes, url_style
 from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.form import FormFields
 from rpcfw._protocols.http.parts.path import PathTemplate
@@ -163,7 +163,7 @@ def _marked_as(parameter: Parameter) -> str:
 
 
 def _is_compound(parameter: Parameter) -> bool:
-    return form_of(parameter.type) != "value"
+    return url_style(parameter.type) != "value"
 
 
 def _is_pydantic(model: Parameter) -> bool:

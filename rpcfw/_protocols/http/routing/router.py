@@ -36,8 +36,10 @@ class OperationRouter:
 
         def rank(shape: str) -> tuple[bool, object]:
             """Return the sort key. A .proto route with a custom verb (``/{name}:cancel``) precedes ``/{name}``."""
-            has_verb = re.search(r":[^/{}]+$", shape) and any(each.rule for each in templates[shape].values())
-            return not has_verb, precedence(shape)
+            has_custom_verb = re.search(r":[^/{}]+$", shape) and any(
+                each.rule for each in templates[shape].values()
+            )
+            return not has_custom_verb, precedence(shape)
 
         shapes = sorted(templates, key=rank)
         self._templates = [(path_pattern(shape), templates[shape]) for shape in shapes]
@@ -56,7 +58,7 @@ class OperationRouter:
         verb = "GET" if verb == "HEAD" else verb
         if path in self._literal and verb in self._literal[path]:
             return self._literal[path][verb], ()
-        if "%" not in path:
+        if "%" not in path:  # a faster form of the loop below, for a path that needs no decoding
             for pattern, by_verb in self._templates:
                 if verb in by_verb and (found := pattern.fullmatch(path)):
                     return by_verb[verb], found.groups()

@@ -133,7 +133,7 @@ def _is_available(method: MethodSpec) -> bool:
     try:
         # The decoders and the encoder are only built to see whether that raises TypeError.
         for parameter in method.parameters:
-            plan_of(parameter.type, reveal=True).json_decoder()
+            plan_of(parameter.type).json_decoder()
         check_representable(node_of(method.result))
         json_encoder(method.result)
     except TypeError:

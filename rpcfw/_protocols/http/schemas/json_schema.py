@@ -105,7 +105,7 @@ class Schemas:
     """
 
     def __init__(self, *, guesses_serializers: bool = True) -> None:
-        self._guesses = guesses_serializers
+        self._guesses_serializers = guesses_serializers
         self._definitions: dict[str, _Definition] = {}
         self._references: dict[tuple[Any, ...], str] = {}
         self._numbers = itertools.count()
@@ -158,6 +158,7 @@ class Schemas:
     def field(self, declared: Any, default: Any, mode: Mode) -> Json:
         """Return the schema of a field or parameter. In a request, it includes the default if that is a scalar."""
         schema = self.of(declared, mode)
+        # The sentinels `REQUIRED` and `UNKNOWN` are not real defaults, and neither is `UNSET`.
         is_shown = isinstance(default, str | int | float | enum.Enum) and default not in (REQUIRED, UNKNOWN)
         if mode == "validation" and is_shown and default is not msgspec.UNSET:
             value = json.loads(encode_json(default))
@@ -203,14 +204,15 @@ class Schemas:
             modes = [{self._definitions[reference].mode for reference in group} for group in groups]
             for group, used in zip(groups, modes, strict=True):
                 # A suffix is needed if this definition is only used in one mode, and another one only in the other.
-                # The subtraction runs before `in` and yields the other mode: {"serialization"} for {"validation"}.
-                is_split = len(used) == 1 and {"validation", "serialization"} - used in modes
+                other_mode = {"validation", "serialization"} - used
+                is_split = len(used) == 1 and other_mode in modes
                 suffix = ("-Input" if "validation" in used else "-Output") if is_split else ""
                 unique = unique_name(name + suffix, taken)
                 chosen[unique] = self._definitions[group[0]].schema
                 names |= dict.fromkeys(group, prefix + unique)
         titles = collections.Counter(schema.get("title", name) for name, schema in chosen.items())
-        for name, schema in chosen.items():  # generators name their classes by title
+        # Client generators name their classes by title, so replace duplicate titles with the unique names.
+        for name, schema in chosen.items():
             if titles[schema.get("title")] > 1:
                 chosen[name] = {**schema, "title": name}
         resolved, definitions = json.loads(_renamed([document, dict(sorted(chosen.items()))], names))
@@ -237,7 +239,9 @@ class Schemas:
         from rpcfw._protocols.http.schemas.pydantic_schema import pydantic_schema
 
         prefix = f"#/pending/pydantic{next(self._numbers)}/"
-        schema = pydantic_schema(node, mode, prefix, lambda custom: self.of(custom, mode), self._guesses)
+        schema = pydantic_schema(
+            node, mode, prefix, lambda custom: self.of(custom, mode), self._guesses_serializers
+        )
         for name, definition in schema.pop("$defs", {}).items():
             self._definitions[prefix + name] = _Definition(name, mode, definition)
         return schema

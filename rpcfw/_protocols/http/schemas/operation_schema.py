@@ -15,12 +15,12 @@ from rpcfw._protocols.http.fastapi_parameters import marker_of
 from rpcfw._protocols.http.json_types import (
     accepts_array,
     file_type,
-    form_of,
     is_bytes,
     item_type,
     members_of,
     message_fields,
     message_nodes,
+    url_style,
 )
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.form import FormFields
@@ -95,7 +95,7 @@ def _parameter(parameter: Parameter, name: str, place: str, schemas: Schemas) ->
         described["deprecated"] = True
     if "description" in schema:
         described["description"] = schema["description"]
-    if form_of(parameter.type) == "json" and members_of(parameter.type) != [bytes]:
+    if url_style(parameter.type) == "json" and members_of(parameter.type) != [bytes]:
         return {**described, "content": {JSON: {"schema": schema}}}
     schema = _without_null(schema)
     if "items" in schema:
@@ -154,7 +154,7 @@ def _form_body(form: FormFields, stream: Parameter | None, schemas: Schemas, nam
         name = message_nodes(form.model.type)[0].cls.__name__
     content: Json = {"schema": _named(object_of(properties, required), name, schemas)}
     files = [each for each in fields if file_type(each.type)]
-    as_json = [each for each in fields if each not in files and form_of(each.type) == "json"]
+    as_json = [each for each in fields if each not in files and url_style(each.type) == "json"]
     if as_json:
         content["encoding"] = {each.name: {"contentType": JSON} for each in as_json}
     media_type = MULTIPART if files or as_json else URLENCODED
@@ -189,11 +189,10 @@ def _responses(operation: HttpOperation, schemas: Schemas, hook: ErrorFormat | N
 
 def _result(operation: HttpOperation, status: int, schemas: Schemas, hook: ErrorFormat | None) -> Json:
     method = operation.method
-    results = members_of(operation.method.result)
-    # The server sends a redirect without a body if the result is None. `results` has the members other than None, so
-    # the `not in` test finds `None` and `A | None`. The test also matches `A | B`, whose redirect is therefore
-    # documented without a body, although the server sends one.
-    if status in WITHOUT_BODY or (300 <= status <= 399 and node_of(method.result).inner not in results):
+    # The server sends a redirect without a body if the result is None. A union without None, such as `A | B`, is
+    # documented in the same way, although its redirect has a body.
+    is_none_or_union = node_of(method.result).inner not in members_of(method.result)
+    if status in WITHOUT_BODY or (300 <= status <= 399 and is_none_or_union):
         return {"description": "The call succeeded."}
     if media_type := operation.result.media_type.partition(";")[0].strip():
         if media_type.startswith("text/"):
@@ -242,12 +241,12 @@ def _any_error(
     declared: Sequence[type[Exception]], schemas: Schemas, hook: ErrorFormat | None, status: str = ""
 ) -> Json:
     """Return the schema of the errors that can have a status, or of all errors."""
-    by_status = hook.bodies.items() if hook else ()
-    # `hook.bodies` maps each status (`at`) in the hook's return annotation to its body types (`every`). The bodies
-    # under the key None can have any status.
-    bodies = [
-        body for at, every in by_status if not status or at is None or str(at) == status for body in every
-    ]
+    bodies: list[object] = []
+    if hook:
+        for hook_status, body_types in hook.bodies.items():
+            has_any_status = hook_status is None
+            if not status or has_any_status or str(hook_status) == status:
+                bodies += body_types
     # Include the default error format, unless a hook always replaces it and declares a body for this status.
     defaults = (*declared, RpcError) if hook is None or hook.keeps_default or not bodies else ()
     own = [schemas.of(body, "serialization") for body in bodies]

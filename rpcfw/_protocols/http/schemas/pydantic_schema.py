@@ -53,20 +53,20 @@ def pydantic_schema(
             is_custom = "function" in schema and not (module or "").startswith("pydantic.")
             return {} if described is None and is_custom and not guesses else described
 
-    def completed(part: Any) -> Any:
+    def replace_placeholders(part: Any) -> Any:
         """Return a part of the schema with its placeholders replaced."""
         if isinstance(part, list):
-            return [*map(completed, part)]
+            return [*map(replace_placeholders, part)]
         if not isinstance(part, dict):
             return part
-        own = {key: completed(value) for key, value in part.items() if key != _CUSTOM}
+        own = {key: replace_placeholders(value) for key, value in part.items() if key != _CUSTOM}
         return {**describe(classes[part[_CUSTOM]]), **own} if _CUSTOM in part else own
 
     # Unlike `json_schema`, this also puts the outermost model into `$defs`. 0 is an arbitrary key for the only input.
     schemas, definitions = TypeAdapter.json_schemas(
         [(0, mode, TypeAdapter(node.declared))], ref_template=prefix + "{model}", schema_generator=Generator
     )
-    return dict(completed({**schemas[0, mode], **definitions}))
+    return dict(replace_placeholders({**schemas[0, mode], **definitions}))
 
 
 def _columns_unset_in_new_row(table: Model, mode: JsonSchemaMode) -> set[str]:

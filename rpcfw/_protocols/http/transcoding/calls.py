@@ -94,8 +94,10 @@ class ProtoCall(HttpCall, eq=False):
         status, headers, body = HttpCall._error_response(self, method, error)
         # grpc-gateway sends the error of a streaming method as a line of the stream, even before the first item.
         # Invalid arguments are the exception, because they are rejected before there is a stream.
-        is_line = self.codec.method.spec.kind.streams_out and not isinstance(error, InvalidRequest)
-        return status, headers, b'{"error":%b}\n' % body if is_line and not self.exchange.started else body
+        is_stream_line = self.codec.method.spec.kind.streams_out and not isinstance(error, InvalidRequest)
+        if is_stream_line and not self.exchange.started:
+            body = b'{"error":%b}\n' % body
+        return status, headers, body
 
 
 def has_whole_names(operation: Any, values: Sequence[str], path: str) -> bool:
@@ -128,7 +130,7 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
         shown = msgspec.json.decode(full_body)
     # `UnsafeToRetry` keeps its original code, such as UNAVAILABLE, which would invite a retry.
     code = Code.UNKNOWN if isinstance(error, UnsafeToRetry) else Code[shown["code"]]
-    plain = shown["details"]
+    json_details = shown["details"]
     if isinstance(error, HttpError):  # report an unknown path or verb as grpc-gateway does
         if status == 404:
             code = Code.NOT_FOUND
@@ -136,12 +138,12 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
             status = 501
     pool = TypeFinder((proto_method(spec).descriptor.input_type.file if spec else any_pb2.DESCRIPTOR).pool)
     details = []
-    # If "grpc_details" does not hold protobuf messages, it stays in `plain` and becomes part of the ErrorInfo.
+    # If "grpc_details" does not hold protobuf messages, it stays in `json_details` and becomes part of the ErrorInfo.
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        details = [_detail(name, base64.b64decode(data), pool) for name, data in plain["grpc_details"]]
-        del plain["grpc_details"]
-    if plain or shown["reason"] != shown["code"]:
-        values = {name: json.dumps(value) for name, value in plain.items()}
+        details = [_detail(name, base64.b64decode(data), pool) for name, data in json_details["grpc_details"]]
+        del json_details["grpc_details"]
+    if json_details or shown["reason"] != shown["code"]:
+        values = {name: json.dumps(value) for name, value in json_details.items()}
         info = error_details_pb2.ErrorInfo(reason=shown["reason"], domain="rpcfw", metadata=values)
         details.append(_detail(info.DESCRIPTOR.full_name, info.SerializeToString(), pool))
     body = {"code": code.value, "message": shown["message"], "details": details}
@@ -150,6 +152,7 @@ def _status_response(hook: Any, default: Response, error: Exception, spec: Metho
 
 def _is_deliberate(error: RpcError) -> bool:
     """Return whether this server's own code has chosen the message of an UNKNOWN error."""
+    # `UNDECLARED` ends the message that rpcfw generates for an undeclared exception.
     return public_view(error) is None and not error.message.endswith(UNDECLARED)
 
 

@@ -75,7 +75,7 @@ class RuleFields:
         if not (spec.marker(ProtoDescriptors) or hasattr(self.cls, "DESCRIPTOR")):
             raise InterfaceError(f"{spec.path}: proto_json requires messages from a .proto file for {rule!r}")
         self.proto = proto_method(spec)
-        self._declared = {each.name for each in operation.query.parameters}
+        self._query_names = {each.name for each in operation.query.parameters}
         self.request = self.proto._request
         self.response = self.proto._response
         self.new, self.pool = GetMessageClass(self.request), TypeFinder(self.request.file.pool)
@@ -90,12 +90,14 @@ class RuleFields:
         self.body = find(rule.body) if rule.body and rule.body != "*" else []
         result = node_of(spec.result).inner
         self.result = find(rule.response_body, self.response, result) if rule.response_body else []
-        self._bound = [*self.in_path.values()]
+        self._in_path_or_body = [*self.in_path.values()]
         if rule.body:
-            self._bound.append(self.body)  # for "*", the empty list is a prefix of every field
+            self._in_path_or_body.append(self.body)  # for "*", the empty list is a prefix of every field
 
-        # The body has the type of the field that the rule names, or of the request for "*", or none without a body.
-        body_type = type_name(self.body[-1]) if self.body else rule.body and self.request.full_name
+        if rule.body == "*":
+            body_type = self.request.full_name
+        else:
+            body_type = type_name(self.body[-1]) if self.body else ""
         result_type = type_name(self.result[0]) if self.result else self.response.full_name
         self.reads_raw = body_type == _HTTP_BODY and not operation.stream
         self.writes_raw = result_type == _HTTP_BODY
@@ -106,21 +108,20 @@ class RuleFields:
         if not self.body or not type_name(self.body[-1]) or self.reads_raw:
             return ""
         masks = [each for each in self.request.fields if type_name(each) == FIELD_MASK]
-        unbound = [each.name for each in masks if not self.is_bound([each])]
+        unbound = [each.name for each in masks if not self.is_in_path_or_body([each])]
         return unbound[0] if len(unbound) == 1 else ""
 
-    def is_bound(self, fields: list[Any]) -> bool:
+    def is_in_path_or_body(self, fields: list[Any]) -> bool:
         """Return whether a nested field belongs in the path or the body."""
-        return any(fields[: len(bound)] == bound for bound in self._bound)
+        return any(fields[: len(bound)] == bound for bound in self._in_path_or_body)
 
     def check_mask_place(self, body: Any) -> None:
         """Raise MessageError if the update mask is inside a body that would drop it."""
-        if (
-            self.mask
-            and isinstance(body, dict)
-            and self.mask not in self.body[-1].message_type.fields_by_name
-            and body.keys() & {self.mask, self.request.fields_by_name[self.mask].json_name}
-        ):
+        if not self.mask or not isinstance(body, dict):
+            return
+        if self.mask in self.body[-1].message_type.fields_by_name:
+            return  # the body's message has its own field of that name
+        if body.keys() & {self.mask, self.request.fields_by_name[self.mask].json_name}:
             raise MessageError(f"{self.mask}: pass this field in the query string")
 
     def query(self, query: str) -> Iterator[tuple[list[Any], str, list[str]]]:
@@ -129,7 +130,7 @@ class RuleFields:
         for key, texts in parse_query(query).items():
             path, bracket, rest = key.partition("[")
             # A key that the operation declares as a parameter gets no fields, because `OperationCodec` decodes it.
-            fields, path = ([], path) if key in self._declared else resolve(self.request, self.cls, path)
+            fields, path = ([], path) if key in self._query_names else resolve(self.request, self.cls, path)
             name = path + bracket + rest
             _, _, values = found.setdefault(name, (fields, name, []))  # a field has several spellings
             values.extend(texts)
@@ -138,7 +139,7 @@ class RuleFields:
     def apply(self, message: Any, fields: list[Any], name: str, texts: list[str]) -> None:
         """Set a field from the query string. Raises MessageError if it contradicts the path or the body."""
         # If the path or the body has already set the field, parse into a scratch message, only to compare the values.
-        target = self.new() if self.is_bound(fields) else message
+        target = self.new() if self.is_in_path_or_body(fields) else message
         populate(target, fields, name, texts)
         if target is not message and value_at(target, fields) != value_at(message, fields):
             place = "path" if fields in self.in_path.values() else "body"
@@ -155,14 +156,16 @@ class CheckedCodec(OperationCodec):
         self._proto = None
         self._binding = None
         self._parameter_names = {each.name for each in operation.parameters}
-        self._nested = {each.name for each in operation.query.parameters if "." in each.name}
+        self._nested_query_names = {each.name for each in operation.query.parameters if "." in each.name}
         with contextlib.suppress(InterfaceError):  # the method is not in a .proto file
             self._binding = RuleFields(operation) if operation.rule else None
             self._proto = proto_method(method.spec)
         if (item := self.decode_item) is not None:
-            self.decode_item = lambda data: self._checked(self._spelled(item, data))
+            self.decode_item = lambda data: self._check_fits_protobuf(self._decode_items(item, data))
         if (array := self.decode_array) is not None:
-            self.decode_array = lambda data: [*map(self._checked, self._spelled(array, data))]
+            self.decode_array = lambda data: [
+                *map(self._check_fits_protobuf, self._decode_items(array, data))
+            ]
         if operation.result.field:
             # For a rule's `response_body`, encode the whole result and extract that field's JSON.
             whole = self._encode
@@ -171,7 +174,7 @@ class CheckedCodec(OperationCodec):
                 msgspec.json.decode(whole(value), type=dict[str, msgspec.Raw])[name]
             )
 
-    def _spelled(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
+    def _decode_items(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
         """Decode items of a client stream. Raises MessageError for a name like ``pageSize`` for ``page_size``."""
         decoded = decode(data)
         document = json.loads(data)
@@ -184,7 +187,7 @@ class CheckedCodec(OperationCodec):
             cls = node_of(self.method.spec.parameters[0].type).inner
             check_spellings(self._proto._request, cls, request)
 
-    def _checked(self, request: Any) -> Any:
+    def _check_fits_protobuf(self, request: Any) -> Any:
         """Return a request after encoding it as protobuf, which raises MessageError for values that it cannot hold."""
         if self._proto is not None:
             self._proto.encode_item(without_untyped(self._proto._request, request))
@@ -200,13 +203,13 @@ class CheckedCodec(OperationCodec):
     ) -> tuple[Any, ...]:
         """Return the arguments of a request. Raises RpcError INVALID_ARGUMENT."""
         try:
-            # `own` is the query string that `OperationCodec` decodes. `others` has the fields that only protobuf
-            # parses.
-            own, others = self._split(query) if query else (query, [])
-            arguments = super().arguments(path_values, own, body, content_type, parts)
+            declared_query, proto_only_fields = self._split_query(query) if query else (query, [])
+            arguments = super().arguments(path_values, declared_query, body, content_type, parts)
             if (binding := self._binding) and not self.stream:
-                for name in self._nested.intersection(parse_query(own)) if own else ():
-                    create_parents(arguments[0], name)  # a zero value also makes its message present
+                # `HttpOperation.bind` skips default values, but ?filter.year=0 must still create `filter`.
+                if declared_query:
+                    for name in self._nested_query_names.intersection(parse_query(declared_query)):
+                        create_parents(arguments[0], name)
                 # `path` names the field that the body holds, or is "*" for the whole message.
                 if body and content_type[0] == JSON and (path := self.operation.rule.body):
                     document = json.loads(self._body.normalized(body, *content_type).strip() or b"{}")
@@ -217,15 +220,16 @@ class CheckedCodec(OperationCodec):
                 name = self.method.spec.parameters[0].name
                 # The body of POST /Service/method has the arguments by name in an object, or by position in an array.
                 self._check_spellings(document.get(name) if isinstance(document, dict) else document[0])
-            if others and self._binding:
-                self._add(self._binding, arguments[0], others)
-            return tuple(map(self._checked, arguments))
+            if proto_only_fields and self._binding:
+                self._set_proto_only_fields(self._binding, arguments[0], proto_only_fields)
+            return tuple(map(self._check_fits_protobuf, arguments))
         except MessageError as error:
             raise self.invalid_request(error, path_values, query, None) from None
 
-    def _split(self, query: str) -> tuple[str, list[Any]]:
+    def _split_query(self, query: str) -> tuple[str, list[Any]]:
         """Return the query for the operation's parameters, and the other fields, such as masks and maps."""
         if self._binding is None or self.stream:
+            # These routes cannot set message fields from the query string. Reject them instead of dropping them.
             known = {*message_fields(self.method.spec.parameters[0].type)}
             for field in self._proto._request.fields if self._proto else ():
                 known |= {field.name, field.json_name}
@@ -247,7 +251,7 @@ class CheckedCodec(OperationCodec):
                 others.append((fields, name, texts))
         return urlencode(own, doseq=True), others
 
-    def _add(self, binding: RuleFields, request: Any, parameters: list[Any]) -> None:
+    def _set_proto_only_fields(self, binding: RuleFields, request: Any, parameters: list[Any]) -> None:
         """Set the fields that only protobuf can parse from a query string, by way of a protobuf copy of the request."""
         message = binding.new.FromString(binding.proto.encode_item(request))
         for each in parameters:
@@ -256,7 +260,7 @@ class CheckedCodec(OperationCodec):
         # Copy back only these fields, because the round trip loses time zones and precision.
         for fields, name, _ in parameters:
             path = name.partition("[")[0]
-            if not binding.is_bound(fields):
+            if not binding.is_in_path_or_body(fields):
                 assign(request, path, functools.reduce(getattr, path.split("."), decoded))
 
 
@@ -270,7 +274,7 @@ class ProtoCodec(OperationCodec):
         self.binding = RuleFields(operation)
         self._costs = json_costs(self.binding.request, [self.binding.cls])
         self._encode = self._result_as_json
-        self.decode_item = lambda data: self._decoded(self._parsed(data))
+        self.decode_item = lambda data: self._to_request(self._parse_body(data))
         # A client stream is never read as one JSON array, and a result is never sent as raw text.
         self.decode_array = None
         self.is_text = False
@@ -296,7 +300,7 @@ class ProtoCodec(OperationCodec):
                 raw.content_type = content_type[0]
                 raw.data = body
             elif body := self._body.normalized(body, JSON, parse_content_type(content_type[0])[1]).strip():
-                message = message if body == b"null" else self._parsed(body)
+                message = message if body == b"null" else self._parse_body(body)
             for name, text in path_fields(self.operation.rule, path_values):
                 populate(message, binding.in_path[name], name, [text])
             for fields, name, texts in binding.query(query):
@@ -304,11 +308,11 @@ class ProtoCodec(OperationCodec):
                     binding.apply(message, fields, name, texts)
             if binding.mask and not (mask := getattr(message, binding.mask)).paths:
                 mask.paths[:] = sorted(self._mask(body))
-            return () if self.stream else (self._decoded(message),)
+            return () if self.stream else (self._to_request(message),)
         except MessageError as error:
             raise self.invalid_request(error, path_values, query, None) from None
 
-    def _parsed(self, body: bytes) -> Any:
+    def _parse_body(self, body: bytes) -> Any:
         if not self.operation.rule.body and body != b"{}":
             raise MessageError("this route has no request body; pass the fields in the URL")
         # Nest the body under the names of its fields, so that it can be parsed as the whole request.
@@ -320,7 +324,7 @@ class ProtoCodec(OperationCodec):
         except Exception as error:
             raise MessageError(f"{error!s:.500}") from None
 
-    def _decoded(self, message: Any) -> Any:
+    def _to_request(self, message: Any) -> Any:
         try:
             return self.binding.proto.decode_item(message.SerializeToString())
         except EncodeError as error:  # a required field is missing
@@ -342,10 +346,13 @@ class ProtoCodec(OperationCodec):
     def _result_as_json(self, value: Any) -> bytes:
         message = self._result(value)
         fields = self.binding.result
-        if fields and type_name(fields[0]):
-            message, fields = value_at(message, fields), []
-        document = as_json(message, self.binding.pool)
-        return msgspec.json.encode(document.get(fields[0].json_name) if fields else document)
+        if not fields:
+            document = as_json(message, self.binding.pool)
+        elif type_name(fields[0]):  # the rule's `response_body` is a message
+            document = as_json(value_at(message, fields), self.binding.pool)
+        else:  # protobuf only converts whole messages, so take a scalar, list or map from the result's JSON
+            document = as_json(message, self.binding.pool).get(fields[0].json_name)
+        return msgspec.json.encode(document)
 
     def http_body(self, value: Any) -> Any:
         """Return the ``google.api.HttpBody`` of a result. Raises RpcError INTERNAL if the result is invalid."""

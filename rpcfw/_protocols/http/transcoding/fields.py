@@ -63,6 +63,7 @@ def resolve(descriptor: Any, cls: Any, path: str) -> tuple[list[Any], str]:
     for name in path.split("."):
         if fields and (not type_name(fields[-1]) or len(fields) == _MAX_DEPTH):
             raise MessageError(f"{path:.200}: a URL cannot set the fields of {fields[-1].name!r}")
+        # `JSON_TYPES`, such as Timestamp, are written as one value. Only ?mask.paths=... may name a field of one.
         if descriptor.full_name in JSON_TYPES and (descriptor.full_name, name) != (FIELD_MASK, "paths"):
             raise MessageError(f"{path:.200}: pass the whole {descriptor.name} as one parameter")
         if (found := _by_name(descriptor, cls).get(name)) is None:
@@ -151,12 +152,17 @@ def populate(message: Any, fields: Sequence[Any], key: str, texts: Sequence[str]
 
 
 def _set(message: Any, field: Any, key: str, texts: Sequence[str]) -> None:
-    if is_map(field) != key.endswith("]") or is_map(field) != ("[" in key):
+    if is_map(field):
+        is_valid_key = "[" in key and key.endswith("]")
+    else:
+        is_valid_key = "[" not in key and not key.endswith("]")
+    if not is_valid_key:
         suffix = "[key]" if is_map(field) else ""
         raise ValueError(f"pass this field as {field.json_name}{suffix}=value")
     # A mask can be passed as ?mask=a,b or as ?mask.paths=a,b. In the second case, `message` is the mask.
     mask = getattr(message, field.name) if type_name(field) == FIELD_MASK else message
-    if mask.DESCRIPTOR.full_name == FIELD_MASK:  # protobuf's JSON would reject the original names of fields
+    if mask.DESCRIPTOR.full_name == FIELD_MASK:
+        # Bypass protobuf's JSON parser, which rejects a path with an underscore, such as "page_size".
         mask.paths.extend([path for text in texts for path in text.split(",") if path])
         return
     if len(texts) > 1 and (is_map(field) or not field.is_repeated):
@@ -176,7 +182,8 @@ def _set(message: Any, field: Any, key: str, texts: Sequence[str]) -> None:
 def _from_text(field: Any, text: str) -> Any:
     """Return the JSON value for the text of a URL parameter."""
     if (inner := field.message_type) is None:
-        if field.type == field.TYPE_BYTES:  # json_format skips invalid characters
+        if field.type == field.TYPE_BYTES:
+            # Decode only to raise an error for invalid characters, which json_format would skip.
             base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
         if field.type in (field.TYPE_FLOAT, field.TYPE_DOUBLE) and text[-1:].isdigit():
             # json_format checks the range of a number, but not that of a number in a string.

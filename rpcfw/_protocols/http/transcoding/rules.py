@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from rpcfw._core.interface import MethodSpec, Parameter
 from rpcfw._core.tree import PydanticClass, Record, node_of
-from rpcfw._protocols.http.json_types import form_of, members_of
+from rpcfw._protocols.http.json_types import members_of, url_style
 from rpcfw._protocols.http.operation import HttpOperation
 from rpcfw._protocols.http.parts.body import RequestBody
 from rpcfw._protocols.http.parts.path import PathTemplate
@@ -29,6 +29,7 @@ MAX_QUERY_DEPTH: Final = 3
 """The maximum number of parts in the name of a query parameter, such as ``filter.author.name``."""
 WRAPPERS: Final = "google/protobuf/wrappers.proto"
 SCALAR_FILES: Final = (WRAPPERS, "google/protobuf/timestamp.proto", "google/protobuf/duration.proto")
+"""The files whose messages JSON writes as a single value, so that they can appear in a URL."""
 _WILDCARD: Final = re.compile(r"\*\*?")
 
 
@@ -80,9 +81,11 @@ def rule_of(method: Any, binding: Any) -> HttpRule:
         is_compound = field.message_type and field.message_type.file.name not in SCALAR_FILES
         if field.is_repeated or is_compound or (pattern != "*" and field.type != field.TYPE_STRING):
             raise InterfaceError(f"the type of {name} cannot be used in a path")
-    for message, name in (request, binding.body.strip("*")), (method.output_type, rule.response_body):
-        if name:
-            _descriptor_at(message, name)
+    # These lookups raise InterfaceError if the field does not exist.
+    if body_field := binding.body.strip("*"):
+        _descriptor_at(request, body_field)
+    if rule.response_body:
+        _descriptor_at(method.output_type, rule.response_body)
     return rule
 
 
@@ -129,7 +132,7 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Htt
     if request is None or not (is_dataclass or hasattr(node_of(request.type).inner, "DESCRIPTOR")):
         raise InterfaceError("it requires a single parameter that is a message")
     _check_bodies(rule, request.is_stream)
-    is_proto = proto_json or not is_dataclass
+    is_proto = proto_json or not is_dataclass  # a `_pb2` class always uses protobuf's JSON
     in_path = list[Parameter]()
 
     def parameter(name: str, declared: Any, wildcard: str) -> str:
@@ -164,11 +167,15 @@ def _rule_operation(method: MethodSpec, rule: HttpRule, proto_json: bool) -> Htt
     )
     if is_proto or request.is_stream:
         return operation
-    in_body = (_field_at(request.type, rule.body),) if rule.body and rule.body != "*" else ()
-    bound = {rule.body, *(name for name, *_ in _variables(rule.path))}
-    in_query = () if rule.body == "*" else tuple(_query_fields(request.type, "", bound))
+    in_body: tuple[Parameter, ...] = ()
+    in_query: tuple[Parameter, ...] = ()
     if rule.body == "*":
         in_body = (dataclasses.replace(request, default=request.type()),)
+    else:
+        if rule.body:
+            in_body = (_field_at(request.type, rule.body),)
+        bound = {rule.body, *(name for name, *_ in _variables(rule.path))}
+        in_query = tuple(_query_fields(request.type, "", bound))
 
     def bind(values: tuple[Any, ...]) -> Any:
         """Build the request message from the values of the body, the path and the query string, in that order."""
@@ -225,7 +232,7 @@ def _query_fields(declared: Any, prefix: str, bound: set[Any]) -> Iterator[Param
         name = prefix + field.name
         if name in bound:
             continue
-        if form_of(field.type) != "json" or members_of(field.type) == [bytes]:
+        if url_style(field.type) != "json" or members_of(field.type) == [bytes]:
             yield dataclasses.replace(field, name=name)
         elif name.count(".") + 1 < MAX_QUERY_DEPTH:
             yield from _query_fields(field.type, f"{name}.", bound)

@@ -88,7 +88,7 @@ def proto_operation(operation: HttpOperation, path: str, schemas: Schemas, hook:
 def _query(binding: RuleFields, parents: list[Any], define: Define) -> Iterator[Json]:
     """Yield a query parameter for each field below `parents` that is in neither the path nor the body."""
     for field in (parents[-1].message_type if parents else binding.request).fields:
-        if binding.is_bound(fields := [*parents, field]):
+        if binding.is_in_path_or_body(fields := [*parents, field]):
             continue
         inner = (field.message_type.fields_by_name["value"] if is_map(field) else field).message_type
         described = {"name": ".".join(each.json_name for each in fields), "in": "query"}
