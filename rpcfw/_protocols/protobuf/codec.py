@@ -58,7 +58,8 @@ def message_codec(
     """
     guard = size_guard(descriptor, plan.type)
     unchecked_bytes, check_size = guard  # a message up to that size cannot exceed the memory limits
-    encode, decode = _python_codec(descriptor, form, plan, build, direction, parser_of(descriptor, guard))
+    parse = parser_of(descriptor, guard)
+    python_encode, python_decode = _python_codec(descriptor, form, plan, build, direction, parse)
     layouts = layouts_of(descriptor, node_of(plan.type), build, direction)
 
     def check(data: bytes) -> None:
@@ -68,16 +69,16 @@ def message_codec(
             raise _decoding_error(descriptor, error) from None
 
     # Each compiled function takes a fallback for the values that it does not handle. Encoding tries the compiled
-    # encoder, then the same encoder after `conform` has turned dicts and rows into instances, and finally the Python
-    # `encode` from above. Decoding falls back directly to the Python `decode`.
+    # encoder, then the same encoder after `conform` has turned dicts and rows into instances, and finally Python.
+    encode, decode = python_encode, python_decode
     if choice.records is not None and layouts.encoding is not None:
         compiled = functools.partial(choice.records.encode_message, layouts.encoding)
         conform = _explaining(plan.conformer(reveal=direction.is_request), form, plan)
-        second_attempt = then(conform, functools.partial(compiled, encode))
+        second_attempt = then(conform, functools.partial(compiled, python_encode))
         encode = functools.partial(compiled, second_attempt)
     if choice.records is not None and layouts.decoding is not None:
         decode = functools.partial(
-            choice.records.decode_message, layouts.decoding, decode, unchecked_bytes, check
+            choice.records.decode_message, layouts.decoding, python_decode, unchecked_bytes, check
         )
     return encode, decode
 

@@ -6,6 +6,9 @@ unusual value, is left to `converter`.
 
 The description of a message is called its *layout*. Each `_require` states a condition of the compiled codec. If one
 fails, the whole message has no layout.
+
+A field of a pydantic model is *unset* if it is not in `model_fields_set`. A field is *listed* if its number is sent in
+one of the hidden fields that `model_fields` adds to the message, from which the receiver restores that set.
 """
 
 from __future__ import annotations
@@ -225,7 +228,7 @@ def _can_encode(record: Record) -> bool:
     return True
 
 
-def _is_constant(cls: Any, name: str) -> bool:
+def _is_required_or_constant(cls: Any, name: str) -> bool:
     """Return whether a field of a dataclass is required, or has an immutable default."""
     field = cls.__dataclass_fields__[name]
     is_missing = field.default is dataclasses.MISSING
@@ -253,8 +256,8 @@ class _Builder:
         self._direction = direction
         self._decodes = decodes
         # The numbers of the three hidden fields that list a model's set, unset and zero fields.
-        self._lists = (model_fields.SET.number, direction.unset.number, model_fields.ZERO.number)
-        self._known: dict[tuple[Form, object], object] = {}
+        self._hidden_numbers = (model_fields.SET.number, direction.unset.number, model_fields.ZERO.number)
+        self._class_layouts: dict[tuple[Form, object], object] = {}
         self._depth = 0
 
     # The next three methods have the signatures of those in `Converter`, so `fields` and `field` are unused.
@@ -275,11 +278,11 @@ class _Builder:
         return self._layout(_WRAPPER, self._descriptor, [member], Shape(cls=tuple))
 
     def _class(self, form: Form, descriptor: object) -> object:
-        if (key := (form, descriptor)) in self._known:
+        if (key := (form, descriptor)) in self._class_layouts:
             # None means that the layout is still being built, so the type is recursive, which is not supported.
-            _require(self._known[key] is not None)
-            return self._known[key]
-        self._known[key] = None
+            _require(self._class_layouts[key] is not None)
+            return self._class_layouts[key]
+        self._class_layouts[key] = None
         record = node_of(form.cls)
         if form.kind != "record" or not isinstance(record, Record) or not _can_encode(record):
             raise _UnsupportedError
@@ -291,8 +294,8 @@ class _Builder:
         if shape is None:
             raise _UnsupportedError
         kind = _MODEL if isinstance(record, Model) else _RECORD
-        self._known[key] = self._layout(kind, descriptor, form.members, shape)
-        return self._known[key]
+        self._class_layouts[key] = self._layout(kind, descriptor, form.members, shape)
+        return self._class_layouts[key]
 
     def _layout(self, kind: int, descriptor: Any, members: Sequence[RecordField], shape: Shape) -> object:
         # A model's message ends with the hidden fields of `model_fields`, of which SET has the lowest number.
@@ -310,7 +313,7 @@ class _Builder:
             made = self._field(member, field, inner)._replace(place=place)
             if kind == _MODEL:
                 made = self._in_model(made, member, shape.cls, inner)
-            elif kind == _RECORD and not _is_constant(shape.cls, member.name):
+            elif kind == _RECORD and not _is_required_or_constant(shape.cls, member.name):
                 # Leave an absent field to Python. If the compiled codec called the default factory and then gave up
                 # on the message, the factory would run twice.
                 made = made._replace(absent=None)
@@ -324,7 +327,7 @@ class _Builder:
         in_order = tuple(sorted(fields, key=lambda field: field.number))
         is_described = self._direction.is_described and kind == _MODEL
         assert choice.records is not None
-        return choice.records.Layout(kind, outline, in_order, self._lists, is_described)
+        return choice.records.Layout(kind, outline, in_order, self._hidden_numbers, is_described)
 
     def _field(self, member: RecordField, field: Any, shape: Shape) -> _Field:
         _require(not field.is_required)

@@ -163,7 +163,10 @@ class Converter:
     def _model(
         self, form: Form, pair: tuple[Convert, Convert], fields: list[ModelField], last: Any
     ) -> tuple[Convert, Convert]:
-        """Extend the writer and reader of a pydantic model. `last` is the last field of its message."""
+        """Extend the writer and reader of a pydantic model, so that they preserve its unset and extra fields.
+
+        `last` is the last field of the message, which holds the extra fields if the model allows them.
+        """
         unset = self._direction.unset.name
         is_described = self._direction.is_described
         write, read = pair
@@ -269,13 +272,19 @@ class Converter:
         """Return the writer and reader of a message whose only field is the value."""
         name = field.name
         pair = self.field(member, field)
-        write, (read, absent) = _checked(member, pair[0]), self.reader(member, field, pair)
-        if absent is None:
-            get = operator.attrgetter(name)
-            # The writer puts the value in the field. The reader gets the field, and applies `read` if there is one.
-            return lambda value: {name: write(value)}, (lambda message: read(get(message))) if read else get
-        read_all = fields_reader([field], [(read, absent)])
-        return lambda value: {name: write(value)}, lambda message: read_all(message)[0]
+        write = _checked(member, pair[0])
+        read, absent = self.reader(member, field, pair)
+
+        def write_message(value: Any) -> dict[str, Any]:
+            return {name: write(value)}
+
+        if absent is not None:
+            read_all = fields_reader([field], [(read, absent)])
+            return write_message, lambda message: read_all(message)[0]
+        get = operator.attrgetter(name)
+        if read is None:
+            return write_message, get
+        return write_message, lambda message: read(get(message))
 
     def _repeated(self, form: Form, field: Any) -> Pair:
         if form.kind == "map":
@@ -415,14 +424,13 @@ def _write_none(value: Any) -> dict[str, Any]:
 def _plain_writer(form: Form) -> Convert | None:
     """Return the writer of a scalar's built-in data. It accepts the same data as the receiver's validation."""
     if form.kind == "bytes":
-        return functools.partial(_as_bytes, form.text_encoding)
-    # For any kind of scalar, `text_encoding` is None if the value comes from a serializer whose format is unknown. If
-    # `is_lax` is also false, a validator receives that value as raw input. Converting 1 to "1" or 1.0 would change the
-    # validator's input, so the next two writers report the mismatch.
-    if form.kind == "text" and form.text_encoding is None and not form.is_lax:
-        return _only_text
-    if form.kind == "float" and form.text_encoding is None and not form.is_lax:
-        return functools.partial(_only_float, form.is_in_model)
+        return functools.partial(_as_bytes, form)
+    # If a validator receives a serializer's raw output, converting 1 to "1" or 1.0 would change the validator's input.
+    if form.has_unknown_format and not form.is_lax:
+        if form.kind == "text":
+            return _only_text
+        if form.kind == "float":
+            return functools.partial(_only_float, form.is_in_model)
     # The data may not be text yet. For example, a serializer may have returned a number for a Decimal.
     if form.kind == "text":
         convert = functools.partial(msgspec.convert, type=form.cls, strict=not form.is_lax)
@@ -469,17 +477,17 @@ def _only_float(is_in_model: bool, value: Any) -> Any:
     return not_none(value)
 
 
-def _as_bytes(encoding: str | None, value: Any) -> Any:
+def _as_bytes(form: Form, value: Any) -> Any:
     if isinstance(value, bytearray | memoryview):
         return bytes(value)
     if type(value) is not str:
         return not_none(value)
-    if encoding is None:
+    if form.has_unknown_format:
         raise TypeError(
             "protobuf cannot represent a serializer's text in a bytes field; remove the serializer, or declare the "
             "field as pydantic.Base64Bytes"
         )
-    return _TEXT_DECODERS.get(encoding, str.encode)(value)
+    return _TEXT_DECODERS.get(form.text_encoding, str.encode)(value)
 
 
 def _float32(value: Any) -> Any:
@@ -537,7 +545,8 @@ def _is_built_in(value: Any) -> bool:
 def _model_field(member: RecordField, field: Any, pair: Pair, direction: Direction) -> ModelField:
     """Describe a field of a model."""
     reveal = direction.is_request
-    default, (write, read) = default_data(member, reveal=reveal), pair
+    default = default_data(member, reveal=reveal)
+    write, read = pair
 
     @functools.cache
     def received() -> Any:
@@ -559,21 +568,19 @@ def _model_field(member: RecordField, field: Any, pair: Pair, direction: Directi
         empty = type(None)
     elif has_empty_default(member):
         empty = dict if member.form.kind == "map" else list
-    # A union sends None as an empty message. `ModelField` calls this flag `wraps_none`.
-    accepts_none = member.form.kind == "union" and member.form.accepts_none
     is_scalar = not (field.is_repeated or field.message_type or field.enum_type)
     # `zero` returns the Python value for protobuf's own default, such as 0 or "".
     zero = functools.partial(read or same, field.default_value) if is_scalar else None
     return ModelField(
-        member.name,
-        field.number,
-        default,
-        direction.omits(member),
-        received,
-        empty,
-        accepts_none,
-        zero,
-        field.has_presence,
+        name=member.name,
+        number=field.number,
+        default=default,
+        is_omitted=direction.omits(member),
+        received=received,
+        empty=empty,
+        wraps_none=member.form.kind == "union" and member.form.accepts_none,
+        zero=zero,
+        has_presence=field.has_presence,
     )
 
 

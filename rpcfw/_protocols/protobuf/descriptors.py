@@ -129,12 +129,12 @@ def _service_of(method: MethodSpec) -> ServiceSpec | None:
     return _services.get(key)
 
 
-def _is_numbered(method: MethodSpec) -> bool:
+def _is_defined_by_proto(method: MethodSpec) -> bool:
     """Return whether .proto files define all of a method's messages."""
     types = [method.result, *method.raises, *(each.type for each in method.parameters)]
     # The two types are the result and a single parameter.
-    is_whole = len(types) == 2 and all(_is_message(node_of(each)) for each in types)
-    return is_whole or method.marker(ProtoDescriptors) is not None
+    has_only_pb2_messages = len(types) == 2 and all(_is_message(node_of(each)) for each in types)
+    return has_only_pb2_messages or method.marker(ProtoDescriptors) is not None
 
 
 def _is_message(node: Node) -> bool:
@@ -153,8 +153,8 @@ def missing_locks(services: Iterable[ServiceSpec]) -> str:
     for service in services:
         path = lock_path(service.interface)
         module = service.interface.__module__
-        is_numbered = all(map(_is_numbered, service.methods.values()))
-        if path and not path.exists() and not is_numbered and not _is_reserved(service):
+        is_defined_by_proto = all(map(_is_defined_by_proto, service.methods.values()))
+        if path and not path.exists() and not is_defined_by_proto and not _is_reserved(service):
             is_script = module in ("__main__", "__mp_main__")
             target = shlex.quote(f"{str(path).removesuffix(LOCK_SUFFIX)}.py") if is_script else module
             names.append(service.name)

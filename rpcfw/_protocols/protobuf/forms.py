@@ -3,7 +3,7 @@
 `layout` builds descriptors from the forms, and `converter` pairs the forms with descriptors to convert values.
 
 Two terms recur. *Built-in data* is a value as dicts, lists and scalars. A union is *untagged* if its members cannot
-be told apart by that data, so that the sender must name the member.
+be distinguished by that data, so that the sender must name the member.
 """
 
 from __future__ import annotations
@@ -75,8 +75,9 @@ class Form:
         is_lax: Whether the sender converts data of another type to the declared type, such as "1" to an int. A
             serializer may produce that data, but a protobuf field can only hold the declared type.
         text_encoding: How the sender converts text for a bytes field. In a model, this is pydantic's `val_json_bytes`,
-            such as "base64". Outside models it is "", which means UTF-8. None means that the text is rejected, because
-            it comes from a serializer whose format is unknown.
+            such as "base64".
+        has_unknown_format: Whether a scalar is written by a serializer, and the model's settings do not say how to read
+            it. Text for a bytes field is then rejected, because it could be hex, base64 or anything else.
         is_in_model: Whether a scalar is part of a pydantic model.
         is_table: Whether a record is a SQLModel table, whose columns may all be None or absent.
         is_recursive: Whether the values have a declared type, but are sent untyped because it is a recursive alias.
@@ -92,7 +93,8 @@ class Form:
     shape: Shape = dataclasses.field(default_factory=lambda: Shape(()))
     needs_validation: bool = False
     is_lax: bool = False
-    text_encoding: str | None = ""
+    text_encoding: str = "utf8"
+    has_unknown_format: bool = False
     is_in_model: bool = False
     is_table: bool = False
     is_recursive: bool = False
@@ -163,7 +165,8 @@ class _Context:
 
     aliases: tuple[Node, ...] = ()
     is_lax: bool = False
-    text_encoding: str | None = ""
+    text_encoding: str = "utf8"
+    has_unknown_format: bool = False
     is_in_model: bool = False
 
     def inside(self, node: Node) -> _Context:
@@ -171,14 +174,14 @@ class _Context:
         if not node.notes and not _may_recur(node):
             return self
         has_serializer = bool(serializers_of(node))
-        # A serializer's text has a known encoding only if a model's `val_json_bytes` decodes it. That is not the case
-        # outside models (""), if the encoding is already unknown (None), or if a validator receives the raw input
-        # (`takes_input`). That validator also disables `is_lax`, as explained in `in_field`.
-        is_format_unknown = has_serializer and (not self.text_encoding or takes_input(node))
+        # A model's `val_json_bytes` says how to read a serializer's text, unless a validator receives that text first.
+        # Such a validator also disables `is_lax`, as explained in `in_field`.
+        is_read_by_model = self.is_in_model and not takes_input(node)
         return _Context(
             aliases=(*self.aliases, node) if _may_recur(node) else self.aliases,
             is_lax=(self.is_lax or has_serializer) and not takes_input(node),
-            text_encoding=None if is_format_unknown else self.text_encoding,
+            text_encoding=self.text_encoding,
+            has_unknown_format=self.has_unknown_format or (has_serializer and not is_read_by_model),
             is_in_model=self.is_in_model,
         )
 
@@ -190,7 +193,8 @@ class _Context:
         # a field whose validator reads the raw input: the validator would receive 1 instead of the serializer's "1".
         return _Context(
             is_lax=not reads_input(record.cls, field.name),
-            text_encoding=_text_encoding(record, field),
+            text_encoding=_text_encoding(record),
+            has_unknown_format=_has_unknown_format(record, field),
             is_in_model=True,
         )
 
@@ -335,7 +339,9 @@ class Forms:
         # A secret is sent as its content, and validation wraps the content in the secret's class again. The mask of
         # `SecretBytes` is the text "**********" even in a model that uses base64, so the model's encoding must not
         # apply.
-        return dataclasses.replace(content, needs_validation=True, text_encoding="")
+        return dataclasses.replace(
+            content, needs_validation=True, text_encoding="utf8", has_unknown_format=False
+        )
 
     def _record(self, record: Record, context: _Context) -> Form:
         is_validated = isinstance(record, PydanticClass)
@@ -343,9 +349,9 @@ class Forms:
         form.needs_validation = is_validated or not _is_simple_dataclass(record.cls)
         self._classes[record.inner] = form
         # A factory of pydantic's may need the other fields, so only pydantic can call it.
-        has_factories = record.class_kind == "dataclass" and not is_validated
+        may_call_factories = record.class_kind == "dataclass" and not is_validated
         for field in record.fields:
-            factory = field.factory if has_factories else None
+            factory = field.factory if may_call_factories else None
             form.members.append(self._member(field, context.in_field(record, field), factory))
             form.needs_validation |= field.may_be_absent
         return form
@@ -390,12 +396,15 @@ def _copier(default: object) -> Callable[[], object]:
     return functools.partial(copy.deepcopy, default)
 
 
-def _text_encoding(record: PydanticClass, field: TypedField) -> str | None:
-    """Return the `Form.text_encoding` of the bytes in a field."""
-    if has_serializer(record, field) and (
+def _has_unknown_format(record: PydanticClass, field: TypedField) -> bool:
+    """Return whether a serializer writes a field, and a validator receives that output before pydantic converts it."""
+    return has_serializer(record, field) and (
         reads_input(record.cls, field.name) or field.node.holds(takes_input, Reach.OUTSIDE_CLASSES)
-    ):
-        return None
+    )
+
+
+def _text_encoding(record: PydanticClass) -> str:
+    """Return the `Form.text_encoding` of the bytes in a class."""
     config = record.cls.model_config if isinstance(record, Model) else record.cls.__pydantic_config__
     encoding: str = config.get("val_json_bytes", "utf8")
     return encoding
@@ -407,6 +416,7 @@ def _scalar(node: Scalar, context: _Context) -> Form:
         node.cls,
         needs_validation=node.cls in (bytearray, memoryview),
         text_encoding=context.text_encoding,
+        has_unknown_format=context.has_unknown_format,
         is_in_model=context.is_in_model,
     )
 
