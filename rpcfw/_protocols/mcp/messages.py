@@ -36,7 +36,7 @@ class ProtocolError(HttpError):
         self.number, self.data, self.code = number, data, code or self.code
 
 
-_Token = Annotated[str, msgspec.Meta(max_length=256)]
+_ShortText = Annotated[str, msgspec.Meta(max_length=256)]
 
 
 class _Capabilities(msgspec.Struct):
@@ -46,9 +46,9 @@ class _Capabilities(msgspec.Struct):
 class Meta(msgspec.Struct):
     """The entries of ``_meta`` that the server uses."""
 
-    version: _Token | None = msgspec.field(default=None, name=f"{PREFIX}protocolVersion")
+    version: _ShortText | None = msgspec.field(default=None, name=f"{PREFIX}protocolVersion")
     capabilities: _Capabilities | None = msgspec.field(default=None, name=f"{PREFIX}clientCapabilities")
-    progress_token: _Token | int | float | None = msgspec.field(default=None, name="progressToken")
+    progress_token: _ShortText | int | float | None = msgspec.field(default=None, name="progressToken")
     traceparent: str | None = None
     tracestate: str | None = None
     baggage: str | None = None
@@ -73,7 +73,7 @@ class Params(msgspec.Struct):
     name: str = ""
     arguments: msgspec.Raw = msgspec.Raw(b"{}")
     version: str = msgspec.field(default="", name="protocolVersion")
-    request_id: _Token | int | None = msgspec.field(default=None, name="requestId")
+    request_id: _ShortText | int | None = msgspec.field(default=None, name="requestId")
     meta: Meta = msgspec.field(default_factory=Meta, name="_meta")
 
 
@@ -83,7 +83,7 @@ class JsonRpcRequest(msgspec.Struct):
     # This is not a Literal, because msgspec's error for one would include the whole invalid value, however large.
     jsonrpc: Annotated[str, msgspec.Meta(pattern=r"\A2\.0\Z")]
     method: str
-    id: _Token | int | msgspec.UnsetType = msgspec.UNSET
+    id: _ShortText | int | msgspec.UnsetType = msgspec.UNSET
     params: Params = msgspec.field(default_factory=Params)
 
     @property
@@ -93,7 +93,7 @@ class JsonRpcRequest(msgspec.Struct):
 
 
 class _Identified(msgspec.Struct):
-    id: _Token | int
+    id: _ShortText | int
 
 
 _decode: Final = msgspec.json.Decoder(JsonRpcRequest).decode
@@ -132,8 +132,9 @@ def check_headers(request: JsonRpcRequest, headers: Mapping[str, str]) -> None:
     mirrored = {"MCP-Protocol-Version": meta.version, "Mcp-Method": request.method, "Mcp-Name": name}
     for key, value in mirrored.items():
         given = _unescaped(headers.get("mcp-name")) if key == "Mcp-Name" else headers.get(key.lower())
-        # An earlier revision may omit a header, but a header that is present must always match the body.
-        if value is not None and (is_current or given is not None) and given != value:
+        if given is None and not is_current:
+            continue
+        if value is not None and given != value:
             raise ProtocolError(
                 HEADER_MISMATCH, f"the header {key} must be {quoted(value)}, got {given!r:.100}"
             )

@@ -172,10 +172,10 @@ class Mcp(HttpProtocol):
 
     def accept(self, first: bytes, endpoint: Endpoint) -> asyncio.BufferedProtocol | None:
         """Return an HTTP/1.1 connection, unless `Http` or `Grpc` shares the ports and passes on the requests."""
-        # `paths` is empty for `Http` and `Grpc`, which accept every request. If all protocols have `paths`, neither of
-        # the two is present, and MCP must accept the connection itself.
-        is_alone = all(other.paths for other in self._on_same_ports())
-        return self.http1(endpoint) if is_alone and self._is_request(first) else None
+        # `paths` is empty for `Http` and `Grpc`, which accept requests for every path.
+        if any(not other.paths for other in self._on_same_ports()):
+            return None
+        return self.http1(endpoint) if self._is_request(first) else None
 
     def handle(self, exchange: Exchange) -> None:
         """Handle an HTTP request."""
@@ -231,7 +231,9 @@ def _docstring(service: ServiceSpec, method: MethodSpec, implementation: object)
     """Return a tool's docstring, from the interface or the implementation. The one with the marker is preferred."""
     function = getattr(implementation, method.attribute, None)
     own = inspect.cleandoc(function.__doc__ or "") if inspect.isroutine(function) else ""
-    is_declared = any(
+    is_marked_in_interface = any(
         isinstance(each, ToolMarker) for each in markers_of(method.attribute, service.interface)
     )
-    return (is_declared and method.doc) or own or method.doc or ""
+    if is_marked_in_interface and method.doc:
+        return method.doc
+    return own or method.doc or ""

@@ -52,7 +52,7 @@ class Tool:
         check_media(self._result, spec.path)
         self._names = [each.name for each in operation.in_body]
         # This decoder only rejects unknown argument names. `FieldNames` does that for the fields inside arguments.
-        self._keys: msgspec.json.Decoder[Any] = msgspec.json.Decoder(
+        self._name_checker: msgspec.json.Decoder[Any] = msgspec.json.Decoder(
             raw_struct(tuple(self._names), is_closed=True)
         )
         self._field_names = FieldNames(operation.in_body)
@@ -72,7 +72,7 @@ class Tool:
     def arguments(self, data: bytes) -> tuple[Any, ...]:
         """Decode the arguments. Raises MessageError for an unknown name, and RpcError for an invalid value."""
         try:
-            self._keys.decode(data)
+            self._name_checker.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             expected = ", ".join(self._names) or "none"
             raise MessageError(

@@ -23,7 +23,7 @@ _MIN_FRAMES = 8
 """The minimum number of frames that a polling period must receive to count as worthwhile."""
 _SAMPLES = 32
 """The number of latency samples to collect with and without busy polling before comparing their medians."""
-_FEWEST_SAMPLES = 8
+_MIN_BASELINE_SAMPLES = 8
 _MAX_TIME_RATIO = 0.8
 """Busy polling is only used if the wait time with polling is less than this fraction of the time without it."""
 _MAX_CPU_RATIO = 1.3
@@ -37,7 +37,7 @@ _LONG_YIELD_S = 10e-6
 _LARGE_FACTOR = 4
 _LARGE_WRITES = 8
 """Polling lasts `_LARGE_FACTOR` times longer during large messages, and for `_LARGE_WRITES` writes after them."""
-_MAX_LONG_YIELDS, _FORGOTTEN_EVERY = 3, 32
+_MAX_LONG_YIELDS, _YIELDS_RESET_EVERY = 3, 32
 """The number of slow `os.sched_yield` calls that stop polling, and the number of frames between resets of that count.
 
 A single slow call is tolerated, because an interrupt may have caused it.
@@ -55,54 +55,66 @@ class _Measurements:
     """Latency and CPU measurements, used to decide whether busy polling is faster than letting the event loop sleep."""
 
     # pause: the number of writes before polling starts again.
-    # longer: the current backoff, from which the next `pause` is computed if polling does not help.
-    # asleep: the wait times without polling, in seconds.
-    # awake: the wait times with polling. None means that polling passed `is_worth_it`, so it is no longer timed.
-    # work_from: the CPU time at the start of the current series of samples.
-    # work_asleep_s: the CPU time used during the samples without polling.
+    # backoff: the full length of the pause, which doubles each time that polling does not help.
+    # sleeping_waits: the wait times without polling, in seconds.
+    # polling_waits: the wait times with polling.
+    # is_sampling: whether waits are timed while polling. That ends once polling has passed `is_worth_it`.
+    # cpu_at_start: the CPU time at the start of the current series of samples.
+    # sleeping_cpu_s: the CPU time used during the samples without polling.
     # patience_s: how long to poll for the next frame. This is the longest wait measured without polling.
 
-    __slots__ = ("asleep", "awake", "longer", "patience_s", "pause", "work_asleep_s", "work_from")
+    __slots__ = (
+        "backoff",
+        "cpu_at_start",
+        "is_sampling",
+        "patience_s",
+        "pause",
+        "polling_waits",
+        "sleeping_cpu_s",
+        "sleeping_waits",
+    )
 
     def __init__(self) -> None:
-        self.pause = self.longer = _FIRST_PAUSE
-        self.asleep: list[float] = []
-        self.awake: list[float] | None = []
-        self.work_from = self.work_asleep_s = 0.0
+        self.pause = self.backoff = _FIRST_PAUSE
+        self.sleeping_waits: list[float] = []
+        self.polling_waits: list[float] = []
+        self.is_sampling = True
+        self.cpu_at_start = self.sleeping_cpu_s = 0.0
         self.patience_s = math.inf
 
     def begin(self) -> None:
         """Start measuring the CPU usage of busy polling."""
         # The CPU time used without polling is recorded for comparison.
-        if self.awake is not None:
+        if self.is_sampling:
             now = thread_time()
-            self.work_asleep_s, self.work_from = now - self.work_from, now
+            self.sleeping_cpu_s, self.cpu_at_start = now - self.cpu_at_start, now
 
     def is_worth_it(self) -> bool:
         """Return whether busy polling reduces latency without using much more CPU time.
 
         Returns True if there are not enough samples yet.
         """
-        if self.awake is None or len(self.asleep) < _FEWEST_SAMPLES:
+        if len(self.sleeping_waits) < _MIN_BASELINE_SAMPLES:
             return True
-        self.patience_s = max(self.asleep)
-        work_s = (thread_time() - self.work_from) / len(self.awake)
-        is_cheap = work_s <= _MAX_CPU_RATIO * self.work_asleep_s / len(self.asleep)
-        return is_cheap and _median(self.awake) < _MAX_TIME_RATIO * _median(self.asleep)
+        self.patience_s = max(self.sleeping_waits)
+        cpu_per_wait_s = (thread_time() - self.cpu_at_start) / len(self.polling_waits)
+        is_cheap = cpu_per_wait_s <= _MAX_CPU_RATIO * self.sleeping_cpu_s / len(self.sleeping_waits)
+        return is_cheap and _median(self.polling_waits) < _MAX_TIME_RATIO * _median(self.sleeping_waits)
 
     def reset_backoff(self) -> None:
         """Reset the delay between busy polling attempts to its initial value, because polling reduced latency."""
-        self.longer = _FIRST_PAUSE
+        self.backoff = _FIRST_PAUSE
 
     def back_off(self) -> None:
         """Double the delay before the next busy polling attempt, because polling did not reduce latency."""
-        self.longer = min(2 * self.longer, _LONGEST_PAUSE)
-        self.pause = self.longer
-        self.compare()
+        self.backoff = min(2 * self.backoff, _LONGEST_PAUSE)
+        self.pause = self.backoff
+        self.restart_sampling()
 
-    def compare(self) -> None:
+    def restart_sampling(self) -> None:
         """Discard the latency samples, so that waits with and without busy polling are measured again."""
-        self.asleep, self.awake = [], []
+        self.sleeping_waits, self.polling_waits = [], []
+        self.is_sampling = True
         self.patience_s = math.inf
 
 
@@ -127,13 +139,13 @@ class BusyPoller(PollPause):
     __slots__ = (
         "_active",
         "_context",
-        "_fresh",
-        "_heard",
+        "_had_traffic",
         "_large",
-        "_large_left",
-        "_limit",
+        "_large_writes_left",
         "_long_yields",
         "_loop",
+        "_max_turns",
+        "_period_reads",
         "_period_record",
         "_quiet_from",
         "_record",
@@ -154,45 +166,46 @@ class BusyPoller(PollPause):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context = contextvars.Context()  # avoids keeping a call's context alive
         self._active = False
-        self._fresh = False
+        self._had_traffic = False  # whether data was received or written since the last iteration
         self._turns_left = 0
         # The number of iterations to poll for. The extra one directly follows a read or write, and does not wait.
-        self._limit = turns + 1
-        self._large_left = 0  # the number of further writes that count as part of a large transfer
-        self._heard = 0  # the number of reads in the current polling period
+        self._max_turns = turns + 1
+        self._large_writes_left = 0  # see `_LARGE_WRITES`
+        self._period_reads = 0
         self._written_at = 0.0
         self._long_yields = 0
         self._should_stop = False
-        self._quiet_from = 0.0
+        self._quiet_from = 0.0  # the time of the first iteration without traffic, or 0 until then
         self._small, self._large = _Measurements(), _Measurements()
         self._record = self._small  # the record for the current message size
         self._period_record = self._small  # the record of the current polling period
 
     def expect(self) -> None:
         """Record that data was written to a socket, and start busy polling for the response if that reduces latency."""
+        # The poller alternates between a pause and a polling period. A pause is counted in writes, and its last
+        # `_SAMPLES` writes are timed as the baseline without polling.
         if self.left:
             self.left -= 1
             return
-        if self._large_left:
-            self._large_left -= 1
-            if not self._large_left:
-                self._record, self._limit = self._small, self._turns + 1
+        if self._large_writes_left:
+            self._large_writes_left -= 1
+            if not self._large_writes_left:
+                self._record, self._max_turns = self._small, self._turns + 1
         if self._active:
-            self._turns_left = self._limit
-            self._fresh = True
-            if self._period_record.awake is not None:
+            self._turns_left = self._max_turns
+            self._had_traffic = True
+            if self._period_record.is_sampling:
                 self._written_at = perf_counter()
-        elif self._record.pause > _SAMPLES and not self._large_left:
-            # Only the last `_SAMPLES` writes of a pause are timed, as the baseline without polling. Move the earlier
-            # writes to `left`, which is cheaper to count down. For example, a pause of 64 consists of this write, 31
-            # ignored writes in `left`, and 32 timed writes in `pause`.
+        elif self._record.pause > _SAMPLES and not self._large_writes_left:
+            # Move the untimed writes to `left`, which is cheaper to count down. For example, a pause of 64 consists of
+            # this write, 31 ignored writes in `left`, and 32 timed writes in `pause`.
             self.left, self._record.pause = self._record.pause - _SAMPLES - 1, _SAMPLES
             self._written_at = 0.0
         elif self._record.pause:
             self._record.pause -= 1
             if self._record.pause < _SAMPLES:
-                if self._record.pause == _SAMPLES - 1:
-                    self._record.work_from = thread_time()
+                if self._record.pause == _SAMPLES - 1:  # the first timed write
+                    self._record.cpu_at_start = thread_time()
                 self._written_at = perf_counter()
         elif self._turns:
             try:
@@ -200,11 +213,13 @@ class BusyPoller(PollPause):
             except RuntimeError:
                 return  # a stream was dropped while the loop was not running
             # The pause is over, so a polling period starts.
-            self._active, self._turns_left, self._heard, self._long_yields = True, self._limit, 0, 0
-            self._fresh = True
+            self._active = True
+            self._turns_left = self._max_turns
+            self._period_reads = self._long_yields = 0
+            self._had_traffic = True
             self._period_record = self._record
             self._period_record.begin()
-            if self._period_record.awake is not None:
+            if self._period_record.is_sampling:
                 self._written_at = perf_counter()
             self._loop.call_soon(self._turn, context=self._context)
 
@@ -215,9 +230,9 @@ class BusyPoller(PollPause):
         # `expect` has moved part of the current record's pause to `left`. Move it back before switching records.
         self._record.pause += self.left
         self.left = 0
-        self._record, self._limit = self._large, _LARGE_FACTOR * self._turns + 1
-        self._large_left = _LARGE_WRITES
-        self._turns_left = self._limit
+        self._record, self._max_turns = self._large, _LARGE_FACTOR * self._turns + 1
+        self._large_writes_left = _LARGE_WRITES
+        self._turns_left = self._max_turns
 
     def heard(self) -> None:
         """Record that data was received from the peer, and measure the time since the last write."""
@@ -225,27 +240,27 @@ class BusyPoller(PollPause):
         if self._written_at:
             self._time_wait()
         if self._active:
-            self._turns_left = self._limit
-            self._fresh = True
-            self._heard += 1
-            if self._heard % _FORGOTTEN_EVERY == 0:
+            self._turns_left = self._max_turns
+            self._had_traffic = True
+            self._period_reads += 1
+            if self._period_reads % _YIELDS_RESET_EVERY == 0:
                 self._long_yields = 0
                 # Conditions can change, so a long polling period is interrupted to measure the baseline again.
-                if self._heard >= _COMPARED_EVERY:
+                if self._period_reads >= _COMPARED_EVERY:
                     self._period_record.pause = _SAMPLES
-                    self._period_record.compare()
+                    self._period_record.restart_sampling()
                     self._should_stop = True
 
     def _time_wait(self) -> None:
         took_s, self._written_at = perf_counter() - self._written_at, 0.0
         record = self._record
         if not self._active:
-            record.asleep.append(took_s)
-        elif record is self._period_record and record.awake is not None:
-            record.awake.append(took_s)
-            if len(record.awake) == _SAMPLES:
+            record.sleeping_waits.append(took_s)
+        elif record is self._period_record and record.is_sampling:
+            record.polling_waits.append(took_s)
+            if len(record.polling_waits) == _SAMPLES:
                 if record.is_worth_it():
-                    record.awake = None
+                    record.is_sampling = False
                 else:
                     record.back_off()
                     self._should_stop = True
@@ -257,8 +272,8 @@ class BusyPoller(PollPause):
             self._active = self._should_stop = False
             return
         left = self._turns_left = self._turns_left - 1
-        if self._fresh:  # data was received or written in the last iteration
-            self._fresh = False
+        if self._had_traffic:
+            self._had_traffic = False
             self._quiet_from = 0.0
         else:
             started = perf_counter()
@@ -275,7 +290,7 @@ class BusyPoller(PollPause):
     def _end(self) -> None:
         self._active = False
         record = self._period_record
-        if self._long_yields == _MAX_LONG_YIELDS or self._heard < _MIN_FRAMES:
+        if self._long_yields == _MAX_LONG_YIELDS or self._period_reads < _MIN_FRAMES:
             record.back_off()
         else:
             record.reset_backoff()

@@ -182,7 +182,7 @@ class DatagramServer(asyncio.DatagramProtocol):
         entries = unpack_metadata(metadata)
         path = str(entries.get(METHOD_NAME, ""))
         if KEY in entries:
-            # This type tells the dispatcher that there is an idempotency key.
+            # The dispatcher recognizes metadata with an idempotency key by this type.
             metadata = KeyedMetadata(metadata)
 
         def read(method: ServedMethod) -> Any:

@@ -41,7 +41,7 @@ from rpcfw.transport import Link, vectored_write
 WRITE_HIGH_BYTES = 256 * 1024
 _MAX_JOINED = 64
 """The maximum number of frames per write if the `WritePacer` prefers one write per loop iteration."""
-_SIMILAR = 4
+_MAX_UNARY_RATIO = 4
 """The maximum ratio between sent and received frames for unary calls. A higher ratio indicates streaming traffic."""
 COPIED_BYTES = 16 * 1024
 """Bodies below this size are copied into one buffer. Larger ones are passed to the link without copying."""
@@ -71,17 +71,17 @@ def _always(stream: int) -> bool:
 class _ChunkedMessage:
     """A large outgoing message that is written in chunks: its header, its unsent data, and a future for completion."""
 
-    # `size` is the number of unsent bytes, and counts down from `total`. Only the last `compress_at` bytes may be
+    # `remaining` is the number of unsent bytes, out of `total`. Only the last `compressible_tail` bytes may be
     # compressed. For example, `total - 100` leaves the first 100 bytes uncompressed, and 0 disables compression.
 
     __slots__ = (
-        "compress_at",
+        "compressible_tail",
         "done",
         "header",
         "is_borrowed",
         "kind",
         "parts",
-        "size",
+        "remaining",
         "started",
         "stream",
         "total",
@@ -91,15 +91,15 @@ class _ChunkedMessage:
         self.header = header
         self.kind, _, _, self.stream, _ = header
         self.parts = deque(memoryview(part) for part in parts)
-        self.total = self.size = total
+        self.total = self.remaining = total
         self.started = self.is_borrowed = False
-        self.compress_at = 0
+        self.compressible_tail = 0
         self.done: asyncio.Future[bool] | None = None
 
     def take(self, count: int) -> list[memoryview]:
         """Remove the next `count` bytes from the message's unsent data, and return them without copying."""
         taken = []
-        self.size -= count
+        self.remaining -= count
         while count:
             part = self.parts.popleft()
             if len(part) > count:
@@ -113,15 +113,15 @@ class _ChunkedMessage:
         """Remove the next chunk of at most `limit` bytes, and return its frame, compressed if it shrinks."""
         stream, kind = self.stream, CHUNK
         # The next bytes are metadata or follow an incompressible chunk, so they are sent uncompressed.
-        if self.size > self.compress_at:
-            count = min(limit, self.size - self.compress_at)
+        if self.remaining > self.compressible_tail:
+            count = min(limit, self.remaining - self.compressible_tail)
             return [_pack(count, kind, 0, 0, stream, self.total), *self.take(count)]
-        count = min(limit, _COMPRESSED_CHUNK_BYTES, self.size - 1)  # the final frame needs one byte
+        count = min(limit, _COMPRESSED_CHUNK_BYTES, self.remaining - 1)  # the final frame needs one byte
         body = b"".join(self.take(count))
         if (compressed := compress_chunk(body)) is None:
-            self.compress_at = max(0, self.size - _SKIPPED_BYTES)
+            self.compressible_tail = max(0, self.remaining - _SKIPPED_BYTES)
         else:
-            self.compress_at, kind, body = self.size, COMPRESSED, compressed
+            self.compressible_tail, kind, body = self.remaining, COMPRESSED, compressed
         return [_pack(len(body), kind, 0, 0, stream, self.total), body]
 
 
@@ -138,10 +138,10 @@ class FrameWriter(WriteBatcher):
     """
 
     __slots__ = (
-        "_bulk",
-        "_bulk_of",
-        "_burst",
-        "_held",
+        "_awaiting_copy",
+        "_chunked",
+        "_chunked_by_stream",
+        "_chunks_per_write",
         "_pumping",
         "_read_number",
         "_waiting",
@@ -177,13 +177,13 @@ class FrameWriter(WriteBatcher):
         # Whether the queue has a large body, so that `flush` must not join the buffers.
         self._vectored = False
         # The chunked messages in progress: in the order of their turns, and by stream ID.
-        self._bulk: deque[_ChunkedMessage] = deque()
-        self._bulk_of: dict[int, _ChunkedMessage] = {}
+        self._chunked: deque[_ChunkedMessage] = deque()
+        self._chunked_by_stream: dict[int, _ChunkedMessage] = {}
         # The borrowed request whose final frame waits until the transport's buffer is empty.
-        self._held: _ChunkedMessage | None = None
+        self._awaiting_copy: _ChunkedMessage | None = None
         self.is_pending: Callable[[int], bool] = _always
         # The number of chunks in the next write; see `_write_chunks`.
-        self._burst = 1
+        self._chunks_per_write = 1
         self._pumping = False
         self.congested = False
         self._closed = False
@@ -212,25 +212,24 @@ class FrameWriter(WriteBatcher):
         if frames <= 1 and sent <= 1 and (pacer is None or not pacer.is_timing):  # one call at a time
             self.batch = PARTS
             return
-        # `most` estimates how many frames will be sent before the next read. `joins` is whether the pacer prefers to
-        # send all of them in one write.
-        most, joins = max(frames, sent), False
+        # `expected` estimates how many frames will be sent before the next read.
+        expected, prefers_one_write = max(frames, sent), False
         if pacer is not None:
             # The pacer counts the reads of all the client's connections. If the count is unchanged since this
             # connection's last read, no other connection has received data in between.
             alone = pacer.read_number == self._read_number
             pacer.read_number = self._read_number = pacer.read_number + 1
-            if most > 1 or pacer.is_timing:
+            if expected > 1 or pacer.is_timing:
                 # Every reply is counted, but stream traffic keeps the usual batch size.
                 # Frames sent far in excess of those received indicate an upload. The `elif` below excludes downloads.
-                joins = pacer.joins(frames) and most > 1 and sent <= _SIMILAR * frames
+                prefers_one_write = pacer.joins(frames) and expected > 1 and sent <= _MAX_UNARY_RATIO * frames
         if not alone:
             wanted = MAX_BATCH
-        elif joins and frames <= _SIMILAR * sent:
-            wanted = min(_MAX_JOINED, most)
+        elif prefers_one_write and frames <= _MAX_UNARY_RATIO * sent:
+            wanted = min(_MAX_JOINED, expected)
         else:
             # Write before all frames are ready, so that the peer can work while this side prepares the rest.
-            wanted = max(1, min(MAX_BATCH, most * 2 // 3))
+            wanted = max(1, min(MAX_BATCH, expected * 2 // 3))
         self.batch = wanted * PARTS
 
     def pause(self) -> None:
@@ -240,11 +239,11 @@ class FrameWriter(WriteBatcher):
     def resume(self) -> None:
         """Resume writing after the transport's write buffer has drained."""
         self.congested = False
-        if self._held is not None:
-            self._copy_final_frame(self._held)
+        if self._awaiting_copy is not None:
+            self._copy_final_frame(self._awaiting_copy)
         self.flush()
         if not self.congested:
-            self._release()  # wake small calls first, since the next chunk may fill the link again
+            self._wake_waiters()  # wake small calls first, since the next chunk may fill the link again
             self._schedule_pump()
 
     async def ready(self) -> None:
@@ -259,25 +258,25 @@ class FrameWriter(WriteBatcher):
 
         No other frame may be sent on that stream until the message is complete.
         """
-        return stream in self._bulk_of
+        return stream in self._chunked_by_stream
 
     def sending(self) -> list[int]:
         """Return the streams on which a chunked message is still being sent."""
-        return list(self._bulk_of)
+        return list(self._chunked_by_stream)
 
     async def sent(self, stream: int) -> bool:
         """Wait until a stream's large message is written. Returns False if it was dropped or the connection closed."""
-        bulk = self._bulk_of.get(stream)
-        return True if bulk is None else await asyncio.shield(self._end_of(bulk))
+        message = self._chunked_by_stream.get(stream)
+        return True if message is None else await asyncio.shield(self._end_of(message))
 
     def when_sent(self, stream: int, callback: Callable[[], None]) -> None:
         """Call `callback` when the large message being sent on a stream has been written or dropped."""
-        self._end_of(self._bulk_of[stream]).add_done_callback(lambda _: callback())
+        self._end_of(self._chunked_by_stream[stream]).add_done_callback(lambda _: callback())
 
-    def _end_of(self, bulk: _ChunkedMessage) -> asyncio.Future[bool]:
-        done = bulk.done
+    def _end_of(self, message: _ChunkedMessage) -> asyncio.Future[bool]:
+        done = message.done
         if done is None:
-            done = bulk.done = self._loop.create_future()
+            done = message.done = self._loop.create_future()
         return done
 
     def drop(self, stream: int) -> bool:
@@ -285,12 +284,12 @@ class FrameWriter(WriteBatcher):
 
         Return True if some chunks were already sent, in which case the stream must be reset.
         """
-        bulk = self._bulk_of.pop(stream, None)
-        if bulk is None:
+        message = self._chunked_by_stream.pop(stream, None)
+        if message is None:
             return False
-        self._bulk.remove(bulk)
-        self._finish(bulk, whole=False)
-        return bulk.started
+        self._chunked.remove(message)
+        self._finish(message, whole=False)
+        return message.started
 
     def close(self) -> None:
         """Discard all queued data and wake all waiters after the connection has closed."""
@@ -298,16 +297,18 @@ class FrameWriter(WriteBatcher):
         self._closed = True
         self.congested = False
         self.queue.clear()
-        for bulk in self._bulk:
-            self._finish(bulk, whole=False)
-        self._bulk.clear()
-        self._bulk_of.clear()
-        self._held = None
-        self._release()
+        for message in self._chunked:
+            self._finish(message, whole=False)
+        self._chunked.clear()
+        self._chunked_by_stream.clear()
+        self._awaiting_copy = None
+        self._wake_waiters()
 
     def _unsent(self) -> frozenset[int]:
         """Return the stream IDs of the queued requests that have not started to be sent."""
-        streams = {bulk.stream for bulk in self._bulk if bulk.kind == REQUEST and not bulk.started}
+        streams = {
+            message.stream for message in self._chunked if message.kind == REQUEST and not message.started
+        }
         more = 0  # bytes remaining in the current frame
         for part in [part for part in self.queue if part]:
             if not more:
@@ -325,7 +326,7 @@ class FrameWriter(WriteBatcher):
 
     def is_empty(self) -> bool:
         """Return whether all queued data has been passed to the transport."""
-        return not self.queue and not self._bulk
+        return not self.queue and not self._chunked
 
     def _queue_large(self, header: _Header, body: Encoded) -> None:
         parts: list[Buffer] = body if isinstance(body, list) else [body]
@@ -339,62 +340,64 @@ class FrameWriter(WriteBatcher):
             self.queue += map(bytes, parts) if is_borrowed else parts
             self._vectored = True
             return
-        bulk = _ChunkedMessage(header, parts, total)
-        bulk.is_borrowed = is_borrowed
+        message = _ChunkedMessage(header, parts, total)
+        message.is_borrowed = is_borrowed
         if compress:
             # Metadata holds credentials, which the compressed size could reveal (CRIME, CVE-2012-4929).
-            bulk.compress_at = total - (metadata_end(parts[0]) if flags & METADATA else 0)
-        self._bulk.append(bulk)
-        self._bulk_of[bulk.stream] = bulk
+            message.compressible_tail = total - (metadata_end(parts[0]) if flags & METADATA else 0)
+        self._chunked.append(message)
+        self._chunked_by_stream[message.stream] = message
         self._schedule_pump()
 
     def _schedule_pump(self) -> None:
-        if self._bulk and not self._pumping:
+        if self._chunked and not self._pumping:
             self._pumping = True
             self._loop.call_soon(self._pump, context=self._context)
 
     def _pump(self) -> None:
         """Write the next few chunks of the queued large messages, stopping if the transport's write buffer fills up."""
         self._pumping = False
-        if not self._bulk:
+        if not self._chunked:
             return
         self.flush()
         left = _CHUNKS_PER_TURN
         while left:
-            if self.congested or not self._bulk or self._closed:
+            if self.congested or not self._chunked or self._closed:
                 return
-            # If `_may_continue` returns False, it has dropped the request, copied its final frame or paused the writer.
-            # The next iteration therefore sees a different state.
-            if self._bulk[0].is_borrowed and not self._may_continue(self._bulk[0]):
-                continue
-            count = min(self._burst, left)
+            message = self._chunked[0]
+            if message.is_borrowed:
+                if not self.is_pending(message.stream):
+                    self._cancel_request(message.stream)
+                    continue
+                if self._fits_final_frame(message):
+                    self._prepare_final_frame(message)
+                    continue
+            count = min(self._chunks_per_write, left)
             left -= count
             self._write_chunks(count)
         self._schedule_pump()
 
-    def _may_continue(self, bulk: _ChunkedMessage) -> bool:
-        """Return whether a borrowed request has a chunk to write. Otherwise, drop it or prepare its final frame."""
-        if not self.is_pending(stream := bulk.stream):
-            if self.drop(stream):
-                self.send(RESET, 0, 0, stream, int(Code.CANCELLED))
-        elif not self._ends_next(bulk):
-            return True
-        else:
-            self._held = bulk
-            if self._link.get_write_buffer_size():
-                self._link.set_write_buffer_limits(0, 0)  # calls `pause`, and `resume` once it is empty
-            if not self.congested:
-                self._copy_final_frame(bulk)
-        return False
+    def _cancel_request(self, stream: int) -> None:
+        """Drop a chunked request, and make the peer discard the chunks that it has received."""
+        if self.drop(stream):
+            self.send(RESET, 0, 0, stream, int(Code.CANCELLED))
 
-    def _ends_next(self, bulk: _ChunkedMessage) -> bool:
-        return bulk.size <= min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES)
+    def _prepare_final_frame(self, message: _ChunkedMessage) -> None:
+        """Copy the final frame of a borrowed request, or pause until the transport has sent its other chunks."""
+        self._awaiting_copy = message
+        if self._link.get_write_buffer_size():
+            self._link.set_write_buffer_limits(0, 0)  # calls `pause`, and `resume` once it is empty
+        if not self.congested:
+            self._copy_final_frame(message)
 
-    def _copy_final_frame(self, bulk: _ChunkedMessage) -> None:
-        self._held = None
+    def _fits_final_frame(self, message: _ChunkedMessage) -> bool:
+        return message.remaining <= min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES)
+
+    def _copy_final_frame(self, message: _ChunkedMessage) -> None:
+        self._awaiting_copy = None
         self._link.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
-        if self.is_pending(bulk.stream):
-            bulk.parts, bulk.is_borrowed = deque([memoryview(b"".join(bulk.parts))]), False
+        if self.is_pending(message.stream):
+            message.parts, message.is_borrowed = deque([memoryview(b"".join(message.parts))]), False
 
     def _write_chunks(self, count: int) -> None:
         """Write up to `count` chunks of the queued large messages to the transport at once."""
@@ -402,54 +405,57 @@ class FrameWriter(WriteBatcher):
         # write doubles each time the transport accepts all of them, and drops back to one when it does not.
         parts: list[Buffer] = []
         finished: list[_ChunkedMessage] = []
-        # A borrowed request can only come first, because `_pump` has checked just that one with `_may_continue`.
-        while count and self._bulk and not (parts and self._bulk[0].is_borrowed):
-            bulk, whole = self._bulk.popleft(), False
+        # A borrowed request can only come first, because `_pump` only checks that the first one is still pending.
+        while count and self._chunked and not (parts and self._chunked[0].is_borrowed):
+            message, whole = self._chunked.popleft(), False
             while count and not whole:
-                whole = self._take_chunk(bulk, parts)
-                # Stop before the final frame of a borrowed request, which `_may_continue` must copy first.
-                count = 0 if bulk.is_borrowed and self._ends_next(bulk) else count - 1
+                whole = self._take_chunk(message, parts)
+                # Stop before the final frame of a borrowed request, which `_prepare_final_frame` must copy first.
+                count = 0 if message.is_borrowed and self._fits_final_frame(message) else count - 1
             if whole:
-                del self._bulk_of[bulk.stream]
-                finished.append(bulk)
+                del self._chunked_by_stream[message.stream]
+                finished.append(message)
             else:
                 # Take turns, but only among as many messages as the peer can reassemble at once.
-                self._bulk.insert(min(self.limits.max_assemblies - 1, len(self._bulk)), bulk)
+                self._chunked.insert(min(self.limits.max_assemblies - 1, len(self._chunked)), message)
         self._poller.large()
         self._poller.expect()
         self._write_parts(parts)
         if self.congested:
-            self._burst = 1
-        elif self._burst < _CHUNKS_PER_TURN:
-            self._burst *= 2
-        for bulk in finished:
-            self._finish(bulk, whole=True)
+            self._chunks_per_write = 1
+        elif self._chunks_per_write < _CHUNKS_PER_TURN:
+            self._chunks_per_write *= 2
+        for message in finished:
+            self._finish(message, whole=True)
 
-    def _take_chunk(self, bulk: _ChunkedMessage, parts: list[Buffer]) -> bool:
+    def _take_chunk(self, message: _ChunkedMessage, parts: list[Buffer]) -> bool:
         """Append the next chunk of a message to `parts`, and return whether the message is complete."""
-        kind, flags, method, stream, extra = bulk.header
+        kind, flags, method, stream, extra = message.header
         limit = min(self.limits.max_frame_bytes, _LARGEST_FRAME_BYTES)
-        if bulk.compress_at >= _MIN_COMPRESSED_BYTES:
-            bulk.started = True
-            parts += bulk.take_compressed(limit)
+        if message.compressible_tail >= _MIN_COMPRESSED_BYTES:
+            message.started = True
+            parts += message.take_compressed(limit)
             return False
-        if bulk.size > limit:
-            bulk.started = True
-            parts += [_pack(limit, CHUNK, 0, 0, stream, bulk.total), *bulk.take(limit)]
+        if message.remaining > limit:
+            message.started = True
+            parts += [_pack(limit, CHUNK, 0, 0, stream, message.total), *message.take(limit)]
             # Leave a large remainder for the next call, but append a small one below as the final frame. The final
-            # frame of a borrowed request must wait for `_may_continue`, however small it is.
-            if bulk.size >= min(limit, COPIED_BYTES) or bulk.is_borrowed:
+            # frame of a borrowed request must wait for `_prepare_final_frame`, however small it is.
+            if message.remaining >= min(limit, COPIED_BYTES) or message.is_borrowed:
                 return False
-        parts += [_pack(bulk.size, kind, flags, method, stream, extra), *bulk.take(bulk.size)]
+        parts += [
+            _pack(message.remaining, kind, flags, method, stream, extra),
+            *message.take(message.remaining),
+        ]
         return True
 
-    def _release(self) -> None:
+    def _wake_waiters(self) -> None:
         waiting, self._waiting = self._waiting, []
         for waiter in waiting:
             if not waiter.done():
                 waiter.set_result(None)
 
     @staticmethod
-    def _finish(bulk: _ChunkedMessage, *, whole: bool) -> None:
-        if bulk.done is not None and not bulk.done.done():
-            bulk.done.set_result(whole)
+    def _finish(message: _ChunkedMessage, *, whole: bool) -> None:
+        if message.done is not None and not message.done.done():
+            message.done.set_result(whole)

@@ -92,7 +92,7 @@ class ReferenceTable(Protocol):
         ...
 
     def shut_down(self) -> None:
-        """Tell the client to disconnect once its calls have finished, even if it holds references."""
+        """Ask the client to disconnect once its calls have finished, even if it holds references."""
 
     def close(self, reason: str) -> None:
         """Release all references, because the connection has closed."""
@@ -136,15 +136,14 @@ class _Encoding:
             self._failure = None  # its traceback refers to this object
 
     def export(self, target: Any, interface: type) -> str:
-        # A token that ends with "!" is the placeholder for an object whose export has already failed.
-        if self._failure is not None and (token := f"{id(target)}!") in self._objects:
-            return token
+        if self._failure is not None and (token := _placeholder(target)) in self._objects:
+            return token  # the export of this object has already failed
         try:
             token, number = self._table.export(target, interface)
         except (InterfaceError, *UNSENDABLE_REFERENCE) as error:
             # Do not raise yet. An object's cleanup hooks only run if it is exported and then released, so the encoder
             # must reach the remaining objects. `encode` raises the first failure afterwards.
-            token = f"{id(target)}!"
+            token = _placeholder(target)
             if self._failure is None:
                 self._failure = MessageError(str(error)) if isinstance(error, InterfaceError) else error
         else:
@@ -296,6 +295,11 @@ class LinkedCodecs:
             # 0 marks a proxy that was sent back to its owner.
             if not number:
                 self._table.sent_back(target)
+
+
+def _placeholder(target: object) -> str:
+    """Return the token for an object that could not be exported. A message with such a token is never sent."""
+    return f"{id(target)}!"
 
 
 def _in_scope(scope: Any, function: Callable[[Any], Any], argument: Any) -> Any:

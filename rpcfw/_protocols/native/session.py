@@ -79,9 +79,12 @@ class Session(Receiver, asyncio.BufferedProtocol):
     # Attributes are read for every call, and slots are faster than a dict with this many entries.
     __slots__ = (
         "_codecs",
-        "_gone",
-        "_lingering",
+        "_is_link_closed",
+        "_keepalive_timer",
+        "_linger_timer",
+        "_link_closed_event",
         "_liveness",
+        "_may_pause_reading",
         "_on_congestion",
         "_on_lost",
         "_on_open",
@@ -90,10 +93,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         "_progress",
         "_progress_at",
         "_reason",
-        "_timer",
-        "_until_gone",
         "_waiting_pongs",
-        "_waits_for_reader",
         "allows_compression",
         "budget",
         "context",
@@ -150,14 +150,15 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._frame_bytes = HEADER_BYTES  # the average frame size, which the base class updates on each read
         self._progress = 0
         self._progress_at = 0.0
-        self._waits_for_reader = False
+        self._may_pause_reading = False
         self._liveness: Liveness | None = None
         self._ping_guard: PingGuard | None = None
-        self._timer: asyncio.TimerHandle | None = None
-        self._lingering: asyncio.TimerHandle | None = None
-        self._gone = False
+        self._keepalive_timer: asyncio.TimerHandle | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
+        # The link may close later than the session (`closed`), because it first sends its buffered data.
+        self._is_link_closed = False
         # Created on demand, because it is large and few connections need it.
-        self._until_gone: asyncio.Event | None = None
+        self._link_closed_event: asyncio.Event | None = None
         self._pings = 0
         self._waiting_pongs: dict[int, asyncio.Future[float]] = {}
         self._reason: str | None = None
@@ -209,7 +210,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         # Only servers may stop reading, because the two sides could otherwise deadlock. Without backpressure, queued
         # replies could exhaust memory. Large replies are not counted, because the budget limits them. If the client
         # never reads again, keepalive closes the connection.
-        self._waits_for_reader = True
+        self._may_pause_reading = True
         self._ping_guard = PingGuard(min_ping_interval_s)
 
     @property
@@ -267,10 +268,10 @@ class Session(Receiver, asyncio.BufferedProtocol):
 
     async def wait_closed(self) -> None:
         """Wait until the connection has closed and its buffered data has been sent or discarded."""
-        if not self._gone:
-            if self._until_gone is None:
-                self._until_gone = asyncio.Event()
-            await self._until_gone.wait()
+        if not self._is_link_closed:
+            if self._link_closed_event is None:
+                self._link_closed_event = asyncio.Event()
+            await self._link_closed_event.wait()
 
     @property
     def receiving(self) -> bool:
@@ -317,13 +318,13 @@ class Session(Receiver, asyncio.BufferedProtocol):
         self._on_open()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        if self._lingering is not None:
-            self._lingering.cancel()
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
         self._resources.links -= 1
         self._lost(exc)
-        self._gone = True
-        if self._until_gone is not None:
-            self._until_gone.set()
+        self._is_link_closed = True
+        if self._link_closed_event is not None:
+            self._link_closed_event.set()
 
     def _look_after_read(self) -> None:
         """Handle errors and backpressure. The base class calls this if a read had no frames or writes are congested."""
@@ -336,12 +337,12 @@ class Session(Receiver, asyncio.BufferedProtocol):
             if isinstance(reader.error, UnexpectedHttp) and not self.closed:
                 self.link.write(_HTTP_DISABLED)
                 self.close(problem)
-            # This does nothing if the session was closed above, so an HTTP client receives no GOAWAY frame.
-            self.fail(Code.INVALID_ARGUMENT, problem)
-        elif self.writer.congested and self._waits_for_reader:
-            self._hold_reading()
+            else:
+                self.fail(Code.INVALID_ARGUMENT, problem)
+        elif self.writer.congested and self._may_pause_reading:
+            self._pause_reading_if_backlogged()
 
-    def _hold_reading(self) -> None:
+    def _pause_reading_if_backlogged(self) -> None:
         backlog = self.writer.backlog + (0 if self.references is None else self.references.backlog)
         if backlog >= WRITE_HIGH_BYTES and not self.link.is_closing():
             self.link.pause_reading()
@@ -357,7 +358,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self.references.on_congestion(True)
 
     def resume_writing(self) -> None:
-        if self._waits_for_reader and not self.link.is_closing():
+        if self._may_pause_reading and not self.link.is_closing():
             # The loop runs later reads in the context of this call, which may be that of a handler that wrote a reply.
             self.context.copy().run(self.link.resume_reading)
         self.writer.resume()
@@ -388,8 +389,8 @@ class Session(Receiver, asyncio.BufferedProtocol):
         if self._liveness is not None:
             interval_s = min(interval_s, self._liveness.interval_s)
             timeout_s = min(timeout_s, self._liveness.timeout_s)
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
         # Use the connection's context, so that the timer does not keep the current call's context alive.
         self.context.copy().run(self.keep_alive, interval_s, timeout_s)
 
@@ -434,7 +435,7 @@ class Session(Receiver, asyncio.BufferedProtocol):
         assert self._liveness is not None
         at = self._liveness.next_check()
         if at != math.inf and not self.closed:
-            self._timer = self._loop.call_at(at, self._check_keepalive)
+            self._keepalive_timer = self._loop.call_at(at, self._check_keepalive)
 
     def _check_keepalive(self) -> None:
         liveness, now = self._liveness, self._loop.time()
@@ -456,15 +457,15 @@ class Session(Receiver, asyncio.BufferedProtocol):
             self.references.on_congestion(False)  # flushes the tunnels
             self.writer.congested = False
         self.writer.flush()
-        self._lingering = self._loop.call_later(_LINGER_S, self.link.abort)
+        self._linger_timer = self._loop.call_later(_LINGER_S, self.link.abort)
         self.link.close()
 
     def _lost(self, exc: BaseException | None) -> None:
         if self.closed:
             return
         self.closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._keepalive_timer is not None:
+            self._keepalive_timer.cancel()
         self._handlers = []
         self._reader.close()
         reason = self._reason or (

@@ -26,10 +26,10 @@ from rpcfw.errors import Code, ProtocolError, RpcError
 HELD_BYTES = 64 * 1024
 """The minimum size of a message that counts against the memory budget."""
 _BATCH_ITEMS = 64
-"""The number of items at which a batch is sent, provided that the batch has at least `_ENOUGH_BYTES`."""
-_ENOUGH_BYTES = 8 * 1024
-"""The size below which a batch may grow beyond `_BATCH_ITEMS` items, up to `_MOST_ITEMS`."""
-_MOST_ITEMS = 256
+"""The number of items at which a batch is sent, provided that the batch has at least `_TINY_BATCH_BYTES`."""
+_TINY_BATCH_BYTES = 8 * 1024
+"""The size below which a batch may grow beyond `_BATCH_ITEMS` items, up to `_TINY_BATCH_ITEMS`."""
+_TINY_BATCH_ITEMS = 256
 """The maximum number of very small stream items per batch. For larger items, the maximum is `_BATCH_ITEMS`.
 
 If each item has several objects, larger batches trigger the receiver's garbage collector, which runs after about 700
@@ -59,8 +59,23 @@ class ItemSender:
         check: raises RpcError for an encoded item that must not be sent.
     """
 
-    __slots__ = ("_batch", "_clock", "_due_at", "_granted", "_is_announced", "_loop", "_on_sent", "_over", "_plan",
-                 "_scheduled", "_stream", "_window", "_writer", "check", "traffic")  # fmt: skip
+    __slots__ = (
+        "_batch",
+        "_clock",
+        "_credit_waiter",
+        "_due_at",
+        "_is_announced",
+        "_is_reset",
+        "_loop",
+        "_on_sent",
+        "_plan",
+        "_scheduled",
+        "_stream",
+        "_window",
+        "_writer",
+        "check",
+        "traffic",
+    )
 
     def __init__(self, loop: asyncio.AbstractEventLoop, writer: FrameWriter, plan: Plan, stream: int) -> None:
         self._loop = loop
@@ -72,9 +87,9 @@ class ItemSender:
         self._clock = exact_clock(loop)
         self._due_at = -math.inf  # when the next batch is due; -inf until the first batch has been sent
         self._scheduled = False
-        self._over = self._is_announced = False
+        self._is_reset = self._is_announced = False
         self._on_sent: Callable[[int | None], None] | None = None
-        self._granted: asyncio.Future[None] | None = None
+        self._credit_waiter: asyncio.Future[None] | None = None
         self.check: Callable[[bytes], None] | None = None
         self.traffic: Traffic | None = None
 
@@ -91,7 +106,7 @@ class ItemSender:
             encode, self._on_sent = self._plan.open_stream()
             encode = functools.partial(through, encode) if through else encode
         iterator, clock = aiter(items), self._clock
-        size, most = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
+        size, max_size = 0, writer.limits.max_message_bytes - _ARRAY_HEAD_BYTES
         try:
             # The iterator of a mock has no `__aiter__` of its own, which `async for` requires.
             source = iterator if hasattr(iterator, "__aiter__") else items
@@ -110,8 +125,8 @@ class ItemSender:
                     self.check(data)
                 size += len(data)
                 # If this item would make the batch exceed the peer's message limit, send the earlier items first.
-                if size > most:
-                    self._check_size(len(data), most)
+                if size > max_size:
+                    self._check_size(len(data), max_size)
                     await self._send_batch()
                 if not batch:
                     size = len(data)
@@ -119,7 +134,7 @@ class ItemSender:
                         await self._wait()
                     if not self._scheduled:
                         self._scheduled = True
-                        self._loop.call_soon(self._turn)
+                        self._loop.call_soon(self._flush_partial_batch)
                 batch.append(data)
                 count = len(batch)
                 if clock() >= self._due_at:
@@ -127,7 +142,7 @@ class ItemSender:
                     writer.flush()
                     await asyncio.sleep(0)  # some loops only write between iterations
                 elif size >= _BATCH_BYTES or (
-                    count >= _BATCH_ITEMS and (size >= _ENOUGH_BYTES or count >= _MOST_ITEMS)
+                    count >= _BATCH_ITEMS and (size >= _TINY_BATCH_BYTES or count >= _TINY_BATCH_ITEMS)
                 ):
                     await self._send_batch()
             await self._send_batch()
@@ -156,18 +171,18 @@ class ItemSender:
         Raises ProtocolError if the amount is invalid.
         """
         self._window.grant(credit)
-        if self._granted is not None and self._window.credit > 0:
-            if not self._granted.done():
-                self._granted.set_result(None)
-            self._granted = None
+        if self._credit_waiter is not None and self._window.credit > 0:
+            if not self._credit_waiter.done():
+                self._credit_waiter.set_result(None)
+            self._credit_waiter = None
 
     def stop(self) -> None:
         """Stop sending, because the stream was reset."""
-        self._over = True
+        self._is_reset = True
 
-    def _check_size(self, size: int, most: int) -> None:
-        if size > most:
-            limit = most + _ARRAY_HEAD_BYTES
+    def _check_size(self, size: int, max_size: int) -> None:
+        if size > max_size:
+            limit = max_size + _ARRAY_HEAD_BYTES
             message = (
                 f"a stream item is {size:,} bytes, which exceeds the peer's limit of {limit:,} bytes; "
                 "send smaller items"
@@ -187,13 +202,13 @@ class ItemSender:
         if self._writer.congested:
             await self._writer.ready()
         if self._window.credit <= 0:
-            self._granted = self._loop.create_future()
-            await self._granted
+            self._credit_waiter = self._loop.create_future()
+            await self._credit_waiter
 
-    def _turn(self) -> None:
+    def _flush_partial_batch(self) -> None:
         """Send an incomplete batch. This callback runs once the producer has yielded to the event loop."""
         if self._writer.is_sending(self._stream):
-            self._writer.when_sent(self._stream, self._turn)
+            self._writer.when_sent(self._stream, self._flush_partial_batch)
             return
         self._scheduled = False
         self._flush()
@@ -203,7 +218,7 @@ class ItemSender:
         count = len(batch)
         if not count:
             return
-        if self._over:
+        if self._is_reset:
             batch.clear()
             return
         # The items are already encoded, so only a msgpack array header is needed: "fixarray" or "array 16".
@@ -239,7 +254,7 @@ class ItemReceiver:
     # Items are validated when they are consumed, unless they can contain references. The window bounds memory use, and
     # large batches count against the budget until they are consumed. This class is designed for a single consumer.
 
-    __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_taken",
+    __slots__ = ("_abandon", "_batches", "_budget", "_ended", "_error", "_grant", "_path", "_plan", "_unreturned_cost",
                  "_waiters", "_window", "arrived", "start", "traffic")  # fmt: skip
 
     def __init__(
@@ -259,7 +274,7 @@ class ItemReceiver:
         self._abandon = abandon
         # Each entry is (batch, its flow control cost, the bytes that it holds of the memory budget).
         self._batches: deque[tuple[Batch | bytes | memoryview, int, int]] = deque()
-        self._taken = 0  # the cost of the batch that the consumer is reading
+        self._unreturned_cost = 0  # the cost of the batch being read, which is not yet returned as credit
         self.arrived = 0
         self.start: StreamStart | None = None
         self.traffic: Traffic | None = None
@@ -308,7 +323,7 @@ class ItemReceiver:
             raise ProtocolError(f"{self._path}: expected {count:,} items in the batch, got {length:,}")
         if not count:  # only announces the start of the stream
             self._budget.give(held)
-            self._taken += cost
+            self._unreturned_cost += cost
             if self.start is not None:
                 self.start.set()
             self._waiters.notify()
@@ -346,11 +361,10 @@ class ItemReceiver:
         """
         # A batch counts as consumed when the next one is requested.
         while True:
-            # Read `_taken` again after each wait. A stream normally has one consumer, but if a second task has taken a
-            # batch in the meantime, the credit for that batch must be returned too.
-            taken, self._taken = self._taken, 0
-            if taken:
-                granted = self._window.consume(taken)
+            # Repeat this after each wait, because an empty batch or a second consumer may have added to the cost.
+            cost, self._unreturned_cost = self._unreturned_cost, 0
+            if cost:
+                granted = self._window.consume(cost)
                 if granted and not self._ended:
                     self._grant(granted)
             if self._batches:
@@ -358,9 +372,9 @@ class ItemReceiver:
             if self._ended:
                 return None
             await self._waiters.next_change()
-        batch, self._taken, held = self._batches.popleft()
+        batch, self._unreturned_cost, held = self._batches.popleft()
         self._budget.give(held)
-        return self._decoded(batch, may_split=True) if isinstance(batch, bytes | memoryview) else batch
+        return self._decoded(batch) if isinstance(batch, bytes | memoryview) else batch
 
     def raise_end(self) -> NoReturn:
         """Raise the error that ended the stream.
@@ -382,15 +396,15 @@ class ItemReceiver:
         self._ended = True
         self._waiters.notify()
 
-    def _decoded(self, body: bytes | memoryview, *, may_split: bool = False) -> Batch | None:
+    def _decoded(self, body: bytes | memoryview) -> Batch | None:
         """Decode a batch. If an item is invalid, return the items before it and end the stream with an error."""
         try:
             items: list[Any] = self._plan.decode(body)
         except Exception as error:
-            if may_split and isinstance(error, LimitError) and (halves := halves_of(body)):
+            if isinstance(error, LimitError) and (halves := halves_of(body)):
                 # The decoding limits apply to each item, but a batch can exceed them as a whole. Retry with halves.
-                self._batches.appendleft((halves[1], 0, 0))
-                return self._decoded(halves[0], may_split=True)
+                self._batches.appendleft((halves[1], 0, 0))  # the whole batch is already accounted for
+                return self._decoded(halves[0])
             problem = self._invalid_item_error(error, body)
             self._ended = True
             self._discard()

@@ -343,7 +343,7 @@ async def test_closing_links_under_heavy_traffic_logs_no_error(served: Served, s
         await asyncio.wait(traffic)
         assert all(task.exception() is None or isinstance(task.exception(), RpcError) for task in traffic)
         for session in (near, far.session):
-            if not session._gone:
+            if not session._is_link_closed:
                 session.link.abort()  # skip the linger period if both sides' buffers are full
         await asyncio.gather(near.wait_closed(), far.session.wait_closed())
     assert complaints == []

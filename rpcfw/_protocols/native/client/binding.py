@@ -51,11 +51,11 @@ class Binder:
 
     def __init__(self, peer: str) -> None:
         self._peer = peer
-        self._described: dict[str, _Described] = {}
-        self._asked: dict[str, asyncio.Event] = {}
+        self._schemas: dict[str, _ServerSchema] = {}
+        self._schema_requests: dict[str, asyncio.Event] = {}
         # After a failed request, each call sends its own, so that it does not wait for the failures of others.
         self._failed: set[str] = set()
-        self._refused_at: dict[str, float] = {}
+        self._credentials_rejected_at: dict[str, float] = {}
 
     async def bind(self, spec: MethodSpec, hello: Hello, describe: Describe, deadline: float) -> Bound:
         """Look up the server's number for a method, and check that both definitions are compatible.
@@ -77,16 +77,17 @@ class Binder:
         if (entry.fingerprint, entry.places) == (spec.fingerprint, spec.places) or spec is DESCRIBE:
             return entry.id, codec_of(spec)
         now = asyncio.get_running_loop().time()
-        if now - self._refused_at.get(spec.service, -math.inf) < _SCHEMA_RETRY_S:
+        # Until the schema may be requested again, calls are sent without the compatibility check.
+        if now - self._credentials_rejected_at.get(spec.service, -math.inf) < _SCHEMA_RETRY_S:
             return entry.id, codec_of(spec)
         try:
             described = await self._description(spec, describe, deadline)
-            self._refused_at.pop(spec.service, None)
+            self._credentials_rejected_at.pop(spec.service, None)
         except RpcError as error:
             if error.code not in _SCHEMA_DENIED_CODES:
                 raise
             if error.code in _CREDENTIAL_CODES:
-                self._refused_at[spec.service] = now
+                self._credentials_rejected_at[spec.service] = now
             logger.info(
                 "%s is defined differently on server %s, which did not provide its schema: %s",
                 spec.path,
@@ -116,7 +117,7 @@ class Binder:
     def is_settled(self, spec: MethodSpec) -> bool:
         """Return whether the result of a method's compatibility check can be cached."""
         # The result is False if the server rejected the credentials that were sent with the schema request.
-        return spec.service not in self._refused_at
+        return spec.service not in self._credentials_rejected_at
 
     def _entry(self, spec: MethodSpec, hello: Hello) -> MethodEntry:
         service = hello.services.get(spec.service)
@@ -132,37 +133,37 @@ class Binder:
             raise RpcError(Code.UNIMPLEMENTED, message, executed=False)
         return entry
 
-    async def _description(self, spec: MethodSpec, describe: Describe, deadline: float) -> _Described:
+    async def _description(self, spec: MethodSpec, describe: Describe, deadline: float) -> _ServerSchema:
         """Return the server's schema for a service. Concurrent calls share one request."""
         service = spec.service
-        while service not in self._described:
-            asked = self._asked.get(service)
-            if asked is None or service in self._failed:
-                await self._ask(service, describe)
+        while service not in self._schemas:
+            request_ended = self._schema_requests.get(service)
+            if request_ended is None or service in self._failed:
+                await self._fetch_schema(service, describe)
                 continue
             try:
                 async with asyncio.timeout_at(None if deadline == math.inf else deadline):
-                    await asked.wait()
+                    await request_ended.wait()
             except TimeoutError:
                 message = (
                     f"{spec.path}: {self._peer} did not send the schema of {service} before the deadline"
                 )
                 raise RpcError(Code.DEADLINE_EXCEEDED, message, executed=False) from None
-        return self._described[service]
+        return self._schemas[service]
 
-    async def _ask(self, service: str, describe: Describe) -> None:
-        asked = self._asked[service] = asyncio.Event()
+    async def _fetch_schema(self, service: str, describe: Describe) -> None:
+        request_ended = self._schema_requests[service] = asyncio.Event()
         try:
-            self._described[service] = _Described(await describe(service))
+            self._schemas[service] = _ServerSchema(await describe(service))
         except RpcError:
             self._failed.add(service)
             raise
         finally:
-            if self._asked.get(service) is asked:
-                del self._asked[service]
-            asked.set()
+            if self._schema_requests.get(service) is request_ended:
+                del self._schema_requests[service]
+            request_ended.set()
 
-    def _agreement(self, spec: MethodSpec, described: _Described) -> Agreement:
+    def _agreement(self, spec: MethodSpec, described: _ServerSchema) -> Agreement:
         try:
             return described.agreement(spec)
         except Exception as error:  # the schema comes from the peer and may be malformed
@@ -173,7 +174,7 @@ class Binder:
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False) from error
 
 
-class _Described:
+class _ServerSchema:
     """A service's schema as reported by the server, with cached results of comparing it to the client's interfaces."""
 
     def __init__(self, schema: Any) -> None:
@@ -190,4 +191,5 @@ class _Described:
             comparison = Comparison(self._schema["definitions"], definitions, constraints=has_constraints)
             found = definitions, comparison
             self._comparisons[id(definitions)] = found
-        return agree(self._schema["methods"][spec.name], ours, found[1])
+        _, comparison = found
+        return agree(self._schema["methods"][spec.name], ours, comparison)

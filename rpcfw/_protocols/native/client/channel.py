@@ -64,17 +64,17 @@ class Channel(Pool, RetryableHandler):
         self.endpoint = endpoint
         self._on_change = on_change
         # The object whose `call_again` resends unsent calls, or None if the channel's owner resends them.
-        self._repeater = self if on_change is None else None
+        self._resender = self if on_change is None else None
         self._shared = shared
         self._pool_size = shared.options.pool_size
         self._connector = Connector(endpoint, transport, shared, self._opened, self._retire, factory)
         self._ready: list[PooledConnection] = []
         self.sole: PooledConnection | None = None
         self._draining: set[PooledConnection] = set()
-        self._filling: asyncio.Task[None] | None = None
+        self._fill_task: asyncio.Task[None] | None = None
         self.last_end = ""
         self.is_lost = False
-        self._reaper: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
         self._age_timers: dict[PooledConnection, asyncio.TimerHandle] = {}
         self._closed = False
         self._turn = 0
@@ -103,7 +103,7 @@ class Channel(Pool, RetryableHandler):
             if len(self._ready) < self._pool_size:
                 return self._call_when_connected(call, recover)
             connection = self._next()
-        return connection.call(call, recover, self._repeater)
+        return connection.call(call, recover, self._resender)
 
     handler = attempt
 
@@ -111,42 +111,47 @@ class Channel(Pool, RetryableHandler):
         """Resend a call on another connection, because the original connection closed before the call was sent."""
         return self._call_when_connected(call, recover, error.message)
 
-    async def _call_when_connected(self, call: Call, recover: Recover | None, unsent: str = "") -> Any:
+    async def _call_when_connected(
+        self, call: Call, recover: Recover | None, earlier_failure: str = ""
+    ) -> Any:
         """Wait for a connection, and then send the call."""
-        # `unsent` is the reason why an earlier attempt was not sent.
+        # `earlier_failure` is the reason why an earlier attempt was not sent.
         began = asyncio.get_running_loop().time()
         try:
             while True:
-                connection = await self._connection_for(call, unsent)
+                connection = await self._connection_for(call, earlier_failure)
                 try:
                     return await connection.call(call)
                 except Unsent as error:
-                    # Without `_repeater`, the cluster resends the call. Otherwise, it is resent only once, unless it
-                    # was waiting in the queue of the connection that closed.
-                    if self._repeater is None or (unsent and not error.has_waited):
+                    if self._resender is None:
+                        raise  # the cluster resends the call
+                    # Resend only once, unless the call was waiting in the queue of the connection that closed.
+                    if earlier_failure and not error.has_waited:
                         raise
-                    unsent = error.message
+                    earlier_failure = error.message
         except RpcError as error:
             if recover is None:
                 raise
             again = recover(call, began, error)
         return await again
 
-    async def _connection_for(self, call: Call, unsent: str) -> PooledConnection:
+    async def _connection_for(self, call: Call, earlier_failure: str) -> PooledConnection:
         """Return a connection for a call, opening one if necessary."""
-        is_first = not self._ready
+        was_connected = bool(self._ready)
         try:
             connection = await self._connected_in_time(call)
             # A single call needs only one connection. So fill the pool only if a connection was already open, or if
             # other calls are already using the new connection.
-            if len(self._ready) < self._pool_size and not (is_first and not connection.pending):
+            if len(self._ready) < self._pool_size and (was_connected or connection.pending):
                 connection = await self._spread(call, connection)
         except RpcError as error:
             # If the channel has closed before a resend, report the original failure, not the use of a closed client.
-            if unsent and self._closed:
-                raise Unsent(Code.UNAVAILABLE, unsent, origin=Origin.CONNECTION, executed=False) from None
-            if unsent:
-                error.message = f"{unsent}, and {error.message}"
+            if earlier_failure and self._closed:
+                raise Unsent(
+                    Code.UNAVAILABLE, earlier_failure, origin=Origin.CONNECTION, executed=False
+                ) from None
+            if earlier_failure:
+                error.message = f"{earlier_failure}, and {error.message}"
             raise
         return connection
 
@@ -164,7 +169,7 @@ class Channel(Pool, RetryableHandler):
                 return await self._connect_for(call)
         except TimeoutError:
             message = f"{call.method.path}: no connection to {self.endpoint.address} before the deadline"
-            if self._connector.is_linked:
+            if self._connector.awaits_handshake:
                 message += (
                     "; the socket connected, but no handshake was received: "
                     "the server may be unresponsive, may require TLS, or may not be an rpcfw server"
@@ -181,8 +186,8 @@ class Channel(Pool, RetryableHandler):
             message = "this client is closed; create a new one"
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False)
         # If the pool is already being filled, wait for that instead of opening an extra connection.
-        if not self._ready and self._filling is not None:
-            await asyncio.wait([self._filling])
+        if not self._ready and self._fill_task is not None:
+            await asyncio.wait([self._fill_task])
         return self._next() if self._ready else await self._connector.connect()
 
     def _next(self) -> PooledConnection:
@@ -197,12 +202,12 @@ class Channel(Pool, RetryableHandler):
         # If `first` already has calls in progress, wait for the new connections to open. The timeout is `_SPREAD_S`, or
         # the time that the previous connection took to open if that is longer.
         loop = asyncio.get_running_loop()
-        if self._filling is None and loop.time() >= self.retry_at and not self._closed:
-            self._filling = loop.create_task(self._fill(), context=contextvars.Context())
-        if self._filling is not None and first.pending:
+        if self._fill_task is None and loop.time() >= self.retry_at and not self._closed:
+            self._fill_task = loop.create_task(self._fill(), context=contextvars.Context())
+        if self._fill_task is not None and first.pending:
             # Leave at least half of the remaining time for the call itself.
             patience_s = min(max(self._connector.took_s, _SPREAD_S), call.remaining_s(loop) / 2)
-            await asyncio.wait([self._filling], timeout=patience_s)
+            await asyncio.wait([self._fill_task], timeout=patience_s)
         return min(self._ready, key=lambda connection: connection.pending, default=first)
 
     async def _fill(self) -> None:
@@ -211,7 +216,7 @@ class Channel(Pool, RetryableHandler):
             missing = self._pool_size - len(self._ready)
             await asyncio.gather(*(self._connector.open() for _ in range(missing)), return_exceptions=True)
         finally:
-            self._filling = None
+            self._fill_task = None
 
     # Connection lifecycle
 
@@ -226,8 +231,8 @@ class Channel(Pool, RetryableHandler):
         if options.max_age_s is not None:
             age_s = options.max_age_s * self._shared.rng.uniform(0.9, 1.1)
             self._age_timers[connection] = loop.call_later(age_s, self._replace_old, connection)
-        if options.idle_s is not None and self._reaper is None:
-            self._reaper = loop.call_later(options.idle_s, self._reap)
+        if options.idle_s is not None and self._idle_timer is None:
+            self._idle_timer = loop.call_later(options.idle_s, self._close_idle)
         if self._on_change is not None:
             self._on_change()
 
@@ -255,49 +260,51 @@ class Channel(Pool, RetryableHandler):
             loop = asyncio.get_running_loop()
             self._age_timers[connection] = loop.call_later(_AGE_CHECK_S, self._replace_old, connection)
         else:
-            self._replace(connection)
+            self._drain_connection(connection)
 
-    def _replace(self, connection: PooledConnection) -> None:
+    def _drain_connection(self, connection: PooledConnection) -> None:
         if not connection.session.closed:
             self._retire(connection)
             connection.drain()
 
-    def _reap(self) -> None:
+    def _close_idle(self) -> None:
         """Close idle connections."""
-        self._reaper = None
+        self._idle_timer = None
         idle_s = self._shared.options.idle_s
         assert idle_s is not None
         for connection in list(self._ready):
             if connection.idle_s >= idle_s:
-                self._replace(connection)
+                self._drain_connection(connection)
         if self._ready and not self._closed:
             nearest = min(idle_s - connection.idle_s for connection in self._ready)
             # The minimum delay prevents a busy loop if the timer fires just before a connection has been idle enough.
-            self._reaper = asyncio.get_running_loop().call_later(max(nearest, idle_s / 100), self._reap)
+            self._idle_timer = asyncio.get_running_loop().call_later(
+                max(nearest, idle_s / 100), self._close_idle
+            )
 
     # Shutdown
 
     def let_go(self) -> None:
         """Close each connection soon after its last call ends. Used when the client is garbage collected."""
         self._shared.options = dataclasses.replace(self._shared.options, idle_s=_ABANDONED_IDLE_S)
-        if self._reaper is not None:
-            self._reaper.cancel()
-        self._reap()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._close_idle()
 
     async def drain(self) -> None:
         """Stop accepting calls, and wait until the calls in progress have finished and the connections are closed."""
         self._closed = True
         await self._stop_connecting()
         for connection in tuple(self._ready):
-            self._replace(connection)
+            self._drain_connection(connection)
         await asyncio.gather(*(connection.session.wait_closed() for connection in tuple(self._draining)))
         await self.close()
 
     async def close(self) -> None:
         """Close all connections; calls in progress fail with UNAVAILABLE."""
         self._closed = True
-        if self._reaper is not None:
-            self._reaper.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         await self._stop_connecting()
         sessions = [connection.session for connection in (*self._ready, *self._draining)]
         self._ready.clear()
@@ -308,8 +315,8 @@ class Channel(Pool, RetryableHandler):
         await asyncio.gather(*(session.wait_closed() for session in sessions))
 
     async def _stop_connecting(self) -> None:
-        if self._filling is not None:
-            self._filling.cancel()
+        if self._fill_task is not None:
+            self._fill_task.cancel()
         await self._connector.stop()
-        if self._filling is not None:
-            await asyncio.wait([self._filling])
+        if self._fill_task is not None:
+            await asyncio.wait([self._fill_task])

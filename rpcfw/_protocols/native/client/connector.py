@@ -46,7 +46,7 @@ class Connector:
     Attributes:
         retry_at: the loop time at which the current backoff ends. It may be in the past.
         took_s: how long the last connection took to open.
-        is_linked: whether the transport has connected and the server's handshake is pending.
+        awaits_handshake: whether the transport has connected and the server's handshake is pending.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Connector:
         self._stopped = False
         self.retry_at = -math.inf
         self.took_s = 0.0
-        self.is_linked = False
+        self.awaits_handshake = False
 
     async def connect(self) -> PooledConnection:
         """Open a connection, or wait for the attempt already in progress. Raise RpcError if connecting fails."""
@@ -104,10 +104,10 @@ class Connector:
                 raise _unavailable("this client was closed") from None
             raise
 
-    async def open(self, *, again: bool = True) -> PooledConnection:
+    async def open(self, *, may_retry: bool = True) -> PooledConnection:
         """Make one connection attempt.
 
-        If `again` is true and the attempt timed out because this process was paused, retry once.
+        If `may_retry` is true and the attempt timed out because this process was paused, retry once.
         """
         options = self._shared.options
         began = asyncio.get_running_loop().time()
@@ -118,13 +118,13 @@ class Connector:
         try:
             async with attempt:
                 await self._transport.connect(self._endpoint.transport, lambda: session)
-                self.is_linked = True
+                self.awaits_handshake = True
                 await connection.opened(options.handshake_timeout_s)
             if not connection.usable:
                 raise _unavailable(f"{self._endpoint.address} is not accepting calls: {connection.farewell}")
         except TimeoutError:
-            if again and came_late(attempt):
-                return await self.open(again=False)
+            if may_retry and came_late(attempt):
+                return await self.open(may_retry=False)
             error = _unavailable(
                 f"connecting to {self._endpoint.address} timed out after {options.attempt_s:g} s"
             )
@@ -134,7 +134,7 @@ class Connector:
             self._failed(error)
             raise
         finally:
-            self.is_linked = False
+            self.awaits_handshake = False
         self._failures, self._last_failure = 0, ""
         self.took_s = asyncio.get_running_loop().time() - began
         connection.session.keep_alive(options.keepalive_s, options.keepalive_timeout_s)

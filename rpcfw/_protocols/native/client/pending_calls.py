@@ -90,8 +90,8 @@ class PendingCalls(Caller, PooledConnection):
         self._on_closed = on_closed
         self._pending: dict[int, Pending] = {}
         self.next_stream = 1
-        # The stream ID from which calls take the slow path, which checks the connection's state. 0 means all calls.
-        # After a check, `requests.py` advances this ID by the number of calls that the connection can still accept.
+        # The first stream ID whose call must check whether the connection is full, congested or closing. If a check at
+        # stream 10 finds room for 100 calls, this becomes 110, and the calls in between skip it. 0 forces a check.
         self._look_at = 0
         self._encoded: Encoded | None = None  # a body that `begin` encoded but did not send
         self._queue = CallQueue(peer, self._pending, max_waiting)
@@ -243,9 +243,9 @@ class PendingCalls(Caller, PooledConnection):
 
     def _expire(self, stream: int) -> None:
         _, codec, _ = self._pending[stream]
-        came = self._streams.items_of(stream)
-        if came:
-            what = f"the stream from {self.peer} did not finish before the deadline; {came:,} items were received"
+        item_count = self._streams.items_of(stream)
+        if item_count:
+            what = f"the stream from {self.peer} did not finish before the deadline; {item_count:,} items were received"
         else:
             what = f"no reply from {self.peer} before the deadline"
         message = f"{codec.path}: {what}"
@@ -269,7 +269,7 @@ class PendingCalls(Caller, PooledConnection):
                 # Not `Unsent`: the caller's stream may be partly consumed, which only `Retry` takes into account.
                 error = RpcError(Code.UNAVAILABLE, message, origin=Origin.CONNECTION, executed=False)
             else:
-                error = self._closing(has_waited=False)
+                error = self._closing_error(has_waited=False)
             future.set_exception(error)
 
     # Draining
@@ -292,7 +292,7 @@ class PendingCalls(Caller, PooledConnection):
         if self.draining and not self.session.has_references:
             self.session.close(f"the connection to {self.peer} was drained")
 
-    def _closing(self, *, has_waited: bool) -> Unsent:
+    def _closing_error(self, *, has_waited: bool) -> Unsent:
         why = f": {self.farewell}" if self.farewell else ""
         return unsent_error(f"the connection to {self.peer} is closing{why}", has_waited=has_waited)
 

@@ -48,7 +48,7 @@ from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.transport import is_hung_up
 
 _DESCRIBE_TIMEOUT_S = 5.0
-_RETRIED = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
+_RETRIED_CODES = (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED)
 _RETRY_WAIT_S = 5.0
 """How long the objects that a failed attempt passed by reference wait for a retry before they are cleaned up."""
 _pack_header = HEADER.pack
@@ -158,10 +158,9 @@ class ClientRequests(PendingCalls):
         self._check_size(codec, body)
         return await self._send(call, codec, (flags, method, extra), body)
 
-    async def _send(self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded) -> Any:
+    async def _send(self, call: Call, codec: MethodCodec, header: tuple[int, int, int], body: Encoded) -> Any:
         """Write a request to the connection, including large and streaming requests, and wait for its result."""
-        # Here, `head` holds the fields of the frame header. The metadata prefix is already part of `body`.
-        flags, method, extra = head
+        flags, method, extra = header
         # `_send_references` calls this method again, with the flag set.
         if codec.has_references and not flags & REFERENCES:
             return await self._send_references(call, codec, (flags | REFERENCES, method, extra), body)
@@ -179,7 +178,7 @@ class ClientRequests(PendingCalls):
                 await self._until_sent(call, codec, stream)
             return None
         if not codec.is_unary:
-            return await self._streams.call(call, codec, stream, head, body)
+            return await self._streams.call(call, codec, stream, header, body)
         # `codec.observed` keeps the reply off the fast path, so that `_settle` reports its size to `call.traffic`.
         future = self._expect(call, codec if call.traffic is None else codec.observed, stream)
         writer.send(REQUEST, flags, method, stream, extra, body)
@@ -192,7 +191,7 @@ class ClientRequests(PendingCalls):
             del future  # break the cycle: future -> error -> traceback -> this frame
 
     async def _send_references(
-        self, call: Call, codec: MethodCodec, head: tuple[int, int, int], body: Encoded
+        self, call: Call, codec: MethodCodec, header: tuple[int, int, int], body: Encoded
     ) -> Any:
         """Send a request, and delay the cleanup of the objects in it while a hedge or a retry could send them again."""
         codecs, stream = self.session.codecs, self.next_stream
@@ -200,7 +199,7 @@ class ClientRequests(PendingCalls):
         # the objects after the delay, which stays 0 unless a retry may follow.
         release_after, delay_s = codecs.keep_last(), 0.0
         try:
-            result = await self._send(call, codec, head, body)
+            result = await self._send(call, codec, header, body)
             # A streamed reply can still fail after this method returns, so delay the cleanup again when it ends.
             if stream in self._pending:
                 codecs.keep_last_after(self._pending[stream][0], lambda end: self._retry_wait_s(call, end))
@@ -217,7 +216,9 @@ class ClientRequests(PendingCalls):
         if not isinstance(error, RpcError) or (self.session.is_tunnel and self.session.closed):
             return 0.0
         is_safe = error.executed is False or call.method.idempotent or has_key(call.metadata_bytes)
-        return min(call.deadline - self.clock(), _RETRY_WAIT_S) if is_safe and error.code in _RETRIED else 0.0
+        if is_safe and error.code in _RETRIED_CODES:
+            return min(call.deadline - self.clock(), _RETRY_WAIT_S)
+        return 0.0
 
     async def _until_sent(self, call: Call, codec: MethodCodec, stream: int) -> None:
         """Wait until a large one-way request has been written. Raise RpcError on a timeout or a lost connection."""
@@ -258,7 +259,7 @@ class ClientRequests(PendingCalls):
             if not await queue.turn(call):
                 raise unsent_error(f"{self.peer} is not responding", has_waited=True)
         if self.draining:
-            raise self._closing(has_waited=has_waited)
+            raise self._closing_error(has_waited=has_waited)
         if self.next_stream >= MAX_STREAM_ID:
             self._stop_accepting()  # this call uses the last stream ID
         elif not self.session.writer.congested:
@@ -285,8 +286,9 @@ class ClientRequests(PendingCalls):
 
         spec = call.method
         bound = await self._binder.bind(spec, self.hello, describe, call.deadline)
-        if bound[1].has_references:
-            bound = bound[0], self.session.codecs.link(bound[1])
+        number, codec = bound
+        if codec.has_references:
+            bound = number, self.session.codecs.link(codec)
         if self._binder.is_settled(spec):
             self._methods[spec] = bound
         return bound

@@ -52,7 +52,7 @@ class ClientStreams:
         self._context = contextvars.copy_context()  # the connection's context
 
     async def call(
-        self, call: Call, codec: MethodCodec, stream: int, head: tuple[int, int, int], body: Any
+        self, call: Call, codec: MethodCodec, stream: int, header: tuple[int, int, int], body: Any
     ) -> Any:
         """Make a streaming call.
 
@@ -60,10 +60,10 @@ class ClientStreams:
             call: the call. For client streaming, one of its arguments is an async iterator.
             codec: the method's codec.
             stream: the stream ID.
-            head: the flags, method ID and extra field of the REQUEST frame.
+            header: the flags, method ID and extra field of the REQUEST frame.
             body: the body of the REQUEST frame.
         """
-        flags, method, extra = head
+        flags, method, extra = header
         writer = self._session.writer
         source: AsyncIterator[Any] | None = None
         if codec.spec.kind.streams_in:

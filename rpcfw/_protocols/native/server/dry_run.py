@@ -50,22 +50,22 @@ def remote_objects(codec: MethodCodec, found: Found, result: Any) -> Found:
     node = node_of(codec.spec.result)
     # An ORM row has a marker in place of an interface.
     found = [(target, interface) for target, interface in found if isinstance(interface, type)]
-    certain = [(target, interface) for target, interface in found if not _may_be_value(target, node)]
+    by_reference = [(target, interface) for target, interface in found if not _may_be_value(target, node)]
     # Only a trial encoding shows whether the remaining objects are sent by reference. Skip the trial if it could run
     # the user's code an additional time: `is_serialized` is true for a type with serializers, and `needs_decoding` is
     # false for a type with validators or custom types.
-    if len(certain) == len(found) or is_serialized(node) or not needs_decoding(node):
-        return certain
+    if len(by_reference) == len(found) or is_serialized(node) or not needs_decoding(node):
+        return by_reference
     dry_run = DryRunScope()
     scope = current_scope.set(dry_run)
     with contextlib.suppress(Exception):  # the same error is raised when the real reply is encoded
         (codec.items_out or codec.result).encode(result)
     current_scope.reset(scope)
-    return [*certain, *dry_run.found.values()]
+    return [*by_reference, *dry_run.found.values()]
 
 
 def _may_be_value(target: object, node: Node) -> bool:
-    """Return whether an object also fits a part of a type that is sent by value. Only the encoder can tell."""
+    """Return whether an object also fits a part of a type that is sent by value. The encoder then decides."""
     if node.holds(Anything) and class_kind_of(type(target)):
         return True
     return any(names.issubset(dir(target)) for names in _required_attributes(node))
@@ -104,19 +104,19 @@ def check_fields(codec: MethodCodec, source: Any, body: Encoded) -> None:
     # Decode the whole value if that can find errors without running the user's code. Otherwise, check its outline.
     # `needs_decoding` is false for `bytes`, because the encoder of a unary result rejects other values. The encoder of
     # a stream has no equivalent check, so an item that is declared as `bytes` is decoded anyway.
-    is_whole = needs_decoding(node) or (codec.items_out and codec.spec.result is bytes)
-    if not is_whole and _outline(node) is Any:
+    decodes_fields = needs_decoding(node) or (codec.items_out and codec.spec.result is bytes)
+    if not decodes_fields and _outline(node) is Any:
         return
     plan = codec.items_out or codec.result
-    data = body if isinstance(body, bytes) else b"".join(body)
-    if codec.items_out is not None:
-        data = b"\x91" + data  # items are decoded in batches, so add the msgpack header for an array of one
+    encoded = body if isinstance(body, bytes) else b"".join(body)
+    # The plan of a stream decodes batches, so an item needs the msgpack header for an array of one.
+    data = encoded if codec.items_out is None else b"\x91" + encoded
     scope = current_scope.set(DryRunScope())
     try:
-        if is_whole:
+        if decodes_fields:
             plan.decode_stored(data)
         else:
-            msgspec.msgpack.decode(data[1:] if codec.items_out else data, type=_outline(node))
+            msgspec.msgpack.decode(encoded, type=_outline(node))
     except Exception as error:
         raise result_error(codec, source, plan.decoding_error(error, data)) from None
     finally:

@@ -21,19 +21,19 @@ class Assembly:
         filled: the number of bytes received so far.
         held: the number of bytes reserved from the memory budget. For a lazily allocated buffer, this is the number of
             bytes received.
-        unallocated: whether the message was discarded because the operating system could not allocate the buffer.
+        allocation_failed: whether the message was discarded because the operating system could not allocate the buffer.
         packed: the chunks that are still compressed, if there are any.
     """
 
-    __slots__ = ("body", "filled", "held", "packed", "total", "unallocated")
+    __slots__ = ("allocation_failed", "body", "filled", "held", "packed", "total")
 
     def __init__(self, total: int, body: LargeBody | None) -> None:
         self.total = total
         self.body = body
-        self.unallocated = body is None
+        self.allocation_failed = body is None
         self.filled = 0
         self.packed: PackedChunks | None = None
-        self.held = 0 if body is None else body.taken
+        self.held = 0 if body is None else body.preallocated_bytes
 
 
 class Assemblies:
@@ -88,19 +88,18 @@ class Assemblies:
             )
         if len(self.by_stream) >= self._most:
             raise ProtocolError(f"the peer sent more than {self._most} chunked messages concurrently")
-        # If `taken` is true, memory for the whole message is reserved, and the buffer is allocated up front.
-        taken = self._early.take(total, len(first))
+        preallocate = self._early.take(total, len(first))
         body = None
         try:
             body = LargeBody(
                 total,
                 first,
-                taken=taken,
+                preallocate=preallocate,
                 may_part=may_part and total >= LARGE_BYTES,
                 of_arguments=self._of_arguments,
             )
         except (MemoryError, OSError):  # the message is discarded and its call rejected
-            if taken:
+            if preallocate:
                 self._early.give(total)
         assembly = self.by_stream[stream] = Assembly(total, body)
         return assembly
@@ -121,10 +120,11 @@ class Assemblies:
                 f"the message has {left:,} bytes remaining"
             )
         body = assembly.body
-        # `body.taken` is the number of bytes reserved up front. If it is 0, each chunk must reserve its own memory.
-        if body is None or not (body.taken or self._hold(assembly, length)):
+        # Unless the whole body was reserved up front, each chunk must reserve its own memory.
+        if body is None or not (body.preallocated_bytes or self._reserve(assembly, length)):
             return lazy_buffer(length), 0  # the message is discarded, so read into a throwaway buffer
         # The first bytes of the message may be stored in `body.head`, in which case `body.view` starts after them.
+        # `start` is then negative for the first chunk, whose bytes in `head` are skipped.
         start = assembly.filled - len(body.head)
         skipped = max(0, -start)
         return body.view[start + skipped : start + length], skipped
@@ -134,12 +134,12 @@ class Assemblies:
         assembly = self.by_stream.pop(stream, None)
         if assembly is None:
             return
-        if assembly.body is not None and assembly.body.taken:
+        if assembly.body is not None and assembly.body.preallocated_bytes:
             self._early.give(assembly.held)
         else:
             self._budget.give(assembly.held)
 
-    def _hold(self, assembly: Assembly, size: int) -> bool:
+    def _reserve(self, assembly: Assembly, size: int) -> bool:
         """Reserve memory from the budget for part of a message. If the budget is exhausted, discard the message."""
         if self._budget.take(size):
             assembly.held += size

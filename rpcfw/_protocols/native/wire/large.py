@@ -33,39 +33,44 @@ class LargeBody:
     Attributes:
         head: the prefix before `view`. Empty if `view` holds the whole body.
         view: the buffer to read into.
-        taken: the number of bytes allocated up front, or 0 if the buffer is allocated lazily.
+        preallocated_bytes: the number of bytes allocated up front, or 0 if the buffer is allocated lazily.
     """
 
-    __slots__ = ("_store", "head", "taken", "view")
+    __slots__ = ("_store", "head", "preallocated_bytes", "view")
 
     def __init__(
-        self, size: int, first: bytes | memoryview, *, taken: bool, may_part: bool, of_arguments: bool = True
+        self,
+        size: int,
+        first: bytes | memoryview,
+        *,
+        preallocate: bool,
+        may_part: bool,
+        of_arguments: bool = True,
     ) -> None:
         """Allocate the buffer. Raises MemoryError or OSError if the system is out of memory.
 
         Args:
             size: the size of the body.
             first: the bytes received so far. They are not copied into the buffer.
-            taken: whether to allocate the memory up front, which is much faster. If so, the attribute `taken` is
-                set to `size`.
+            preallocate: whether to allocate the memory up front, which is much faster.
             may_part: whether the body may be received in parts.
             of_arguments: whether the body contains the arguments of a call, as opposed to its result.
         """
         self.head = b""
-        self.taken = size if taken else 0
+        self.preallocated_bytes = size if preallocate else 0
         self._store: _Store | None = None
         start = binary_start(bytes(first[:_MAX_HEAD_BYTES]), size) if may_part else 0
-        # `start` is 0 without a trailing binary value, and `_BINARY_HEAD_BYTES` if that value is the whole body.
-        # A result that is a map may have to be joined again before it is decoded. A lazily allocated body can be too
-        # large to copy quickly, so that result is only split if its memory is allocated up front (`taken`).
-        if start and (taken or of_arguments or start == _BINARY_HEAD_BYTES):
+        # A result with fields before its binary value is joined again to be decoded. That copy is only acceptable for a
+        # preallocated body, whose size is limited.
+        needs_joining = not of_arguments and start > _BINARY_HEAD_BYTES
+        if start and (preallocate or not needs_joining):
             self.head = bytes(first[:start])
             # BytesIO adopts these bytes without copying, because nothing else references them, and returns the same
             # object in the end. For large sizes, the system allocates each page on first write.
             new_bytes, _ = _allocators()
             self._store = _Store(new_bytes(size - start))
             self.view = self._store.getbuffer()
-        elif taken or _ARRAY_KEY in bytes(first[:_MAX_HEAD_BYTES]):
+        elif preallocate or _ARRAY_KEY in bytes(first[:_MAX_HEAD_BYTES]):
             _, new_bytearray = _allocators()
             self.view = memoryview(new_bytearray(size))
         else:

@@ -50,13 +50,13 @@ while `received` runs. To avoid the copy, the read that completes the value must
 """
 _MESSAGE_FRAMES = frozenset((CHUNK, REQUEST, REPLY, ITEMS))
 """The frame types that carry all or part of a message. Other types may arrive between a message's chunks."""
-_PARTED = frozenset((REQUEST, REPLY))
+_PARTED_FRAME_TYPES = frozenset((REQUEST, REPLY))
 """The frame types whose trailing binary value may get a separate buffer. Errors and frames with metadata never do."""
 _UNPARTED_FLAGS = METADATA | ERROR
 
 _TLS_RECORDS = (b"\x15\x03", b"\x16\x03")
 """The first bytes of a TLS alert and a TLS handshake."""
-_TYPE_PLACE = 4
+_TYPE_OFFSET = 4
 """The offset of the frame type in the header."""
 # A method and the start of its target: a path, "*" as in HTTP/2's preface, or an absolute "http://" URL.
 _HTTP_REQUEST = re.compile(rb"[A-Z]{3,7} [/*h]")
@@ -75,7 +75,7 @@ class FrameReader(Splitter):
         max_message_bytes: the maximum size of a chunked message.
         max_assemblies: the maximum number of chunked messages in progress.
         budget: the memory budget for chunked messages, shared with other readers.
-        max_hello_bytes: a lower size limit for the first frame, which comes from an unknown peer.
+        max_hello_bytes: a lower size limit for the first frame, which comes from an unknown peer. Only servers set it.
 
     Attributes:
         parts: whether to read the binary value at the end of a large message into a separate buffer. If so, the frame
@@ -97,13 +97,14 @@ class FrameReader(Splitter):
     ) -> None:
         self._scratch = scratch
         self._peek = scratch[:_PEEK_BYTES]
-        self._rest = b""
+        self._rest = b""  # the incomplete end of the previous read
+        # While a frame is read directly into its final buffer, this is that buffer, and `_header` is its header.
         self._body: memoryview | None = None
         self._body_filled = 0
         self._direct_end = 0  # the offset in `_body` up to which the socket is read directly into it
-        self._ahead = False  # whether `_body` includes room for the next frame's header
+        self._reads_next_header = False  # see `_include_next_header`
         self._after_large = False
-        self._large: LargeBody | None = None
+        self._large: LargeBody | None = None  # owns `_body`, unless the frame is part of a chunked message
         self._header: Header = (0, 0, 0, 0, 0, 0)
         self._greeted = False
         self._is_server = max_hello_bytes is not None
@@ -116,7 +117,7 @@ class FrameReader(Splitter):
             max_assemblies,
             budget,
             self._early,
-            of_arguments=max_hello_bytes is not None,  # only servers set this, and they read arguments
+            of_arguments=self._is_server,
         )
         self._assemblies = self._messages.by_stream
         self._max_hello_bytes = max_frame_bytes if max_hello_bytes is None else max_hello_bytes
@@ -214,6 +215,7 @@ class FrameReader(Splitter):
 
         The server uses this counter to detect stalled transfers.
         """
+        # Adding 1 or the number of messages keeps the counter above 0 if only a header has arrived.
         if self._body is not None:
             return 1 + self._body_filled + self._messages.filled
         return len(self._assemblies) + self._messages.filled
@@ -254,7 +256,7 @@ class FrameReader(Splitter):
         """Raise ProtocolError if the first bytes received from the peer are not the start of an rpcfw handshake."""
         # Check for TLS first, because a TLS alert is shorter than a frame header.
         # The length field of a real HELLO can start with the same two bytes, so the frame type is checked too.
-        if data[:2] in _TLS_RECORDS and len(data) > _TYPE_PLACE and data[_TYPE_PLACE] != HELLO:
+        if data[:2] in _TLS_RECORDS and len(data) > _TYPE_OFFSET and data[_TYPE_OFFSET] != HELLO:
             raise ProtocolError(
                 "received TLS data on a plaintext connection; use a tls:// address on both sides"
             )
@@ -280,10 +282,10 @@ class FrameReader(Splitter):
         body, skipped = self._destination(header, first)
         filled = self._body_filled = len(first) - skipped
         body[:filled] = first[skipped:]
-        self._body, self._direct_end, self._ahead = body, len(body), False
+        self._body, self._direct_end, self._reads_next_header = body, len(body), False
         _, kind, _, _, stream, _ = header
         if kind == CHUNK:
-            self._reach_ahead(stream, len(body))
+            self._include_next_header(stream, len(body))
         elif self._is_parted(stream):
             self._direct_end = max(0, len(body) - _TAIL_BYTES)
 
@@ -297,7 +299,7 @@ class FrameReader(Splitter):
         assembly = self._assemblies.get(stream)
         return assembly is not None and assembly.body is not None and bool(assembly.body.head)
 
-    def _reach_ahead(self, stream: int, size: int) -> None:
+    def _include_next_header(self, stream: int, size: int) -> None:
         """Extend the next socket read to include the header of the following frame, which saves a system call."""
         # The header is read into the message buffer, where it is later overwritten by the next chunk.
         assembly = self._assemblies[stream]
@@ -308,7 +310,9 @@ class FrameReader(Splitter):
         start = max(0, assembly.filled - len(assembly.body.head))
         end = start + size + HEADER_BYTES
         if end <= len(assembly.body.view):
-            self._body, self._direct_end, self._ahead = assembly.body.view[start:end], end - start, True
+            self._body = assembly.body.view[start:end]
+            self._direct_end = end - start
+            self._reads_next_header = True
 
     def _received_direct(self, size: int, handlers: OnFrames) -> int:
         """Process bytes that were read for a large frame."""
@@ -324,7 +328,7 @@ class FrameReader(Splitter):
         self._body_filled = filled = filled + size
         if filled < len(body):
             return 0
-        if self._ahead:
+        if self._reads_next_header:
             after = bytes(body[-HEADER_BYTES:])
         # Release both references to the view before the frame is delivered, to avoid a copy; see `_TAIL_BYTES`.
         self._body = body = None
@@ -351,8 +355,8 @@ class FrameReader(Splitter):
         If the frame's handler keeps the body, the handler must count it against the budget.
         """
         large, self._large = self._large, None
-        if large is not None and large.taken:
-            self._early.give(large.taken)
+        if large is not None and large.preallocated_bytes:
+            self._early.give(large.preallocated_bytes)
         return large
 
     def _destination(self, header: Header, first: bytes | memoryview) -> tuple[memoryview, int]:
@@ -367,9 +371,14 @@ class FrameReader(Splitter):
             self._messages.begin(stream, extra, first, may_part=self.parts)
         if stream in self._assemblies and kind in _MESSAGE_FRAMES:
             return self._messages.place(stream, kind, length)
-        may_part = self.parts and length >= LARGE_BYTES and kind in _PARTED and not flags & _UNPARTED_FLAGS
-        taken = self._early.take(length, len(first))
-        large = self._large = LargeBody(length, first, taken=taken, may_part=may_part)
+        may_part = (
+            self.parts
+            and length >= LARGE_BYTES
+            and kind in _PARTED_FRAME_TYPES
+            and not flags & _UNPARTED_FLAGS
+        )
+        preallocate = self._early.take(length, len(first))
+        large = self._large = LargeBody(length, first, preallocate=preallocate, may_part=may_part)
         return large.view, len(large.head)
 
     def _complete(self, header: Header, handlers: OnFrames) -> int:
@@ -385,7 +394,7 @@ class FrameReader(Splitter):
         self._after_large = self._early.earn(assembly.total)
         if assembly.body is None:
             handlers[kind](
-                flags | UNKEPT, method, stream, extra, UNALLOCATED if assembly.unallocated else b""
+                flags | UNKEPT, method, stream, extra, UNALLOCATED if assembly.allocation_failed else b""
             )
         elif assembly.packed is not None:
             self.packed = assembly.packed
@@ -401,7 +410,7 @@ class FrameReader(Splitter):
         _, kind, flags, method, stream, extra = header
         body = large.whole()
         if large.head:
-            if kind in _PARTED and not flags & _UNPARTED_FLAGS:
+            if kind in _PARTED_FRAME_TYPES and not flags & _UNPARTED_FLAGS:
                 flags, self.head = flags | PARTED, large.head
             else:  # the frame turned out not to allow parts, so join them
                 body = memoryview(large.head + body)

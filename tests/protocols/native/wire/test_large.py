@@ -411,10 +411,10 @@ def test_a_message_that_the_budget_cannot_hold_takes_none_of_its_memory() -> Non
 
 def test_a_body_in_parts_is_of_the_size_announced() -> None:
     body: bytes = msgpack.packb(bytes(100_000))
-    large = LargeBody(len(body), body[:4096], taken=True, may_part=True)
-    assert (len(large.view), large.taken) == (100_000, len(body))
-    as_it_comes = LargeBody(len(body), body[:4096], taken=False, may_part=True)
-    assert (len(as_it_comes.view), as_it_comes.taken) == (100_000, 0)
+    large = LargeBody(len(body), body[:4096], preallocate=True, may_part=True)
+    assert (len(large.view), large.preallocated_bytes) == (100_000, len(body))
+    as_it_comes = LargeBody(len(body), body[:4096], preallocate=False, may_part=True)
+    assert (len(as_it_comes.view), as_it_comes.preallocated_bytes) == (100_000, 0)
 
 
 @pytest.mark.parametrize(
@@ -462,7 +462,7 @@ def test_collecting_a_half_filled_body_raises_no_error() -> None:
     try:
         for _ in range(20):
             size = 100_005
-            body = LargeBody(size, b"\xc6\x00\x01\x86\xa0", taken=True, may_part=True)
+            body = LargeBody(size, b"\xc6\x00\x01\x86\xa0", preallocate=True, may_part=True)
             assert body.head, "the body is not received in parts, so that this shows nothing"
             circle: list[object] = [body]
             circle.append(circle)
