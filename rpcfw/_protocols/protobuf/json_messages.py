@@ -16,7 +16,9 @@ from rpcfw._core.custom_types.messages import JSON_TYPES
 from rpcfw._protocols.protobuf.converter import located
 
 _MAX_SEARCHED_BYTES: Final = 1 << 16
-"""The largest document for two slow steps: locating an invalid field, and using `json_format` for a well-known type."""
+"""The largest document in which an invalid field is located for the error message, which is slow."""
+_MAX_JSON_FORMAT_BYTES: Final = 1 << 16
+"""The largest document of a well-known type that is passed directly to `json_format`."""
 
 
 def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
@@ -24,7 +26,7 @@ def parse_json(descriptor: Any, data: bytes, *, is_strict: bool = False) -> Any:
     document = json.loads(data.decode(), object_pairs_hook=_unique)
     # A well-known type has its own JSON form, such as a string for a Timestamp. `json_format` is fast enough for a
     # small document. A large document, such as a Struct with many entries, uses `reader_of` below.
-    if descriptor.full_name in JSON_TYPES and len(data) <= _MAX_SEARCHED_BYTES:
+    if descriptor.full_name in JSON_TYPES and len(data) <= _MAX_JSON_FORMAT_BYTES:
         return parsed(descriptor, document, is_strict)
     try:
         fields = reader_of(descriptor, is_strict)(document)

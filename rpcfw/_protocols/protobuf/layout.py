@@ -1,5 +1,6 @@
 """Builds the descriptor of a .proto file from Python interfaces.
 
+A *form* describes how a Python type maps to protobuf; see `forms.py`.
 Fields keep the order of their form's members, because `converter` pairs the two by position.
 """
 
@@ -92,7 +93,7 @@ class ProtoFileBuilder:
         self._lock, self._service = lock, methods[0].service.rpartition(".")[2]
         service = self.file.service.add(name=self._service)
         included = available(methods)
-        self._import(included)
+        self._import_pb2_files(included)
         if omitted := [method for method in methods if method not in included]:
             names = ", ".join(method.name for method in omitted)
             doc = f"{doc}\n\nMethods that pass objects by reference are not available over gRPC: {names}".strip()
@@ -112,7 +113,7 @@ class ProtoFileBuilder:
             raises = f"Errors: {', '.join(each.__name__ for each in method.raises)}" if method.raises else ""
             self.comments[f"{service.name}.{name}"] = f"{method.doc}\n\n{raises}".strip()
 
-    def _import(self, methods: Sequence[MethodSpec]) -> None:
+    def _import_pb2_files(self, methods: Sequence[MethodSpec]) -> None:
         """Add the files of the ``_pb2`` classes that some methods use, and avoid the names in them."""
         for name, data in files_of(imported_messages(methods)).items():
             self.imported.setdefault(name, FileDescriptorProto.FromString(data))
@@ -134,10 +135,11 @@ class ProtoFileBuilder:
         for error in method.raises:
             # Remove the leading dot of the type's absolute name.
             self.errors[error] = self._type(self._forms.error(error), f"{method.path} errors", "")[1:]
-        request = self._forms.arguments(each for each in method.parameters if not each.is_stream)
-        request.members += self._forms.item(method).members
-        # If the only parameter is a ``_pb2`` class, that class is the request, and the record above is not used.
-        request, result = self._forms.request(method) or request, self._forms.result(method)
+        parameters = self._forms.arguments(each for each in method.parameters if not each.is_stream)
+        parameters.members += self._forms.item(method).members
+        # If the only parameter is a ``_pb2`` class, that class is the request. Otherwise, each parameter is a field.
+        request = self._forms.request(method) or parameters
+        result = self._forms.result(method)
         return {
             "input_type": self._type(request, f"{method.path} request", f"{name}Request"),
             "output_type": self._type(result, f"{method.path} response", f"{name}Response"),
@@ -154,7 +156,7 @@ class ProtoFileBuilder:
         if form.kind in _SCALARS:
             return _SCALARS[form.kind]
         if form.kind in _WELL_KNOWN:
-            return self._imported(*_WELL_KNOWN[form.kind])
+            return self._import_well_known(*_WELL_KNOWN[form.kind])
         if form.kind == "message":
             if (file := form.cls.DESCRIPTOR.file.name) not in self.file.dependency:
                 self.file.dependency.append(file)
@@ -162,20 +164,20 @@ class ProtoFileBuilder:
         self._lock.use(key, form.name)
         # A class is defined once per lock file, because two modules may number its fields differently.
         if (form, self._lock) not in self._defined:
-            key, name = form.name or key, self._unique(pascal_case(form.name) or name)
+            key, name = form.name or key, self._reserve_name(pascal_case(form.name) or name)
             self._defined[form, self._lock] = self._prefix + name
             self.comments[name] = form.doc
             define = self._enum if form.kind == "enum" else self._message
             define(form, key, name)
         return self._defined[form, self._lock]
 
-    def _imported(self, message: str, file: str) -> str:
+    def _import_well_known(self, message: str, file: str) -> str:
         if f"google/protobuf/{file}.proto" not in self.file.dependency:
             self.file.dependency.append(f"google/protobuf/{file}.proto")
         return f".google.protobuf.{message}"
 
-    def _unique(self, name: str) -> str:
-        """Return a name that is not yet used in the package."""
+    def _reserve_name(self, name: str) -> str:
+        """Return a name that is not yet used in the package, and mark it as used."""
         if name in self._taken or not _IDENTIFIER.fullmatch(name):
             name = self._service + name
         unique = name
@@ -197,7 +199,7 @@ class ProtoFileBuilder:
             if not label or label.replace("_", "") in seen:
                 label = f"{label}_value_{number}".lstrip("_")
             seen.add(label.replace("_", ""))
-            enum.value.add(name=self._unique(f"{snake_case(name)}_{label}".upper()), number=number)
+            enum.value.add(name=self._reserve_name(f"{snake_case(name)}_{label}".upper()), number=number)
 
     def _message(self, form: Form, key: str, name: str) -> None:
         message = self.file.message_type.add(name=name)
@@ -206,9 +208,8 @@ class ProtoFileBuilder:
             message.oneof_decl.add(name="kind")
             members = _alternatives(form)
             for member in members:
-                # Record each member's class, so that `rpcfw gen` can detect a rename. A ``_pb2`` class (kind "message")
-                # has no numbers in the lock file, so skip it by passing an empty name, which `use` ignores.
-                self._lock.use(key, "" if member.form.kind == "message" else member.form.name)
+                if member.form.kind != "message":  # a ``_pb2`` class has no numbers in the lock file
+                    self._lock.use(key, member.form.name)  # so that `rpcfw gen` can detect a renamed class
         entries = []
         for member in members:
             if not _IDENTIFIER.fullmatch(member.name):
@@ -242,7 +243,7 @@ class ProtoFileBuilder:
             field.label = FieldDescriptorProto.LABEL_REPEATED
         if model.shape.allows_extra:
             name, number = model_fields.EXTRA
-            _add_field(message, name, self._imported("Struct", "struct")).number = number
+            _add_field(message, name, self._import_well_known("Struct", "struct")).number = number
 
     def _field(self, message: DescriptorProto, member: RecordField, owner: str) -> str:
         """Add a field without a number to a message, and return its type as it appears in the lock file."""
@@ -254,16 +255,17 @@ class ProtoFileBuilder:
             _add_field(message, member.name, self._type(form, key, name))
             return _label(form)
         item = self._type(form.parts[-1], f"{key}[]", f"{name}Item")
-        if form.kind == "map":
-            # A map is a repeated message with a key and a value, and protobuf prescribes that message's name.
-            entry_name = "".join(word[:1].upper() + word[1:] for word in member.name.split("_")) + "Entry"
-            entry = message.nested_type.add(name=entry_name, options={"map_entry": True})
-            _add_field(entry, "key", key_type(form.parts[0])).number = 1
-            _add_field(entry, "value", item).number = 2
-            item = f"{self._prefix}{message.name}.{entry.name}"
-        _add_field(message, member.name, item).label = FieldDescriptorProto.LABEL_REPEATED
-        keys = f"map {key_type(form.parts[0])} to" if form.kind == "map" else "repeated"
-        return f"{keys} {_label(form.parts[-1])}"
+        if form.kind == "list":
+            _add_field(message, member.name, item).label = FieldDescriptorProto.LABEL_REPEATED
+            return f"repeated {_label(form.parts[-1])}"
+        # A map is a repeated message with a key and a value, and protobuf prescribes that message's name.
+        entry_name = "".join(word[:1].upper() + word[1:] for word in member.name.split("_")) + "Entry"
+        entry = message.nested_type.add(name=entry_name, options={"map_entry": True})
+        _add_field(entry, "key", key_type(form.parts[0])).number = 1
+        _add_field(entry, "value", item).number = 2
+        entry_type = f"{self._prefix}{message.name}.{entry.name}"
+        _add_field(message, member.name, entry_type).label = FieldDescriptorProto.LABEL_REPEATED
+        return f"map {key_type(form.parts[0])} to {_label(form.parts[-1])}"
 
 
 def _add_field(message: DescriptorProto, name: str, type_name: str) -> FieldDescriptorProto:

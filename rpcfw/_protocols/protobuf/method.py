@@ -93,8 +93,8 @@ class ProtoMethod:
         self.path = f"/{spec.service}/{self.descriptor.name}"
         self.has_header = spec.stream_parameter is not None and len(spec.parameters) > 1
         # A ``_pb2`` class's own pool also has the extensions from other files, which JSON needs.
-        self._request = _own_descriptor(self._types) or self.descriptor.input_type
-        self._response = _own_descriptor([spec.result]) or self.descriptor.output_type
+        self._request = _pb2_descriptor(self._types) or self.descriptor.input_type
+        self._response = _pb2_descriptor([spec.result]) or self.descriptor.output_type
         self._prepare()
         if _has_unset_fields(spec):
             # A second codec, whose replies also say which fields of a pydantic model are set.
@@ -168,14 +168,14 @@ class ProtoMethod:
             # The first message may carry only the other arguments, so a missing item is not an error.
             item.members[0] = dataclasses.replace(item.members[0], default=lambda: NO_ITEM)
         plan = plan_of(spec.parameters[at].type)
-        self.encode_item, self.decode_item = _wrapped(request, item, plan, _REQUESTS)
+        self.encode_item, self.decode_item = _last_field_codec(request, item, plan, _REQUESTS)
 
     def _build_result(self) -> None:
         spec = self._spec
         is_generated = spec.marker(ProtoDescriptors) is not None
         form = Forms().of(node_of(spec.result)) if is_generated else Forms().result(spec)
         # A form without a name is the record in which `Forms.result` has wrapped a value, such as an `int`.
-        build = _whole if is_generated or form.name else _wrapped
+        build = _whole if is_generated or form.name else _last_field_codec
         codec = build(self.descriptor.output_type, form, codec_of(spec).result, self._replies)
         self.encode_result, self.decode_result = codec
 
@@ -188,7 +188,7 @@ class ProtoMethod:
                 if name := self._error_names.get(error):
                     native = codec_of(self._spec).errors[error.__name__]
                     message = pool.FindMessageTypeByName(name)
-                    errors[error] = name, _error(message, Forms().error(error), native, self._replies)
+                    errors[error] = name, _error_codec(message, Forms().error(error), native, self._replies)
             self._errors = errors
         return self._errors
 
@@ -241,7 +241,7 @@ def unavailable(spec: MethodSpec) -> str:
     return f"{spec.path} is not available over gRPC: it passes objects by reference, which requires the native protocol"
 
 
-def _own_descriptor(types: Sequence[object]) -> Any:
+def _pb2_descriptor(types: Sequence[object]) -> Any:
     """Return the descriptor of a ``_pb2`` class if it is the only one of some types, and None otherwise."""
     if len(types) != 1 or not node_of(types[0]).holds(Custom):
         return None
@@ -290,7 +290,7 @@ def _whole(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> Cod
     )
 
 
-def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> Codec:
+def _last_field_codec(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> Codec:
     """Return the codec of a value that is the last field of a message. A message without fields represents None."""
 
     def build(converter: Converter) -> tuple[Convert, Convert]:
@@ -300,7 +300,7 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> C
 
     encode, decode = message_codec(descriptor, form, plan, build, direction)
     field = descriptor.fields[-1] if form.members else None
-    if field is None or field.type != field.TYPE_BYTES or field.is_repeated:
+    if plan.type is not bytes or field is None or field.type != field.TYPE_BYTES or field.is_repeated:
         return encode, decode
     tag = varint(field.number << 3 | _LENGTH_DELIMITED)
 
@@ -309,17 +309,20 @@ def _wrapped(descriptor: Any, form: Form, plan: Plan, direction: Direction) -> C
             return tag + varint(len(value)) + value
         return encode(value)
 
-    return encode_bytes if plan.type is bytes else encode, decode
+    return encode_bytes, decode
 
 
-def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction) -> Codec:
+def _error_codec(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction) -> Codec:
     """Return the codec of a declared error."""
     # `message_codec` can convert directly between messages and instances, but `native` works with the values of the
     # error's fields. The direct conversion is skipped for a form that needs validation, so set that flag even if the
     # error has nothing to validate.
     plain = dataclasses.replace(form, needs_validation=True)
     plan = native.plan or plan_of(ERROR_ARGS)
-    encode, decode = (_whole if native.plan else _wrapped)(descriptor, plain, plan, direction)
+    encode, decode = (_whole if native.plan else _last_field_codec)(descriptor, plain, plan, direction)
+
+    def encode_error(error: Exception) -> bytes:
+        return encode(native.values(error))
 
     def decode_error(data: bytes) -> Exception:
         values = decode(data)
@@ -328,7 +331,7 @@ def _error(descriptor: Any, form: Form, native: ErrorCodec, direction: Direction
         except Exception as problem:  # from the error's own __init__ or __post_init__
             raise MessageError(str(problem)) from problem
 
-    return lambda error: encode(native.values(error)), decode_error
+    return encode_error, decode_error
 
 
 def _from_json(descriptor: Any, types: tuple[Any, ...], data: bytes) -> bytes:

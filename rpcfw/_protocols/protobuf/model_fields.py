@@ -80,13 +80,13 @@ class ModelField(NamedTuple):
     has_presence: bool
 
 
-def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_described: bool) -> Convert:
+def writer(write: Convert, fields: Sequence[ModelField], unset_list: str, *, is_described: bool) -> Convert:
     """Wrap the writer of a model's data, in which the names of unset fields start with `PREFIX`.
 
     Args:
         write: Converts data with ordinary names to the fields of the message.
         fields: The fields of the model. Even a required field can be unset, as in a SQLModel row.
-        unset: The name of the list of unset fields.
+        unset_list: The name of the hidden field that lists the unset fields: that of `UNSET` or `REPLY_UNSET`.
         is_described: Whether to add the lists of set and unset fields.
     """
     steps: list[tuple[Any, ...]] = [
@@ -96,19 +96,20 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
     scalars = [(field.name, field.number) for field in fields if field.zero and not field.has_presence]
 
     def write_model(data: Any) -> Any:
-        listed: dict[str, list[int]] = {}
+        hidden_fields: dict[str, list[int]] = {}
         for marked, name, number, default, is_omitted, empty in steps:
             if marked in data:
                 value = data.pop(marked)
                 if is_omitted and type(value) is type(default) and value == default:
                     if value:  # a receiver without the default must not read zero
-                        listed.setdefault(unset, []).append(number)
+                        hidden_fields.setdefault(unset_list, []).append(number)
                     continue
                 data[name] = value
-                # An unset field must be listed if it is present in the message. An empty value is only absent if it
-                # matches the default. For `tags: list[str] | None = None`, None is absent but `[]` is present.
-                if empty is None or value or (value is None) != (default is None):
-                    listed.setdefault(unset, []).append(number)
+                # Only one empty value is sent as an absent field: None if that is the default, or else the empty
+                # collection. For `tags: list[str] | None = None`, None is absent but `[]` is present.
+                is_absent = empty is not None and not value and (value is None) == (default is None)
+                if not is_absent:  # the receiver would count it as set
+                    hidden_fields.setdefault(unset_list, []).append(number)
             elif (
                 empty is not None
                 and name in data
@@ -116,19 +117,21 @@ def writer(write: Convert, fields: Sequence[ModelField], unset: str, *, is_descr
                 and (data[name] is None) == (default is None)
             ):
                 # The field was explicitly set to the value that is sent as an absent field, such as `tags=None` above.
-                listed.setdefault(SET.name, []).append(number)
+                hidden_fields.setdefault(SET.name, []).append(number)
         written = write(data)
         if not is_described:
             return written
         for name, number in scalars:
             if name in written and not written[name]:
-                listed.setdefault(ZERO.name, []).append(number)
-        return written | listed if listed else written
+                hidden_fields.setdefault(ZERO.name, []).append(number)
+        return written | hidden_fields if hidden_fields else written
 
     return write_model
 
 
-def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callable[[str], str]) -> Convert:
+def reader(
+    read: Convert, fields: Sequence[ModelField], unset_list: str, mark: Callable[[str], str]
+) -> Convert:
     """Wrap the reader of a model's message. `mark` returns the key for an unset field that must keep its value."""
     by_number = {field.number: field for field in fields}
     has_empty = any(field.empty or field.wraps_none for field in fields)
@@ -147,7 +150,7 @@ def reader(read: Convert, fields: Sequence[ModelField], unset: str, mark: Callab
             for number in message.rpcfw_set[:]:
                 if (field := by_number.get(number)) and (field.empty or field.wraps_none):
                     data.setdefault(field.name, field.empty() if field.empty else None)
-        for number in getattr(message, unset)[:]:
+        for number in getattr(message, unset_list)[:]:
             if (field := by_number.get(number)) and field.name in data:
                 value = data.pop(field.name)
                 # If the sender has omitted its default and the receiver has none, protobuf reads a zero that was
@@ -196,10 +199,10 @@ def with_extra(pair: Pair, extra: Pair, has_classes: dict[str, bool], *, is_desc
     return write_model, read_model
 
 
-def with_flags(write: Convert, unset: int, mark: Callable[[str], str], *, is_described: bool) -> Pair:
+def with_flags(write: Convert, unset_flag: int, mark: Callable[[str], str], *, is_described: bool) -> Pair:
     """Return the writer and reader of a Value that holds an extra field, or the inner levels of a recursive alias.
 
-    A Value has an unknown field with the number `FLOAT` if it is a whole float, and with the number `unset` if it
+    A Value has an unknown field with the number `FLOAT` if it is a whole float, and with the number `unset_flag` if it
     belongs to an unset field. `write` converts data to a Value without these flags.
     """
 
@@ -213,7 +216,7 @@ def with_flags(write: Convert, unset: int, mark: Callable[[str], str], *, is_des
             for key, part in value.items():
                 inner = add_flags(message.struct_value.fields[key.removeprefix(PREFIX)], part)
                 if key.startswith(PREFIX):
-                    add_unknown(inner, unset, 1)
+                    add_unknown(inner, unset_flag, 1)
         return message
 
     def has_flag(message: Any, number: int) -> bool:
@@ -226,14 +229,17 @@ def with_flags(write: Convert, unset: int, mark: Callable[[str], str], *, is_des
             return list(map(read, message.list_value.values))
         if kind == "struct_value":
             entries = message.struct_value.fields.items()
-            return {mark(key) if has_flag(inner, unset) else key: read(inner) for key, inner in entries}
+            return {mark(key) if has_flag(inner, unset_flag) else key: read(inner) for key, inner in entries}
         return (
             message.number_value
             if kind == "number_value" and has_flag(message, FLOAT)
             else read_value(message)
         )
 
-    return (lambda value: add_flags(write(value), value)) if is_described else write, read
+    def write_with_flags(value: Any) -> Any:
+        return add_flags(write(value), value)
+
+    return (write_with_flags if is_described else write), read
 
 
 def add_unknown(message: Any, number: int, value: int) -> None:

@@ -26,7 +26,10 @@ _CLASSES: Final[dict[str, tuple[type, ...]]] = {
     "list": (list, tuple),
     "map": (dict,),
 }
-"""The classes of the built-in data for each kind of form. The data of the other kinds can be text."""
+"""The classes of the built-in data for each kind of form.
+
+The data of any other kind is text, or an instance of the form's own class.
+"""
 _PARSED: Final = {"datetime": datetime.datetime, "timedelta": datetime.timedelta}
 
 # The scores of `_fit`.
@@ -122,7 +125,7 @@ def _record_fit(form: Form, value: Any) -> float:
     data = _unmarked(value)
     # A Literal or enum field, such as `kind: Literal["cat"]`, can identify a class that has no msgspec tag.
     tags = [member for member in form.members if member.form.kind == "enum" and not member.is_nullable]
-    has_tags = all(_fit(member.form, data.get(member.name)) for member in tags)
+    has_tags = all(_fit(member.form, data.get(member.name)) != _MISMATCH for member in tags)
     score = _SAME_TYPE if has_tags else _CONVERTIBLE
     # The share of known fields distinguishes dataclasses without a tag. It is always less than 1.
     if not data:
@@ -177,9 +180,10 @@ def _has_valid_fields(record: Form, value: Any) -> bool:
         if member.name not in data:
             if member.is_required:
                 return False
-        elif not (member.is_nullable and data[member.name] is None) and not _deep_fit(
-            member.form, data[member.name]
-        ):
+            continue
+        item = data[member.name]
+        is_valid_none = item is None and member.is_nullable
+        if not is_valid_none and _deep_fit(member.form, item) == _MISMATCH:
             return False
     return True
 

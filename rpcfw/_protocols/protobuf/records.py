@@ -24,8 +24,12 @@ from rpcfw._protocols.protobuf.forms import Form, RecordField
 Convert = Callable[[Any], Any]
 
 ABSENT: Final = object()
-"""Stands for a field that has no value, which differs from None."""
+"""The sentinel for a field that has no value. None is a value."""
 as_data: Final = data_converter(datetime.datetime, reveal=True)
+"""Converts a value to built-in data without masking secrets.
+
+For example, a reader fills in a `SecretStr` default with it. A mask would become the value of that field.
+"""
 _SPARSE_FIELDS: Final = 4
 """With this many repeated or optional fields, it is faster to ask a message which of its fields are set."""
 _UNCONVERTED: Final[dict[int, type]] = {
@@ -218,35 +222,25 @@ def data_writer(form: Form, fields: Sequence[Any], writers: list[Convert], *, re
     """Return the writer of a record whose data is a dict."""
     oneofs = oneofs_of(fields)
     is_dataclass = form.shape.class_kind == "dataclass"
-    # Each step has the dict key, the protobuf field name, the class that needs no conversion, the writer, the value for
-    # a missing key, and whether a missing value is an error.
-    steps = [
-        (
-            member.name,
-            field.name,
-            _UNCONVERTED.get(field.type)
-            if member.form.kind in ("bool", "int", "float", "str", "text")
-            else None,
-            write,
-            # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
-            default_data(member, reveal=reveal) if is_dataclass else ABSENT,
-            # A model's serializer may drop a required field that is None, so that field may be missing. The columns of
-            # a SQLModel table may be missing too, and `protobuf/tables.py` checks them.
-            member.is_required
-            and not (member.is_nullable and form.shape.class_kind == "model")
-            and not form.is_table,
-        )
-        for member, field, write in zip(form.members, fields, writers, strict=True)
-    ]
+    steps = []
+    for member, field, write in zip(form.members, fields, writers, strict=True):
+        is_scalar = member.form.kind in ("bool", "int", "float", "str", "text")
+        unconverted_class = _UNCONVERTED.get(field.type) if is_scalar else None
+        # msgspec omits a default that a dataclass stores in its class, but other programs do not know it.
+        default = default_data(member, reveal=reveal) if is_dataclass else ABSENT
+        # A model's serializer may drop a required field that is None. `tables.py` checks the columns of a table.
+        may_be_missing = (member.is_nullable and form.shape.class_kind == "model") or form.is_table
+        is_required = member.is_required and not may_be_missing
+        steps.append((member.name, field.name, unconverted_class, write, default, is_required))
 
     def write_data(data: Any) -> Any:
         if type(data) is not dict:
             raise TypeError(f"expected {form.name or 'a message'}, got {type(data).__name__}")
         written = {}
-        for key, name, cls, write, default, is_required in steps:
+        for key, name, unconverted_class, write, default, is_required in steps:
             value = data[key] if key in data else default  # noqa: SIM401  # `get` is slower
             try:
-                if type(value) is cls:
+                if type(value) is unconverted_class:
                     written[name] = value
                 elif value is not ABSENT:
                     written[name] = write(value)
@@ -287,12 +281,12 @@ def plain_array(form: Form, write: Convert, read: Convert) -> tuple[Convert, Con
     members = form.members
     tag = [form.shape.tag[1]] if form.shape.tag else []
 
-    least = len(tag) + sum(member.is_required for member in members)
+    min_length = len(tag) + sum(member.is_required for member in members)
 
     def write_array(data: Any) -> Any:
         if type(data) not in (list, tuple):
             raise TypeError(f"expected {form.name or 'a tuple'}, got {type(data).__name__}")
-        if not least <= len(data) <= len(tag) + len(members):
+        if not min_length <= len(data) <= len(tag) + len(members):
             raise TypeError(
                 f"expected {form.name or 'a tuple'} with {len(members)} values, got {len(data) - len(tag)}"
             )

@@ -26,9 +26,8 @@ def column_reader(field: Any, reader: FieldReader) -> FieldReader:
     if absent is missing:
         return read, lambda: ABSENT
     if read is not None and field.enum_type and not (field.has_presence or field.is_repeated):
-        # An omitted enum field reads as zero (UNSPECIFIED). The pair's reader therefore converts zero to `ABSENT`, and
-        # its fallback is None.
-        return lambda number: read(number) if number else ABSENT, None
+        # An omitted enum field reads as zero (UNSPECIFIED).
+        return (lambda number: read(number) if number else ABSENT), None
     return reader
 
 
@@ -57,8 +56,8 @@ def _writer(write: Convert, table: Form, fields: Sequence[Any], *, is_described:
                 continue
             if not is_described and not field.has_presence:  # the receiver would read zero
                 raise FieldError(member.name, ValueError("None is not allowed" if value is None else MISSING))
-            listing, _ = NULL_COLUMNS if value is None else ABSENT_COLUMNS
-            blanks.setdefault(listing, []).append(field.number)
+            listing = NULL_COLUMNS if value is None else ABSENT_COLUMNS
+            blanks.setdefault(listing.name, []).append(field.number)
             data.pop(member.name, None)
         return write(data) | blanks if is_described else write(data)
 
