@@ -42,7 +42,7 @@ class AsgiApp:
         # `app` is unused. Starlette and FastAPI pass it to every lifespan.
         loop = asyncio.get_running_loop()
         server, http = self._create()
-        # If a request has triggered the start, `_started` has already created the future and is waiting for it.
+        # If a request has triggered the start, `_ensure_started` has already created the future and is waiting for it.
         started = self._running.setdefault(loop, loop.create_future())
         try:
             async with server, _following_uvicorn(server._background.shutting_down):
@@ -66,7 +66,7 @@ class AsgiApp:
         if scope["type"] == "lifespan":
             await self._follow_lifespan(receive, send)
         elif scope["type"] == "http":
-            server, application = await self._started()
+            server, application = await self._ensure_started()
             await AsgiExchange(scope).run(application, receive, send, server.limits)
         else:
             # The only other type of scope is a WebSocket, which is not supported.
@@ -82,7 +82,7 @@ class AsgiApp:
         attached: Any = server.protocols[0]
         return server, attached
 
-    async def _started(self) -> tuple[Server, Application]:
+    async def _ensure_started(self) -> tuple[Server, Application]:
         """Return the running server. A mounted application receives no lifespan events, so start it if necessary."""
         loop = asyncio.get_running_loop()
         if loop not in self._running:
@@ -106,12 +106,12 @@ class AsgiApp:
             await asyncio.Event().wait()
 
     async def _follow_lifespan(self, receive: Receive, send: Send) -> None:
-        await receive()
+        await receive()  # lifespan.startup
         phase = "startup"
         try:
             async with self.lifespan():
                 await send({"type": "lifespan.startup.complete"})
-                await receive()
+                await receive()  # lifespan.shutdown
                 phase = "shutdown"
         except Exception:
             await send({"type": f"lifespan.{phase}.failed", "message": traceback.format_exc()})

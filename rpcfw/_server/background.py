@@ -23,7 +23,9 @@ logger = get_logger("rpcfw")
 
 P = ParamSpec("P")
 
-_working_for: contextvars.ContextVar[Dispatcher | None] = contextvars.ContextVar("rpcfw_work", default=None)
+_background_dispatcher: contextvars.ContextVar[Dispatcher | None] = contextvars.ContextVar(
+    "rpcfw_work", default=None
+)
 """The dispatcher of the server whose background work is running in this context."""
 
 
@@ -146,7 +148,7 @@ def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwa
     origin = f" of {call.method.path}" if (call := serving()) else ""
     with detached():
         variables = contextvars.copy_context()
-    variables.run(_working_for.set, dispatcher)
+    variables.run(_background_dispatcher.set, dispatcher)
 
     def start() -> None:
         variables.run(background.start, work, f"the background work {name}{origin}")
@@ -156,10 +158,12 @@ def after_reply(function: Callable[P, object], /, *args: P.args, **kwargs: P.kwa
 
 def _start_after(context: ServerContext | None, start: Callable[[], None]) -> None:
     """Call `start` when the call succeeds, or now if there is no call in progress."""
-    # If the call has already ended, the work normally starts at once. But `IdempotencyCache` may keep the handler
-    # running for a retry, which `is_held` indicates. That handler may still fail, so its work is queued until it
-    # succeeds.
-    if context is None or (context.ended and not (context.after_reply and context.after_reply.is_held)):
+    if context is None:
+        start()
+        return
+    # After a call has ended, `IdempotencyCache` may keep its handler running for a retry. That handler can still fail.
+    is_kept_for_retry = context.after_reply is not None and context.after_reply.is_held
+    if context.ended and not is_kept_for_retry:
         start()
     else:
         context.pending_work().starts.append(start)
@@ -187,9 +191,9 @@ def _current_server(caller: str) -> tuple[ServerContext | None, Dispatcher, Back
     """Return the context of the current call, if there is one, and the parts of the server that runs this code."""
     call = serving()
     # `ServerContext.locate` returns the real context and its dispatcher, even if a middleware has wrapped the context.
-    # Background work has no current call, so `after_reply` stores its dispatcher in `_working_for` instead.
+    # Background work has no current call, so `after_reply` sets `_background_dispatcher` for it.
     locate = None if call is None else getattr(call.server_context, "locate", None)
-    context, dispatcher = (None, _working_for.get()) if locate is None else locate()
+    context, dispatcher = (None, _background_dispatcher.get()) if locate is None else locate()
     if dispatcher is None or not isinstance(dispatcher.background, Background):
         raise LookupError(
             f"{caller}() can only be called in a server's handler or background work, and not in an "

@@ -79,6 +79,7 @@ def _disposable(items: list[Any], callers: Sequence[BatchCaller]) -> set[int]:
     """Return the IDs of the remote objects that are in one result only, or that no waiting caller receives."""
     receivers = Counter[int]()
     awaited = set[int]()
+    # The lengths can differ, because the results of a cancelled batch have not been checked.
     for item, caller in zip(items, callers, strict=False):
         keys = {id(each) for each, _ in remote_objects_in(item, caller.declared)}
         receivers.update(keys)
@@ -91,7 +92,7 @@ class _BatchCopier(Copier):
     """Also copies instances of ordinary classes, because a caller may read any attribute of its result."""
 
     def __init__(self, references: Iterable[Any]) -> None:
-        # `UNSENT` stands for a value of any type that user code reads next, so its copy must keep its class.
+        # `UNSENT` is like `Any`, but copies keep their classes, because user code reads them instead of an encoder.
         super().__init__(node_of(UNSENT))
         self.references = [*references]
 

@@ -48,7 +48,7 @@ async def wait_for_abandoned(work: asyncio.Future[Any]) -> None:
         raise
 
 
-def _real_loop() -> asyncio.AbstractEventLoop | None:
+def _loop_unless_simulated() -> asyncio.AbstractEventLoop | None:
     """Return the running loop, or None in a simulation, whose `run_in_executor` uses no threads."""
     loop = asyncio.get_running_loop()
     return None if getattr(loop, "is_simulated", False) else loop
@@ -73,18 +73,19 @@ class Executors:
         self._processes: ProcessPool | None = None
         self._close_processes: Callable[[], object] = lambda: None
         self._reservations = asyncio.Semaphore(threads or _DEFAULT_THREADS)
-        self._unreserved: list[Executor] = []
+        self._idle_reservable_threads: list[Executor] = []
         self._closed = self._has_warned = False
         self.snapshots: dict[int, PoolState] = {}
         # Each submitted pool call has a slot in `_deadlines`, which is shared with the processes. Two slots per
         # process let it start its next call without waiting for the event loop.
         self._deadlines: Any = [0.0] * 2 * self._max_processes
         self._free_slots = list(range(len(self._deadlines)))
-        self._slots = asyncio.Semaphore(len(self._free_slots))
+        self._slot_semaphore = asyncio.Semaphore(len(self._free_slots))
         self._submitted: set[asyncio.Future[Any]] = set()
 
     def add_object(self, served: object) -> int:
         """Register a service instance whose methods run in worker processes, and return the key that identifies it."""
+        # This is called once for each of the instance's pool methods, which must share one key.
         key = next((key for key, each in self.snapshots.items() if each.served is served), next(_keys))
         self.snapshots[key] = PoolState(served)
         return key
@@ -93,14 +94,16 @@ class Executors:
         """Return the thread pool."""
         if self._threads is None:
             self._check_open()
-            self._threads = ThreadPool(self._max_threads, "rpcfw-handler", _real_loop())
+            self._threads = ThreadPool(self._max_threads, "rpcfw-handler", _loop_unless_simulated())
         return self._threads
 
     def servicer_threads(self) -> ServicerPool:
         """Return the thread pool for the methods of grpcio servicers."""
         if self._servicer_threads is None:
             self._check_open()
-            self._servicer_threads = ServicerPool(self._max_threads or _DEFAULT_THREADS, _real_loop())
+            self._servicer_threads = ServicerPool(
+                self._max_threads or _DEFAULT_THREADS, _loop_unless_simulated()
+            )
         return self._servicer_threads
 
     @contextlib.asynccontextmanager
@@ -118,14 +121,14 @@ class Executors:
         thread = None
         try:
             self._check_open()
-            idle = self._unreserved
+            idle = self._idle_reservable_threads
             thread = idle.pop() if idle else ThreadPoolExecutor(1, thread_name_prefix="rpcfw-reserved")
             yield thread
         finally:
             if thread is not None and self._closed:
                 thread.shutdown(wait=False)
             elif thread is not None:
-                self._unreserved.append(thread)
+                self._idle_reservable_threads.append(thread)
             self._reservations.release()
 
     def _report_long_wait(self) -> None:
@@ -174,14 +177,14 @@ class Executors:
         All steps share one slot. An executor cannot cancel its queued work, so each step receives the slot, and must
         check it with `worker.is_abandoned`. `deadline` is on the event loop's clock.
         """
-        await self._slots.acquire()
+        await self._slot_semaphore.acquire()
         slot = self._free_slots.pop()
         future: asyncio.Future[Any] | None = None
         result = None
 
         def release(_: object = None) -> None:
             self._free_slots.append(slot)
-            self._slots.release()
+            self._slot_semaphore.release()
 
         try:
             # Convert the deadline from the loop's clock to `time.monotonic`, which the pool's processes read.
@@ -238,7 +241,7 @@ class Executors:
         self._closed = True
         self.kill_if_busy()
         self._close_processes()
-        for executor in (self._threads, self._servicer_threads, *self._unreserved):
+        for executor in (self._threads, self._servicer_threads, *self._idle_reservable_threads):
             if executor is not None:
                 executor.shutdown(wait=False, cancel_futures=True)
 

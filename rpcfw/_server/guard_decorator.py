@@ -39,17 +39,22 @@ class _CheckedGuard(Guard):
             raise InterfaceError(problem)
 
         # Any class could later become a base of a service, so a misplaced guard on a method only shows when it is
-        # called. A direct call is allowed outside a handler, if the current call has the same guard, or if the function
-        # is a remote method after all.
+        # called.
         def check(instance: object = None, *_: Any) -> None:
-            if (
-                (call := serving())
-                and self not in call.method.markers
-                and not is_remote(type(instance), function)
-            ):
+            call = serving()
+            if call is None:  # a direct call outside a server, as in a unit test
+                return
+            call_has_same_guard = self in call.method.markers
+            if not call_has_same_guard and not is_remote(type(instance), function):
                 raise InterfaceError(problem)
 
         return guarded(function, check)
+
+
+def _dependency_in(annotation: object) -> Dependency | None:
+    """Return the `Depends` in an `Annotated` type, or None if there is none."""
+    parameter = inspect.Parameter("provider", inspect.Parameter.KEYWORD_ONLY, annotation=annotation)
+    return dependency_of("guard()", parameter)
 
 
 def guard(provider: Provider, /, *providers: Provider) -> Marker:
@@ -74,14 +79,7 @@ def guard(provider: Provider, /, *providers: Provider) -> Marker:
         async def cancel(self, order_id: int) -> None: ...
         ```
     """
-    # `dependency_of` finds the `Depends` in an `Annotated` type, but expects it as the annotation of a parameter.
-    given: list[Any] = [
-        dependency_of(
-            "guard()", inspect.Parameter("provider", inspect.Parameter.KEYWORD_ONLY, annotation=each)
-        )
-        or each
-        for each in (provider, *providers)
-    ]
+    given: list[Any] = [_dependency_in(each) or each for each in (provider, *providers)]
     for each in given:
         if isinstance(each, Marker) or not (callable(each) or isinstance(each, Dependency)):
             raise TypeError(

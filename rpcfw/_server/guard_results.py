@@ -44,18 +44,17 @@ def on_none_of(guard: Dependency) -> OnNone:
     if not isinstance(function, FunctionType) or _is_generator(function):
         return "admit"
     declared = _declared_types(function)
-    values = [each for each in declared if each not in _NOTHING]
+    value_types = [each for each in declared if each not in _NOTHING]
     # A lambda cannot contain `raise`, so its result is taken as its decision.
-    if values == [bool] or function.__name__ == "<lambda>":
+    if value_types == [bool] or function.__name__ == "<lambda>":
         return "reject"
-    if not values or returns_nothing(function):
+    if not value_types or returns_nothing(function):
         return "admit"
-    if guard.enter or any(class_of(each) in _ENTERED for each in values):
+    if guard.enter or any(class_of(each) in _ENTERED for each in value_types):
         # The guard returns a context manager, and None is the value of entering it, as with an `asyncio.Lock`.
         return "admit"
-    # `values` is `declared` without None and the rest of `_NOTHING`. If both are equal, the annotation excludes None,
-    # unless a member is as vague as `Any`.
-    if values == declared and not any(each in _UNKNOWN for each in values):
+    may_return_none = any(each in _NOTHING or each in _UNKNOWN for each in declared)
+    if not may_return_none:
         return "reject"  # a guard that is declared `-> User` has found no user
     return infer_on_none(function)
 

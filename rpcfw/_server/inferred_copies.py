@@ -28,7 +28,7 @@ from rpcfw._server.batch_results import BatchCaller, BatchResults, has_cleanup_h
 
 _MAX_DEPTH = 16
 """How many levels of a result are searched for new objects. Deeper objects count as kept by the service."""
-_by_class: Callable[[Any], Callable[[type], Any]] = functools.lru_cache(maxsize=256)
+_cached_by_class: Callable[[Any], Callable[[type], Any]] = functools.lru_cache(maxsize=256)
 _Parts = list[tuple[Any, Any, Any]]
 """The mutable parts of an object, as `(put, key, part)`.
 
@@ -68,11 +68,11 @@ class _Inference:
         numpy = sys.modules.get("numpy")
         # A `void` is one record of a structured array, and views its memory. Without numpy, `()` matches no class.
         arrays = getattr(numpy, "ndarray", ()), getattr(numpy, "void", ())
-        self._buffers: Any = (memoryview, bytearray, array.array, *arrays)
+        self._buffer_classes: Any = (memoryview, bytearray, array.array, *arrays)
         # These three are keyed by `id()`, because further references would distort the reference counts.
         self._new: dict[int, _Parts] = {}  # the parts of each new object
         self._links = Counter[int]()  # how often the results and new objects refer to an object
-        self._users: dict[int, set[int]] = {}  # the indexes of the callers whose results contain a new object
+        self._receivers: dict[int, set[int]] = {}  # the indexes of the callers that receive a new object
         self._classes: set[type] = set()
         items = [*results]
         self._find_new(items)
@@ -80,22 +80,26 @@ class _Inference:
             # `_parts` cannot look inside a mapping proxy, so even a new one is returned unchanged.
             if id(item) not in self._new or type(item) is MappingProxyType:
                 self._report_views(item)
-        has_buffers = any(issubclass(cls, self._buffers) for cls in self._classes)
+        has_buffers = any(issubclass(cls, self._buffer_classes) for cls in self._classes)
         # Nothing needs a copy if there are no buffers, and no new object occurs twice.
         if not has_buffers and all(self._links[key] == 1 for key in self._new):
             self.items = items
             self.disposable = set(self._new)
             return
         for index, item in enumerate(items):
-            self._mark(item, index)
-        active = {index for index, caller in enumerate(callers) if caller.is_waiting}
-        self.disposable = {key for key, users in self._users.items() if len(users) == 1 or not users & active}
-        self.items = [self._own(item, copies={}, users=1) for item in items]
+            self._add_receiver(item, index)
+        waiting = {index for index, caller in enumerate(callers) if caller.is_waiting}
+        self.disposable = {
+            key
+            for key, receivers in self._receivers.items()
+            if len(receivers) == 1 or not receivers & waiting
+        }
+        self.items = [self._version_for_caller(item, copies={}, max_receivers=1) for item in items]
 
     def _find_new(self, items: list[Any]) -> None:
         """Find the objects that only the results and other new objects refer to."""
         # Measure the count of an object that only one collection holds, in the same way as for `level` below.
-        (once,) = map(sys.getrefcount, [object()])
+        (base_count,) = map(sys.getrefcount, [object()])
         self._links.update(map(id, items))
         level = {id(item): item for item in items if not _is_leaf(type(item))}
         for _ in range(_MAX_DEPTH):
@@ -103,7 +107,7 @@ class _Inference:
             counts = zip(level, [*map(sys.getrefcount, level.values())], strict=True)
             # An object is new if the known links explain its whole count. Each link accounts for two references: the
             # original one, and the one that this class holds in `items` or in a list of parts.
-            keys = [key for key, count in counts if count <= once + 2 * self._links[key]]
+            keys = [key for key, count in counts if count <= base_count + 2 * self._links[key]]
             for key in keys:
                 self._new[key] = self._parts(level[key])
             self._links.update(id(part) for key in keys for _, _, part in self._new[key])
@@ -117,7 +121,7 @@ class _Inference:
         """Warn if a result that is returned unchanged has an attribute that views another buffer."""
         state = value if type(value) is MappingProxyType else getattr(value, "__dict__", {})
         parts = [*itertools.islice(state.values(), _MAX_CHECKED_ATTRIBUTES)]
-        if any(issubclass(type(each), self._buffers) and _base_of(each) is not None for each in parts):
+        if any(issubclass(type(each), self._buffer_classes) and _base_of(each) is not None for each in parts):
             warn_once(
                 f"a batched method returned a {type(value).__qualname__} with a view of a buffer, which is not copied "
                 "because the object is kept elsewhere or is in a reference cycle; pass copy=True to "
@@ -126,7 +130,7 @@ class _Inference:
 
     def _parts(self, value: Any) -> _Parts:
         cls: Any = type(value)
-        if issubclass(cls, self._buffers):
+        if issubclass(cls, self._buffer_classes):
             return [] if (base := _base_of(value)) is None else [(None, None, base)]
         groups: list[tuple[Any, Any]] = []
         for base in (dict, list, deque, tuple):
@@ -145,61 +149,75 @@ class _Inference:
             if type(part) not in SCALARS and not _is_leaf(type(part))
         ]
 
-    def _mark(self, value: Any, index: int) -> None:
+    def _add_receiver(self, value: Any, index: int) -> None:
         """Record that the caller with this index receives a new object and the new objects in it."""
-        if id(value) in self._new and index not in (users := self._users.setdefault(id(value), set())):
-            users.add(index)
+        if id(value) not in self._new:
+            return
+        receivers = self._receivers.setdefault(id(value), set())
+        if index not in receivers:
+            receivers.add(index)
             for _, _, part in self._new[id(value)]:
-                self._mark(part, index)
+                self._add_receiver(part, index)
 
-    def _own(self, value: Any, copies: dict[int, Any], users: int) -> Any:
+    def _version_for_caller(self, value: Any, copies: dict[int, Any], max_receivers: int) -> Any:
         """Return one caller's version of a value.
 
-        `copies` caches that caller's versions by the ID of the original. `users` is the number of callers that may
-        share the value, unlike `_users`, which holds their indexes. The number is 1, except inside an object that
-        cannot be copied.
+        `copies` caches that caller's versions by the ID of the original. `max_receivers` is how many callers may share
+        the value. It is 1, except inside an object that cannot be copied, whose receivers all share its parts.
         """
         if id(value) not in copies:
-            if issubclass(type(value), self._buffers):
-                copies[id(value)] = value if self._is_internal(value, users) else snapshot(value, UNSENT)
+            if issubclass(type(value), self._buffer_classes):
+                copies[id(value)] = (
+                    value if self._is_shared_within_result(value, max_receivers) else snapshot(value, UNSENT)
+                )
             else:
-                copies[id(value)] = self._rebuilt(value, copies, users) if id(value) in self._new else value
+                copies[id(value)] = (
+                    self._rebuilt(value, copies, max_receivers) if id(value) in self._new else value
+                )
         return copies[id(value)]
 
-    def _is_internal(self, buffer: Any, users: int) -> bool:
+    def _is_shared_within_result(self, buffer: Any, max_receivers: int) -> bool:
         """Return whether a buffer shares its memory with other parts of the same result, and with nothing else.
 
         For example, a result may hold an array and a slice of that array. Copies of the two would no longer share
         memory, so neither is copied.
         """
-        while id(buffer) in self._new and isinstance(base := _base_of(buffer), self._buffers):
+        while id(buffer) in self._new and isinstance(base := _base_of(buffer), self._buffer_classes):
             buffer = base
         # `buffer` is now the innermost base. It belongs to the result if it owns its memory and no further caller
         # receives it. More than one link means that several parts of the result use it.
-        is_own = _base_of(buffer) is None and len(self._users.get(id(buffer), ())) == users
+        is_own = _base_of(buffer) is None and len(self._receivers.get(id(buffer), ())) == max_receivers
         return is_own and self._links[id(buffer)] > 1
 
-    def _rebuilt(self, value: Any, copies: dict[int, Any], users: int) -> Any:
+    def _rebuilt(self, value: Any, copies: dict[int, Any], max_receivers: int) -> Any:
         """Return one caller's version of an object in `_new`, which is a copy if it is shared or its parts change."""
         parts = self._new[id(value)]
-        count = len(self._users[id(value)])
+        receiver_count = len(self._receivers[id(value)])
         # An object whose identity matters is never copied. Its parts are replaced in place instead.
-        is_unique = _has_identity(type(value)) or weakref.getweakrefcount(value)
-        is_unique = is_unique or any(each.interface_of(value) for each in self._copiers)
-        users = count if is_unique else users
+        keeps_identity = (
+            _has_identity(type(value))
+            or weakref.getweakrefcount(value) > 0
+            or any(each.interface_of(value) for each in self._copiers)
+        )
+        if keeps_identity:
+            max_receivers = receiver_count
         changes = [
-            (put, key, own) for put, key, part in parts if (own := self._own(part, copies, users)) is not part
+            (put, key, replacement)
+            for put, key, part in parts
+            if (replacement := self._version_for_caller(part, copies, max_receivers)) is not part
         ]
         if isinstance(value, tuple):
-            items = dict(enumerate(value)) | {key: own for put, key, own in changes if put is None}
+            items = dict(enumerate(value)) | {
+                key: replacement for put, key, replacement in changes if put is None
+            }
             # `tuple.__new__` would lose any attributes that a subclass stores besides its items.
             is_simple = not getattr(value, "__dict__", None) and not _slots(type(value))
             return tuple.__new__(type(value), items.values()) if changes and is_simple else value
-        if not is_unique and (changes or count > users):
+        if not keeps_identity and (changes or receiver_count > max_receivers):
             value = snapshot(value, UNSENT, kept=[part for _, _, part in parts])
-        for put, key, own in changes:
+        for put, key, replacement in changes:
             with contextlib.suppress(AttributeError):  # the slot is read-only
-                put(value, key, own)
+                put(value, key, replacement)
         return value
 
 
@@ -222,18 +240,18 @@ def _set_slot(value: Any, slot: Any, part: Any) -> None:
     slot.__set__(value, part)
 
 
-@_by_class
+@_cached_by_class
 def _slots(cls: Any) -> list[Any]:
     # Some built-in classes, such as `SimpleNamespace`, expose `__dict__` as a slot. `_parts` reads that separately.
     return [slot for slot in slots_of(cls) if slot.__name__ != "__dict__"]
 
 
-@_by_class
+@_cached_by_class
 def _is_leaf(cls: Any) -> bool:
     return cls in (*SCALARS, bytes) or issubclass(cls, BaseException | Number) or is_mapped(cls)
 
 
-@_by_class
+@_cached_by_class
 def _has_identity(cls: Any) -> bool:
     """Return whether the objects of a class cannot be copied, or may be passed by reference."""
     return has_cleanup_hook(cls) or hasattr(cls, SERVICE_ATTRIBUTE) or copier_of(UNSENT)[cls] is None

@@ -10,7 +10,6 @@ import contextlib
 import contextvars
 import functools
 import inspect
-import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, TypeAlias
@@ -40,6 +39,7 @@ def sources_of(lifespan: Any) -> list[LifespanSource]:
     """Return a `lifespan` argument as a list. Raise TypeError if an item cannot provide an async context manager."""
     if lifespan is None:
         return []
+    # A subclass, such as a named tuple, can itself be a context manager or a factory.
     is_list = isinstance(lifespan, list | tuple) and not is_manager(lifespan) and not callable(lifespan)
     sources: list[Any] = [*lifespan] if is_list else [lifespan]
     for source in sources:
@@ -154,7 +154,7 @@ class Lifespan:
         self._sources = sources
         self._on_end = on_end
         self._patience_s = PATIENCE_S
-        self._exit_began_at = math.inf
+        self._exit_began_at: float | None = None
         self._leaving = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.context = contextvars.Context()
@@ -164,7 +164,7 @@ class Lifespan:
         loop = asyncio.get_running_loop()
         begun: asyncio.Future[None] = loop.create_future()
         self.context = contextvars.copy_context()
-        self._exit_began_at = math.inf
+        self._exit_began_at = None
         self._leaving.clear()  # it is still set if an earlier start has failed
         self._task = loop.create_task(self._live(begun), name="rpcfw-lifespan", context=self.context)
         try:
@@ -173,7 +173,7 @@ class Lifespan:
             self._task.cancel()
             await asyncio.wait([self._task])
             raise
-        if not begun.done():
+        if not begun.done():  # startup has failed, so raise its error
             self._task.result()
         self._task.add_done_callback(self._ended)
 
@@ -202,7 +202,8 @@ class Lifespan:
     def _remaining_s(self) -> float:
         """Return the timeout for the next context manager's exit. All context managers share `_patience_s`."""
         now = asyncio.get_running_loop().time()
-        self._exit_began_at = min(self._exit_began_at, now)
+        if self._exit_began_at is None:
+            self._exit_began_at = now
         # The value is rounded because it appears in the message of the TimeoutError.
         return max(round(self._patience_s - (now - self._exit_began_at), 3), _MIN_EXIT_S)
 

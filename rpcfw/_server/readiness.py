@@ -59,7 +59,7 @@ class _Poller:
 
     def __init__(self, check: Callable[[], object], health: Health) -> None:
         self._check = check
-        self._thread = _DaemonThread()
+        self._executor = _DaemonExecutor()
         self.has_result = asyncio.Event()
         self.attempt = asyncio.create_task(self._find_problem())
         self.task = asyncio.create_task(self._poll(health), name="rpcfw-readiness")
@@ -81,7 +81,8 @@ class _Poller:
             self.has_result.set()
             await asyncio.sleep(INTERVAL_S)
             # A thread cannot be cancelled. While a check hangs, it keeps counting as late, and is not started again.
-            if self.attempt.done() and not (self._thread.last and self._thread.last.is_alive()):
+            thread = self._executor.last_thread
+            if self.attempt.done() and not (thread and thread.is_alive()):
                 self.attempt = asyncio.create_task(self._find_problem())
 
     async def _find_problem(self) -> str:
@@ -91,7 +92,7 @@ class _Poller:
             if inspect.iscoroutinefunction(check):
                 result: object = check()
             else:
-                result = await loop.run_in_executor(self._thread, contextvars.copy_context().run, check)
+                result = await loop.run_in_executor(self._executor, contextvars.copy_context().run, check)
             # These attributes identify a context manager from contextlib, such as SQLAlchemy's `engine.begin()`. It has
             # checked nothing until it is entered.
             if hasattr(result, "gen") and hasattr(result, "func"):
@@ -100,8 +101,8 @@ class _Poller:
                 result = await result
             return "" if result is None or result else "it returned a false value"
         except asyncio.CancelledError:
-            if self._thread.future is not None:
-                self._thread.future.add_done_callback(_close_unstarted)
+            if self._executor.last_future is not None:
+                self._executor.last_future.add_done_callback(_close_unstarted)
             raise
         except Exception as error:
             if isinstance(error, RuntimeError) and "event loop" in str(error):
@@ -116,14 +117,14 @@ def _close_unstarted(done: Future[Any]) -> None:
         result.close()
 
 
-class _DaemonThread(Executor):
+class _DaemonExecutor(Executor):
     """Runs a function in a thread that does not keep the process from exiting, unlike those of a pool."""
 
-    last: threading.Thread | None = None
-    future: Future[Any] | None = None
+    last_thread: threading.Thread | None = None
+    last_future: Future[Any] | None = None
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future = self.future = Future[Any]()
+        future = self.last_future = Future[Any]()
 
         def run() -> None:
             try:
@@ -132,6 +133,6 @@ class _DaemonThread(Executor):
                 future.set_exception(error)
 
         future.set_running_or_notify_cancel()
-        self.last = threading.Thread(target=run, name="rpcfw-readiness", daemon=True)
-        self.last.start()
+        self.last_thread = threading.Thread(target=run, name="rpcfw-readiness", daemon=True)
+        self.last_thread.start()
         return future

@@ -124,11 +124,12 @@ class ServiceRegistration:
         You can call this before the server starts. It has no address yet, so pass the `endpoint` that it will listen
         on. That endpoint is only used for a trial registration, and only if `advertise` is not set.
         """
-        given = [*self._endpoints, Endpoint.parse(endpoint)]
+        listening = Endpoint.parse(endpoint)
+        advertised = self._endpoints[0] if self._endpoints else listening
         # The trial registration below needs a service name, so "*" is a placeholder if the server has no services.
         names = [spec.name for spec in self._server.specs] or ["*"]
         # This only creates a context manager. Nothing is registered, because it is not entered.
-        refused = self._registry.register(Registration(names[0], given[0]))
+        refused = self._registry.register(Registration(names[0], advertised))
         return refused.message if isinstance(refused, RefusedRegistration) else ""
 
     async def leave(self) -> None:
@@ -141,7 +142,7 @@ class ServiceRegistration:
             return
         self._leaving.set()
         self._wakeup.set()
-        if self._is_registering:
+        if self._is_registering:  # `_enter` may retry forever, and does not check these events
             task.cancel()
         try:
             await asyncio.wait([task])

@@ -113,9 +113,8 @@ def serve_methods(
                 codes[code] = method.path
         check_start_hooks(implementation)
         # `from_servicer` sets this attribute. Interceptors run inside the handler, which a replay never reaches.
-        if getattr(implementation, "_grpcio_interceptors", None) and any(
-            cache._scope is None for cache in caches
-        ):
+        interceptors = getattr(implementation, "_grpcio_interceptors", None)
+        if interceptors and any(cache._scope is None for cache in caches):
             raise ValueError(
                 f"IdempotencyCache would return stored results of {spec.name} without running its interceptors; pass "
                 "IdempotencyCache(scope=...) a function that checks and identifies the caller"
@@ -131,14 +130,19 @@ def guarding_replays(
     middleware: Sequence[Middleware], method: MethodSpec, run_guards: Handler
 ) -> Sequence[Middleware]:
     """Return the middleware for a method, so that its guards also run if `IdempotencyCache` answers the call."""
-    place = next((index for index, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), None)
-    if place is None or not method.marker(Guard):
+    cache_index = next(
+        (index for index, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), None
+    )
+    if cache_index is None or not method.marker(Guard):
         return middleware
     # The transaction middleware supplies its own handler, because the guards of a step may use its database session.
     for wrap in middleware:
-        run_guards = getattr(wrap, "replay_guards_of", lambda _: None)(method) or run_guards
+        if replay_guards_of := getattr(wrap, "replay_guards_of", None):
+            run_guards = replay_guards_of(method) or run_guards
     # The guards of a replay bypass the middleware after the cache, but `ErrorCodes` must still translate their errors.
-    run_guards = chain([wrap for wrap in middleware[place:] if isinstance(wrap, ErrorCodes)], run_guards)
+    run_guards = chain(
+        [wrap for wrap in middleware[cache_index:] if isinstance(wrap, ErrorCodes)], run_guards
+    )
 
     async def check(call: Call, *, has_changes: bool = False) -> None:
         """Run the guards if a call with an idempotency key has not reached its handler, and so is a replay.
@@ -181,7 +185,7 @@ def guarding_replays(
     # The server normally encodes a result early if middleware may wait while holding it. This flag says that it need
     # not, because the cache has already done so.
     guard_replays.__dict__["_rpcfw_settles_results"] = True
-    return [*middleware[:place], guard_replays, *middleware[place:]]
+    return [*middleware[:cache_index], guard_replays, *middleware[cache_index:]]
 
 
 def has_several_issuers(middleware: Sequence[Middleware]) -> bool:
@@ -204,13 +208,13 @@ def services_of(implementations: Sequence[Any]) -> list[tuple[Any, ServiceSpec]]
     An object can implement several services. Its primary service, as returned by `spec_of`, is always exposed. Its
     other services are exposed unless another object provides them as its primary service.
     """
-    firsts = [spec_of(implementation) for implementation in implementations]
-    names = {spec.name for spec in firsts}
+    primaries = [spec_of(implementation) for implementation in implementations]
+    names = {spec.name for spec in primaries}
     return [
         (implementation, implemented_spec(spec, implementation))
-        for implementation, first in zip(implementations, firsts, strict=True)
+        for implementation, primary in zip(implementations, primaries, strict=True)
         for spec in specs_of(implementation)
-        if spec is first or spec.name not in names
+        if spec is primary or spec.name not in names
     ]
 
 
@@ -225,15 +229,15 @@ def _applied(middleware: Sequence[Any], method: MethodSpec | None = None) -> Ite
 
 def _check_rate_limits(middleware: Sequence[Middleware], method: MethodSpec) -> None:
     """Raise ValueError if a limit per user comes before authentication, where every caller is anonymous."""
-    is_limited = False
+    has_per_user_limit = False
     for wrap in _applied(middleware, method):
         # Authentication middleware, such as `Login`, is recognized by its `admit` method.
-        if is_limited and hasattr(wrap, "admit"):
+        if has_per_user_limit and hasattr(wrap, "admit"):
             raise ValueError(
                 f"RateLimit(per_user=True) must come after {type(wrap).__name__} in the middleware list"
             )
-        is_limited |= isinstance(wrap, RateLimit) and wrap._per_user
-    if is_limited and not any(hasattr(wrap, "admit") for wrap in _applied(middleware)):
+        has_per_user_limit |= isinstance(wrap, RateLimit) and wrap._per_user
+    if has_per_user_limit and not any(hasattr(wrap, "admit") for wrap in _applied(middleware)):
         warn_once(
             "RateLimit(per_user=True) limits unauthenticated callers by address; add Login(...) before it"
         )

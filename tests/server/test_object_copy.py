@@ -392,7 +392,7 @@ def test_a_requested_attribute_needs_only_one_more_instance(monkeypatch):
 def test_loading_continues_after_an_abandoned_call_with_the_same_instance(has_lifespan, monkeypatch):
     monkeypatch.setattr(process_calls, "_restored", {})
     monkeypatch.setattr(Network, "create", [np.zeros(200_000), np.zeros(200_000)].pop)  # a third call fails
-    snapshot, where = PoolState(served := Network()), process_calls._Where(-1, "", "")
+    snapshot, where = PoolState(served := Network()), process_calls._CallTarget(-1, "", "")
     if has_lifespan:
         snapshot.before_lifespan()
     served.layer[0] = 7

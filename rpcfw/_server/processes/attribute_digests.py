@@ -37,7 +37,7 @@ class Digest(NamedTuple):
 
     size: int
     sha256: bytes
-    has_generator: bool
+    has_rng: bool
     is_mapped: bool
 
 
@@ -45,7 +45,7 @@ class _DigestPickler(pickle.Pickler):
     """Pickles a value in a form that is the same in every process. `owner` is the service that holds the value."""
 
     owner: object = None
-    has_generator = is_mapped = False
+    has_rng = is_mapped = False
     table_bytes = 0
     substitutes: dict[int, tuple[object, object]]  # holds the original too, so that its ID is not reused
 
@@ -56,21 +56,25 @@ class _DigestPickler(pickle.Pickler):
         is_set = kind is set or kind is frozenset
         if not is_set and len(value) < _MIN_TABLE_ITEMS:
             return None
-        if id(value) not in self.substitutes:
-            # First sort a set into `items`. Other collections keep their order, and `items` is None.
-            is_simple = is_set and {str, int}.issuperset(map(type, value))
+        if id(value) in self.substitutes:
+            _, known = self.substitutes[id(value)]
+            return known
+        items = value
+        if is_set:
+            is_simple = {str, int}.issuperset(map(type, value))
             sort_key: Callable[[Any], str] = repr if is_simple else _sort_key
-            items = sorted(value, key=sort_key) if is_set else None
+            items = sorted(value, key=sort_key)
             # A small set is described in place, so its digest does not depend on whether the set is shared.
             if is_simple and len(value) <= _FEW_ITEMS:
                 return f"{kind.__name__}{items}"
-            if table := table_digest(items or value):
-                self.table_bytes += table.size
-            parts = [table.sha256] if table else items
-            # `parts` holds the hash of a table, or else the sorted members of a set. For any other collection, `parts`
-            # and the substitute are None, so the collection is pickled as usual.
-            self.substitutes[id(value)] = value, parts and [kind.__name__, *parts]
-        return self.substitutes[id(value)][1]
+        substitute: list[object] | None = None  # None makes pickle write the collection as usual
+        if table := table_digest(items):
+            self.table_bytes += table.size
+            substitute = [kind.__name__, table.sha256]
+        elif is_set:
+            substitute = [kind.__name__, *items]
+        self.substitutes[id(value)] = value, substitute
+        return substitute
 
     def reducer_override(self, value: Any, /) -> Any:
         """Substitute the type's name for the service, a random number generator or a part that cannot be pickled."""
@@ -103,14 +107,15 @@ class _DigestPickler(pickle.Pickler):
             with contextlib.suppress(ValueError):  # the variable is not set
                 return str, (), [value.cell_contents]
         if is_random(type(value).__module__):
-            self.has_generator = True
+            self.has_rng = True
         elif value is not self.owner:
             with contextlib.suppress(Exception):
                 reduce = copyreg.dispatch_table.get(type(value))
                 parts = reduce(value) if reduce else value.__reduce_ex__(_PROTOCOL)
-                if isinstance(parts, str):
+                if isinstance(parts, str):  # the name of a global variable
                     return str, (full_name(value, parts),)
-                return str, (parts[:2],), *parts[2:]
+                constructor_call, state_and_items = parts[:2], parts[2:]
+                return str, (constructor_call,), *state_and_items
         return str, (type(value).__qualname__,)
 
 
@@ -138,9 +143,11 @@ def _unpack_records(table: Any) -> object:
     """Replace the items of a collection with their fields, if they are instances of one ordinary class."""
     keys, rows = (table, table.values()) if type(table) is dict else ((), table)
     kinds: set[Any] = {*map(type, rows)}
-    kind = kinds.pop()
-    # `kinds` is now empty if all rows have the same class. That class must also use the default pickling.
-    if not kinds and kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__:
+    if len(kinds) > 1:
+        return table
+    (kind,) = kinds
+    has_default_pickling = kind.__reduce__ is object.__reduce__ and kind.__reduce_ex__ is object.__reduce_ex__
+    if has_default_pickling:
         if kind.__new__ is object.__new__:
             next(iter(rows)).__reduce_ex__(_PROTOCOL)  # raises TypeError if the class keeps its state in C
             return full_name(kind), [*keys], [*map(kind.__getstate__, rows)]
@@ -177,7 +184,7 @@ def table_digest(value: Any) -> Digest | None:
     pickler.persistent_id = seen.append  # receives every object, and returns None to pickle it as usual
     with contextlib.suppress(Exception):
         pickler.dump(_unpack_records(value))
-        return Digest(size, digest.digest(), has_generator=False, is_mapped=False)
+        return Digest(size, digest.digest(), has_rng=False, is_mapped=False)
     return None
 
 
@@ -199,7 +206,7 @@ def digest_of(value: object, owner: object = None) -> Digest:
         pickler.dump(value)
     except Exception:  # it cannot be compared, so it counts as different
         write(os.urandom(16))
-    return Digest(sum(sizes) + pickler.table_bytes, digest.digest(), pickler.has_generator, pickler.is_mapped)
+    return Digest(sum(sizes) + pickler.table_bytes, digest.digest(), pickler.has_rng, pickler.is_mapped)
 
 
 def _is_mapped(array: Any) -> bool:

@@ -43,7 +43,7 @@ class PoolState:
 
     def before_lifespan(self) -> None:
         """Record the current content, so that `take` finds what the lifespan has changed in place."""
-        self._digests = {} if _is_customized(type(self.served)) else digests_of(self.served)
+        self._digests = {} if _customizes_pickling(type(self.served)) else digests_of(self.served)
 
     def take(self) -> ObjectCopy:
         """Capture and return the current state, so that all processes start with the same one."""
@@ -84,7 +84,7 @@ class ObjectCopy(NamedTuple):
         """Capture the current state of an object."""
         kind = type(served)
         class_digests = {name: digest_of(value) for name, value in _class_data(served).items()}
-        whole = pickled_or_none(served) if _is_customized(kind) else None
+        whole = pickled_or_none(served) if _customizes_pickling(kind) else None
         captured = CapturedAttributes({}, {}, {}) if whole else CapturedAttributes.of(served)
         return cls(kind.__module__, kind.__qualname__, captured, class_digests, whole)
 
@@ -94,43 +94,44 @@ class ObjectCopy(NamedTuple):
         Raises MissingAttributes if that requires large attributes that were left out. On the next attempt, pass that
         error's `default` instance, so that the constructor does not run again.
         """
-        made = self._create(default) if self.whole is None else pickle.loads(self.whole)
-        for name, value in _class_data(made).items():
-            # None means that the server has no digest of this attribute, so there is nothing to compare.
-            if self.class_digests.get(name) not in (None, digest_of(value)):
-                report_difference(made, name, f"{DIFFERS} class attributes are not copied")
-        return made
+        instance = self._create(default) if self.whole is None else pickle.loads(self.whole)
+        for name, value in _class_data(instance).items():
+            digest = digest_of(value)
+            if name in self.class_digests and self.class_digests[name] != digest:
+                report_difference(instance, name, f"{DIFFERS} class attributes are not copied")
+        return instance
 
     def _create(self, default: object) -> Any:
         kind: Any = importlib.import_module(self.module)
         for part in self.qualname.split("."):
             kind = getattr(kind, part)
-        values, holders = self._unpickled(kind)
+        values, containing_service = self._unpickled(kind)
         missing = self.captured.attributes.keys() - values.keys()
         if self.captured.needs_constructor(kind, values):
-            made = kind() if default is None else default
-            values, missing = self.captured.differences(made, values, missing)
-            for name in attributes_of(made).keys() - self.captured.attributes.keys():
-                object.__delattr__(made, name)
+            instance = kind() if default is None else default
+            values, missing = self.captured.differences(instance, values, missing)
+            for name in attributes_of(instance).keys() - self.captured.attributes.keys():
+                object.__delattr__(instance, name)
         else:
-            made = kind.__new__(kind)
-        if start_hooks(made):
-            for name in sorted(holders & values.keys()):
+            instance = kind.__new__(kind)
+        if start_hooks(instance):
+            for name in sorted(containing_service & values.keys()):
                 logger.warning(
                     "%s.%s contains a separate copy of the service, whose start hooks do not run; if an "
                     "@rpcfw.in_process method uses it, create it in an @rpcfw.on_process_start method instead",
-                    *(self.qualname, name),
+                    self.qualname,
+                    name,
                 )
         for name in missing:
             values[name] = _Unavailable(f"{self.qualname}.{name}")
         for name, value in values.items():
-            object.__setattr__(made, name, value)
-        return made
+            object.__setattr__(instance, name, value)
+        return instance
 
     def _unpickled(self, kind: type) -> tuple[dict[str, Any], set[str]]:
         """Return the attributes that can be unpickled, and the names of those that refer to the service's class."""
         values: dict[str, Any] = {}
-        holders = set[str]()
+        containing_service = set[str]()
         for name, data in self.captured.attributes.items():
             if data is None:
                 continue
@@ -138,8 +139,8 @@ class ObjectCopy(NamedTuple):
             with contextlib.suppress(Exception):  # on failure, treat it as unpicklable
                 values[name] = reader.load()
             if full_name(kind) in reader.names:
-                holders.add(name)
-        return values, holders
+                containing_service.add(name)
+        return values, containing_service
 
 
 class _Unavailable:
@@ -176,5 +177,5 @@ def _class_data(instance: object) -> dict[str, Any]:
     }
 
 
-def _is_customized(kind: type) -> bool:
+def _customizes_pickling(kind: type) -> bool:
     return any(getattr(kind, hook) is not getattr(object, hook) for hook in _HOOKS)

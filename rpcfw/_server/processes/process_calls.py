@@ -55,20 +55,20 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         raise InterfaceError(
             f"{cls.__qualname__}.{method.attribute}: offload='process' requires a class defined at module level"
         )
-    where = _Where(executors.add_object(implementation), method.service, method.name)
+    target = _CallTarget(executors.add_object(implementation), method.service, method.name)
     sources = sources_of(implementation)
 
-    async def run(call: Call, where: _Where) -> bytes:
+    async def run(call: Call, target: _CallTarget) -> bytes:
         data = codec.encode_arguments(call.arguments)
-        where = where._replace(caller=(call.principal.name, *call.principal.roles))
-        outcome = await _in_process(executors, where, sources, data, call)
+        target = target._replace(caller=(call.principal.name, *call.principal.roles))
+        outcome = await _in_process(executors, target, sources, data, call)
         if outcome.result is not None:
             return outcome.result
-        if outcome.changed:
+        if outcome.has_source_changed:
             counting_repeats(logger, method.path).error("%s: %s", method.path, outcome.text)
             raise internal(RpcError(Code.UNAVAILABLE, f"{method.path}: {outcome.text}"), is_logged=True)
-        if outcome.hook:
-            what = f"{method.path}: {cls.__qualname__}.{outcome.hook} failed in a worker process"
+        if outcome.failed_hook:
+            what = f"{method.path}: {cls.__qualname__}.{outcome.failed_hook} failed in a worker process"
             counting_repeats(logger, what).error(
                 "%s: %s: %s", what, outcome.name, outcome.text, exc_info=outcome.failure()
             )
@@ -84,11 +84,11 @@ def process_handler(implementation: Any, method: MethodSpec, executors: Executor
         raise outcome.failure()
 
     async def handle_in_process(call: Call) -> Any:
-        return _decoded(codec, await run(call, where))
+        return _decoded(codec, await run(call, target))
 
     async def stream(call: Call) -> AsyncIterator[Any]:
         with contextlib.closing(ItemPipe()) as pipe:
-            work = asyncio.create_task(run(call, where._replace(pipe=pipe.path)))
+            work = asyncio.create_task(run(call, target._replace(pipe=pipe.path)))
             try:
                 await pipe.accept(work)
                 while (data := await pipe.receive()) is not None:
@@ -116,7 +116,7 @@ async def start_pool(executors: Executors) -> None:
     if not any(start_hooks(each.served) for each in snapshots.values()):
         return
     services = [
-        _Where(key, service="", method="", copy=each.copy(), sources=sources_of(each.served))
+        _CallTarget(key, service="", method="", copy=each.copy(), sources=sources_of(each.served))
         for key, each in snapshots.items()
     ]
     pool, size = executors.full_pool()
@@ -137,32 +137,34 @@ async def start_pool(executors: Executors) -> None:
             snapshots[key].copy(outcome.needs)
             await start_pool(executors)
             return
-        if outcome.changed:
+        if outcome.has_source_changed:
             raise RuntimeError(outcome.text)
         name = type(snapshots[key].served).__qualname__
-        what = f"{name}.{outcome.hook}" if outcome.hook else f"copying {name}"
+        what = f"{name}.{outcome.failed_hook}" if outcome.failed_hook else f"copying {name}"
         raise RuntimeError(
             f"{what} failed in a worker process with {outcome.name}: {outcome.text}"
         ) from _RemoteTraceback(outcome.trace)
 
 
 async def _in_process(
-    executors: Executors, where: _Where, sources: tuple[ModuleDigest, ...], data: bytes, call: Call
+    executors: Executors, target: _CallTarget, sources: tuple[ModuleDigest, ...], data: bytes, call: Call
 ) -> _Outcome:
     path = call.method.path
     limits = (LIMITS.max_values, LIMITS.max_containers, LIMITS.decoded_bytes)
-    # A call with an idempotency key has no deadline in the pool, because a retry may still want its result. If no retry
+    # A call with an idempotency key has no deadline in the pool, because a retry may still need its result. If no retry
     # waits for it, the call is cancelled instead.
     deadline = math.inf if PACKED_KEY in call.metadata_bytes else call.deadline
 
     def next_work(previous: _Outcome | None) -> functools.partial[_Outcome] | None:
         """Send the call without the service first, and repeat it with a copy for as long as a process requests one."""
-        target = where
+        step_target = target
         if previous is not None:
             if previous.needs is None:
                 return None
-            target = where._replace(copy=executors.snapshots[where.key].copy(previous.needs), sources=sources)
-        return functools.partial(_run_in_process, target, data, limits)
+            step_target = target._replace(
+                copy=executors.snapshots[target.key].copy(previous.needs), sources=sources
+            )
+        return functools.partial(_run_in_process, step_target, data, limits)
 
     try:
         return cast(_Outcome, await executors.run_in_process(next_work, deadline))
@@ -175,7 +177,7 @@ async def _in_process(
         raise internal(RpcError(Code.UNAVAILABLE, message, {"outcome": "unknown"})) from error
 
 
-class _Where(NamedTuple):
+class _CallTarget(NamedTuple):
     """Identifies the service instance and method that a worker process should call.
 
     A snapshot of the instance and its `sources` are only included if the worker does not have the instance yet. For a
@@ -194,11 +196,16 @@ class _Where(NamedTuple):
 class _Outcome(NamedTuple):
     """The outcome of a call in another process.
 
-    It holds an encoded result, an encoded error for the caller with its public view, or the name, text and traceback of
-    another exception.
-
-    `hook` names the `on_process_start` method that raised the exception, if any. `changed` means that the service's
-    source differs from the server's. `needs` requests a copy of the service that includes these large attributes.
+    Attributes:
+        result: The encoded result, if the call has succeeded.
+        error: An encoded `RpcError` or declared error, which the caller receives.
+        public_view: The version of `error` for HTTP, MCP and gRPC callers.
+        name: The class name of any other exception.
+        text: That exception's message, or a description of the changed source.
+        trace: That exception's traceback.
+        failed_hook: The `on_process_start` method that raised the exception, if any.
+        needs: Unless None, the process requests a copy of the service that includes these large attributes.
+        has_source_changed: Whether the service's source on disk differs from the server's.
     """
 
     result: bytes | None = None
@@ -207,9 +214,9 @@ class _Outcome(NamedTuple):
     name: str = ""
     text: str = ""
     trace: str = ""
-    hook: str = ""
+    failed_hook: str = ""
     needs: tuple[str, ...] | None = None
-    changed: bool = False
+    has_source_changed: bool = False
 
     def failure(self) -> Exception:
         """Return an exception with the remote exception's name and message, and the remote traceback as its cause."""
@@ -234,70 +241,70 @@ They are kept for the next call, because the call that started to load the servi
 """
 
 
-def _start_process(services: list[_Where]) -> tuple[int, _Outcome] | None:
+def _start_process(services: list[_CallTarget]) -> tuple[int, _Outcome] | None:
     """Recreate the services in a pool process. If one fails, return its key and the failure."""
     from rpcfw._server.processes.worker import wait_for_pool  # imported here, as few servers need it
 
     # The server submits this function once per process. The barrier keeps one process from running it twice.
     wait_for_pool()
-    for where in services:
-        if (failure := _restore(where)) is not None:
-            return where.key, failure
+    for target in services:
+        if (failure := _restore(target)) is not None:
+            return target.key, failure
     return None
 
 
-def _restore(where: _Where) -> _Outcome | None:
+def _restore(target: _CallTarget) -> _Outcome | None:
     """Recreate a service in a pool process and run its hooks. Return an outcome only if that fails."""
-    if where.key in _restored:
+    if target.key in _restored:
         return None
-    needs, default = _incomplete.get(where.key, ((), None))
-    if where.copy is None:
+    needs, default = _incomplete.get(target.key, ((), None))
+    if target.copy is None:
         # Even an empty tuple requests a copy of the service. Only None means that nothing is needed.
         return _Outcome(needs=needs)
-    if module := changed_module(where.sources):
+    if module := changed_module(target.sources):
         text = f"the module {module} has changed since the server started, so a new worker process cannot load it"
-        return _Outcome(text=f"{text}; restart the server", changed=True)
+        return _Outcome(text=f"{text}; restart the server", has_source_changed=True)
     hook = ""
-    _incomplete.pop(where.key, None)
+    _incomplete.pop(target.key, None)
     try:
-        worker = where.copy.restore(default)
-        for hook in start_hooks(worker):
-            getattr(worker, hook)()
+        instance = target.copy.restore(default)
+        for hook in start_hooks(instance):
+            getattr(instance, hook)()
     except MissingAttributes as error:
-        _incomplete[where.key] = error.args, error.default
+        _incomplete[target.key] = error.args, error.default
         return _Outcome(needs=error.args)
     except BaseException as error:
         trace = "".join(traceback.format_exception(error))
-        return _Outcome(name=type(error).__name__, text=_text(error), trace=trace, hook=hook)
-    _restored[where.key] = worker
+        return _Outcome(name=type(error).__name__, text=_text(error), trace=trace, failed_hook=hook)
+    _restored[target.key] = instance
     return None
 
 
 def _run_in_process(
-    where: _Where, data: bytes, limits: tuple[int | None, int | None, int], slot: int
+    target: _CallTarget, data: bytes, limits: tuple[int | None, int | None, int], slot: int
 ) -> _Outcome:
     """Call the method inside a pool process. Never raises an exception."""
     from rpcfw._server.processes.worker import is_abandoned  # imported here, as few servers need it
 
     codec: MethodCodec | None = None
-    if (failure := _restore(where)) is not None:
+    if (failure := _restore(target)) is not None:
         return failure
     LIMITS.max_values, LIMITS.max_containers, LIMITS.max_decoded_bytes = limits
-    token = IN_POOL_CALL.set(True)
-    callers = acting_for.set((Principal(where.caller[0], frozenset(where.caller[1:])),))
+    pool_call_token = IN_POOL_CALL.set(True)
+    principal_token = acting_for.set((Principal(target.caller[0], frozenset(target.caller[1:])),))
     try:
-        worker = _restored[where.key]
-        method = _methods_of(where.key, where.service)[where.method]
+        instance = _restored[target.key]
+        method = _methods_of(target.key, target.service)[target.method]
         codec = codec_of(method, stored=True)
-        function = with_keywords(getattr(worker, method.attribute), method)
+        function = with_keywords(getattr(instance, method.attribute), method)
         arguments = receiving_arrays(codec.arguments.decode_stored)(data)
         if is_abandoned(slot):
             raise RpcError(
                 Code.DEADLINE_EXCEEDED, f"{method.path}: the deadline passed before a process was free"
             )
-        if where.pipe:
+        if target.pipe:
             send_items(
-                where.pipe, functools.partial(function, *arguments), functools.partial(_encoded, codec)
+                target.pipe, functools.partial(function, *arguments), functools.partial(_encoded, codec)
             )
             # The items went through the pipe. Any result other than None reports success.
             return _Outcome(result=b"")
@@ -315,8 +322,8 @@ def _run_in_process(
         trace = "".join(traceback.format_exception(error))
         return _Outcome(name=type(error).__name__, text=_text(error) + how_to_declare(error), trace=trace)
     finally:
-        acting_for.reset(callers)
-        IN_POOL_CALL.reset(token)
+        acting_for.reset(principal_token)
+        IN_POOL_CALL.reset(pool_call_token)
 
 
 @functools.cache
@@ -334,17 +341,17 @@ def _encoded(codec: MethodCodec, result: Any) -> bytes:
     try:
         return encode_copy(codec.spec.result, result)
     except Exception as error:
-        raise _misfit(codec, codec.result.encoding_error(error, result)) from error
+        raise _result_type_error(codec, codec.result.encoding_error(error, result)) from error
 
 
 def _decoded(codec: MethodCodec, data: bytes) -> Any:
     try:
         return decode_copy(codec.spec.result, data)
     except Exception as error:
-        raise _misfit(codec, codec.result.decoding_error(error, data)) from error
+        raise _result_type_error(codec, codec.result.decoding_error(error, data)) from error
 
 
-def _misfit(codec: MethodCodec, problem: MessageError) -> RpcError:
+def _result_type_error(codec: MethodCodec, problem: MessageError) -> RpcError:
     message = f"{codec.path}: the result does not match the declared return type: {problem.summary}"
     return internal(RpcError(Code.INTERNAL, message))
 

@@ -22,7 +22,7 @@ from rpcfw._server.processes.worker_state import start_hooks
 
 logger = get_logger("rpcfw")
 
-_MAX_REBUILT_BYTES = 1 << 20
+_MAX_COPIED_BYTES = 1 << 20
 """The size limit for copying an attribute, if the class has no constructor parameters.
 
 The constructor recreates larger attributes in the worker process. They are only copied if the result differs.
@@ -50,7 +50,8 @@ class CapturedAttributes(NamedTuple):
         outlines: A description of each attribute that cannot be pickled. Empty if the constructor has no parameters.
         digests: The digest of each value that a process may create itself.
         large: The attributes that were left out because of their size.
-        loaded: The attributes that the lifespan has changed, or may have changed if they cannot be pickled.
+        changed_by_lifespan: The attributes that the lifespan has changed. One that cannot be pickled counts as
+            changed, because its digest may not show a change.
         requested: The large attributes that were added because a process has found that they differ.
     """
 
@@ -58,7 +59,7 @@ class CapturedAttributes(NamedTuple):
     outlines: Mapping[str, str]
     digests: Mapping[str, Digest]
     large: frozenset[str] = frozenset()
-    loaded: frozenset[str] = frozenset()
+    changed_by_lifespan: frozenset[str] = frozenset()
     requested: frozenset[str] = frozenset()
 
     @classmethod
@@ -73,18 +74,18 @@ class CapturedAttributes(NamedTuple):
         # A missing pickle means that the value is too large or cannot be pickled. `large` only keeps the first kind. A
         # table can always be pickled, and `table_digest` is the faster test.
         omitted = {name for name, data in attributes.items() if data is None and name not in outlines}
-        omitted = {name for name in omitted if digests[name].size > _MAX_REBUILT_BYTES}
+        omitted = {name for name in omitted if digests[name].size > _MAX_COPIED_BYTES}
         large = frozenset(name for name in omitted if table_digest(values[name]) or can_pickle(values[name]))
         return cls(attributes, outlines, digests, large)
 
     def after_lifespan(self, assigned: set[str], earlier: Mapping[str, Digest]) -> CapturedAttributes:
         """Record the attributes that the lifespan has assigned, or has changed since the `earlier` digests."""
-        loaded = {*assigned}
+        changed_by_lifespan = {*assigned}
         for name, digest in earlier.items():
-            is_opaque = not (self.attributes.get(name) or name in self.large)
-            if is_opaque or digest != self.digests.get(name):
-                loaded.add(name)
-        return self._replace(loaded=frozenset(loaded))
+            is_unpicklable = not (self.attributes.get(name) or name in self.large)
+            if is_unpicklable or digest != self.digests.get(name):
+                changed_by_lifespan.add(name)
+        return self._replace(changed_by_lifespan=frozenset(changed_by_lifespan))
 
     def including(self, values: Mapping[str, object]) -> CapturedAttributes:
         """Add large attributes that a process has requested."""
@@ -99,7 +100,7 @@ class CapturedAttributes(NamedTuple):
         """Return whether a process calls the constructor. `values` has the attributes that it could unpickle."""
         if not _has_parameters(kind):
             return True
-        is_incomplete = self.attributes.keys() - values.keys() or _generators(values)
+        is_incomplete = self.attributes.keys() - values.keys() or _rng_attributes(values)
         return bool(is_incomplete) and not _requires_arguments(kind)
 
     def differences(
@@ -135,19 +136,19 @@ class _DefaultComparison:
     def __init__(self, served: CapturedAttributes, default: object, values: dict[str, Any]) -> None:
         self._served = served
         self._default = default
-        self._values = values
-        self._own = attributes_of(default)
-        self._pickled = _pickled_attributes(default)
-        self._digests = digests_of(default)
+        self._served_values = values
+        self._default_values = attributes_of(default)
+        self._default_pickles = _pickled_attributes(default)
+        self._default_digests = digests_of(default)
         self.differing = {
-            name for name in served.attributes if self._digests.get(name) != served.digests[name]
+            name for name in served.attributes if self._default_digests.get(name) != served.digests[name]
         }
         equal = served.attributes.keys() - self.differing
-        self.same = {name for name in equal if not self._digests[name].has_generator}
+        self.same = {name for name in equal if not self._default_digests[name].has_rng}
         self.configured = {name for name in values if not self._equals_default(name)} - self.same
-        self._outlines = _outlines(default, self._pickled)
+        self._default_outlines = _outlines(default, self._default_pickles)
         self.configured |= {
-            name for name, each in served.outlines.items() if self._outlines.get(name) != each
+            name for name, each in served.outlines.items() if self._default_outlines.get(name) != each
         }
         self.varying: set[str] = set()
 
@@ -162,32 +163,35 @@ class _DefaultComparison:
             raise MissingAttributes(*needed, default=self._default)
         # A default that can be pickled, such as None, is no substitute for a value that could not be.
         unavailable = {
-            name for name in missing - self.same if name not in self._own or self._pickled[name] is not None
+            name
+            for name in missing - self.same
+            if name not in self._default_values or self._default_pickles[name] is not None
         }
-        if _has_parameters(type(self._default)) and (self.configured | unavailable) & self._own.keys():
+        overridden_defaults = (self.configured | unavailable) & self._default_values.keys()
+        if _has_parameters(type(self._default)) and overridden_defaults:
             # The served instance may have been created with arguments, as in `Model("large")`, so the attributes of
             # `Model()` are no substitute. Use every copied value, and report every missing attribute as unavailable.
-            return self._values, missing
+            return self._served_values, missing
         copied = self._select_copies()
         for name in sorted(self._possibly_different(missing, copied) - copied - unavailable):
             report_difference(
                 self._default, name, f"{DIFFERS} each process calls the constructor to create it"
             )
-        return {name: self._values[name] for name in self._values.keys() & copied}, unavailable
+        return {name: self._served_values[name] for name in self._served_values.keys() & copied}, unavailable
 
     def _equals_default(self, name: str) -> bool:
-        if self._pickled.get(name) == self._served.attributes[name]:
+        if self._default_pickles.get(name) == self._served.attributes[name]:
             return True
-        return name in self._own and _equal(self._own[name], self._values[name])
+        return name in self._default_values and _equal(self._default_values[name], self._served_values[name])
 
     def _needs_second_instance(self) -> bool:
         """Return whether a second default instance is needed, to test if the constructor's own results vary.
 
         The attributes in `requested` need no test. A process examined them before it raised `MissingAttributes`.
         """
-        copyable = self._values.keys() | self._served.large
-        unexplained = (self.differing & copyable) - self._served.loaded
-        suspects = (self.configured | unexplained) & self._own.keys()
+        copyable = self._served_values.keys() | self._served.large
+        unexplained = (self.differing & copyable) - self._served.changed_by_lifespan
+        suspects = (self.configured | unexplained) & self._default_values.keys()
         return bool(suspects - self._served.requested)
 
     def _second_instance(self) -> object:
@@ -196,52 +200,59 @@ class _DefaultComparison:
         except Exception:
             # Some constructors only work once per process, for example because they register a metric. All differences
             # then count as configuration, which is not acceptable if that would copy a random number generator.
-            if any(
-                self._served.digests[name].has_generator for name in self.configured - self._served.requested
-            ):
+            if any(self._served.digests[name].has_rng for name in self.configured - self._served.requested):
                 raise
             return self._default
 
     def _ignore_variation_between_instances(self, second: object) -> None:
         """Exclude the values that differ between two default instances, such as random number generators."""
         pickled = _pickled_attributes(second)
-        self.configured -= _unequal_keys(self._pickled, pickled)
-        self.configured -= _unequal_keys(self._outlines, _outlines(second, pickled))
-        self.varying |= _unequal_keys(self._digests, digests_of(second)) - self._served.loaded
+        self.configured -= _unequal_keys(self._default_pickles, pickled)
+        self.configured -= _unequal_keys(self._default_outlines, _outlines(second, pickled))
+        self.varying |= (
+            _unequal_keys(self._default_digests, digests_of(second)) - self._served.changed_by_lifespan
+        )
 
     def _ignore_mapped_memory(self) -> None:
         """Exclude large arrays in shared memory or mapped files, because a copy would miss their updates."""
-        for name in self._served.large & self._own.keys():
-            if self._served.digests[name].is_mapped and self._digests[name].is_mapped:
+        for name in self._served.large & self._default_values.keys():
+            if self._served.digests[name].is_mapped and self._default_digests[name].is_mapped:
                 self.varying.add(name)
 
     def _ignore_variation_between_processes(self) -> None:
         """Exclude state that depends on the process, such as the hashes of strings."""
         kind: Any = type(self._default)
-        # The attributes that could be copied: those that both instances have pickled, and those too large in both.
-        small = {name for name in self._own if self._pickled[name] and name in self._values}
-        large = {name for name in self._own if not self._pickled[name] and name in self._served.large}
-        unexplained = (small | large) & (
-            self.differing - self.varying - self.configured - self._served.loaded
-        )
-        if unexplained and not _has_parameters(kind) and (elsewhere := _digests_elsewhere(kind)):
-            self.varying |= {name for name in unexplained if elsewhere.get(name) != self._digests[name]}
+        small_in_both = {
+            name
+            for name in self._default_values
+            if self._default_pickles[name] and name in self._served_values
+        }
+        large_in_both = {
+            name
+            for name in self._default_values
+            if not self._default_pickles[name] and name in self._served.large
+        }
+        explained = self.varying | self.configured | self._served.changed_by_lifespan
+        unexplained = (small_in_both | large_in_both) & (self.differing - explained)
+        if unexplained and not _has_parameters(kind) and (elsewhere := _digests_in_new_process(kind)):
+            self.varying |= {
+                name for name in unexplained if elsewhere.get(name) != self._default_digests[name]
+            }
 
     def _select_copies(self) -> set[str]:
         """Return the attributes to take from the served instance, and warn about the generators in modified ones."""
         served = self._served
         copied = set(self.configured)
         if _has_parameters(type(self._default)):
-            copied |= self._values.keys() - _generators(self._values)
-        # A copy of a generator that the program has configured needs no warning. However, if an attribute's default is
-        # too large or cannot be pickled, the pickles of two default instances could not be compared. The attribute may
-        # then only appear to be configured, so `large` (not `served.large`) keeps it subject to the warning.
-        large = {name for name in self.configured & self._own.keys() if self._pickled[name] is None}
-        copied_silently = copied - large
-        # Also copy attributes whose difference is not normal variation, and attributes that the lifespan has changed.
-        modified = self._values.keys() & ((self.differing - self.varying) | (served.loaded - self.same))
+            copied |= self._served_values.keys() - _rng_attributes(self._served_values)
+        # A copy of a generator that the program has configured needs no warning. But if a default has no pickle, two
+        # default instances could not be compared, so the attribute may only appear to be configured.
+        without_pickle = {name for name, data in self._default_pickles.items() if data is None}
+        copied_silently = copied - (self.configured & without_pickle)
+        changed = (self.differing - self.varying) | (served.changed_by_lifespan - self.same)
+        modified = self._served_values.keys() & changed
         for name in modified - copied_silently:
-            if served.digests[name].has_generator and served.attributes[name] != self._pickled.get(name):
+            if served.digests[name].has_rng and served.attributes[name] != self._default_pickles.get(name):
                 report_difference(
                     self._default,
                     name,
@@ -252,10 +263,11 @@ class _DefaultComparison:
     def _possibly_different(self, missing: set[str], copied: set[str]) -> set[str]:
         """Return the attributes whose default may not match the server's value."""
         unpicklable = missing - self._served.large
-        if copied & self.differing & self._own.keys():
+        replaced_defaults = copied & self.differing & self._default_values.keys()
+        if replaced_defaults:
             # An attribute that cannot be pickled, such as a closure, may refer to a default that a copy replaces.
             return self.differing | unpicklable
-        return self.differing | (unpicklable & self._served.loaded)
+        return self.differing | (unpicklable & self._served.changed_by_lifespan)
 
 
 def _unequal_keys(one: Mapping[str, object], other: Mapping[str, object]) -> set[str]:
@@ -268,7 +280,9 @@ def report_difference(service: object, name: str, problem: str) -> None:
         logger.warning(
             "%s.%s %s; add an @rpcfw.on_process_start method that creates the state of the @rpcfw.in_process "
             "methods, or an empty one if they do not use this attribute",
-            *(type(service).__qualname__, name, problem),
+            type(service).__qualname__,
+            name,
+            problem,
         )
 
 
@@ -280,19 +294,19 @@ def digests_of(instance: object) -> dict[str, Digest]:
 
 
 @functools.cache
-def _digests_elsewhere(kind: Any) -> Any:
+def _digests_in_new_process(kind: Any) -> Any:
     """Return the digests of a default instance in another process, or None if they are unavailable."""
     from rpcfw._server.processes.pool import in_new_process  # imported here, as few servers need it
 
-    return in_new_process(_default_digests, kind)
+    return in_new_process(_digests_of_new_instance, kind)
 
 
-def _default_digests(kind: type) -> dict[str, Digest]:
+def _digests_of_new_instance(kind: type) -> dict[str, Digest]:
     return digests_of(kind())
 
 
 def _pickled_attributes(instance: object) -> dict[str, bytes | None]:
-    limit = None if _has_parameters(type(instance)) else _MAX_REBUILT_BYTES
+    limit = None if _has_parameters(type(instance)) else _MAX_COPIED_BYTES
     return {name: pickled_or_none(value, limit) for name, value in attributes_of(instance).items()}
 
 
@@ -302,7 +316,7 @@ def _outlines(instance: object, pickled: Mapping[str, bytes | None]) -> dict[str
     }
 
 
-def _generators(values: Mapping[str, object]) -> set[str]:
+def _rng_attributes(values: Mapping[str, object]) -> set[str]:
     """Return the names of the attributes that hold random number generators.
 
     Copies of a generator would produce the same numbers in every process.

@@ -25,12 +25,12 @@ class Export(Protocol):
 class Cleanup:
     """The exports of one object with cleanup hooks. They may belong to event loops in different threads."""
 
-    __slots__ = ("__weakref__", "_exports", "_is_needed")
+    __slots__ = ("__weakref__", "_exports", "_is_unclaimed")
 
     def __init__(self) -> None:
         # The event loop of each export, and whether it belongs to a client.
         self._exports: dict[Export, tuple[asyncio.AbstractEventLoop, bool]] = {}
-        self._is_needed = False
+        self._is_unclaimed = False
 
     @classmethod
     def add(cls, export: Export, *, is_client: bool) -> Cleanup:
@@ -38,7 +38,7 @@ class Cleanup:
         with _lock:
             cleanup = _by_id.setdefault(id(export.target), cls())
             cleanup._exports[export] = (asyncio.get_running_loop(), is_client)
-            cleanup._is_needed = True
+            cleanup._is_unclaimed = True
         return cleanup
 
     def remove(self, export: Export) -> None:
@@ -54,16 +54,16 @@ class Cleanup:
         hook would never run.
         """
         with _lock:
-            # A client's export waits for servers and clients, and a server's export only waits for servers. The
-            # export's own `is_client` flag therefore says whether it waits for clients.
-            _, waits_for_clients = self._exports[export]
-            for other, (loop, is_client) in self._exports.items():
+            _, is_client = self._exports[export]
+            for other, (loop, other_is_client) in self._exports.items():
+                if other_is_client and not is_client:
+                    continue
                 runs = getattr(loop, "runs", None)  # simulated loops know which hosts have crashed
                 is_alive = not loop.is_closed() and (runs is None or runs(other.context))
-                if other.uses and is_alive and (waits_for_clients or not is_client):
+                if other.uses and is_alive:
                     return False
-            is_needed, self._is_needed = self._is_needed, False
-            return is_needed
+            was_unclaimed, self._is_unclaimed = self._is_unclaimed, False
+            return was_unclaimed
 
 
 _by_id = weakref.WeakValueDictionary[int, Cleanup]()

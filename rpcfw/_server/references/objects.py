@@ -67,8 +67,8 @@ class Exported:
         key: Identifies the object to its holders, so that its proxies compare equal.
         context: The context variables for its cleanup hooks.
         uses: The number of references to the object, plus the number of calls that use it.
-        closing: Held while its cleanup hooks run. None if it has no hooks.
-        is_due: Whether its cleanup hooks are waiting to start.
+        hook_lock: Held while its cleanup hooks run. None if it has no hooks.
+        is_cleanup_queued: Whether its cleanup hooks are waiting to start.
         is_passed_by_hook: Whether a running cleanup hook has passed the object to a peer. Calls then do not wait for
             the hooks to finish, because a hook that is waiting for that peer would deadlock.
         cleanup: Shared with the other servers and clients that have exported it. None if it has no hooks.
@@ -79,8 +79,8 @@ class Exported:
     key: int
     context: contextvars.Context
     uses: int = 0
-    closing: asyncio.Lock | None = None
-    is_due: bool = False
+    hook_lock: asyncio.Lock | None = None
+    is_cleanup_queued: bool = False
     is_passed_by_hook: bool = False
     cleanup: Cleanup | None = None
     on_forget: list[Callable[[], object]] = dataclasses.field(default_factory=list)
@@ -92,7 +92,7 @@ Exports = Mapping[int, tuple[Exported, "ObjectKind"]]
 current_exports: contextvars.ContextVar[Exports] = contextvars.ContextVar("rpcfw_exports")
 """Set in the context of a tunnel, so that its calls can only reach the references of their own connection."""
 _running_hooks: contextvars.ContextVar[asyncio.Lock] = contextvars.ContextVar("rpcfw_running_hooks")
-"""Set to `Exported.closing` in the context of an object's cleanup hooks."""
+"""Set to `Exported.hook_lock` in the context of an object's cleanup hooks."""
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -133,10 +133,10 @@ class ExportedObjects:
         self._kinds_by_class = weakref.WeakKeyDictionary[type, dict[type, ObjectKind]]()
         self._delayed: dict[object, tuple[asyncio.TimerHandle, Sequence[Exported]]] = {}
         self._keys = itertools.count(1)
-        self._has_cache = bool(memory_of(middleware))
+        self._has_idempotency_cache = bool(memory_of(middleware))
         self.identities: dict[int, bytes] = {}
-        self._due: deque[Exported] = deque()
-        self._hooks: set[asyncio.Task[None]] = set()
+        self._cleanup_queue: deque[Exported] = deque()
+        self._hook_tasks: set[asyncio.Task[None]] = set()
 
     def acquire(
         self, target: Any, interface: type, context: contextvars.Context
@@ -148,15 +148,15 @@ class ExportedObjects:
         exported = self._objects.get(id(target))
         if exported is None:
             exported = self._objects[id(target)] = Exported(target, next(self._keys), context)
-            exported.closing = asyncio.Lock() if _hooks_of(cls) else None
-            if self._has_cache and id(target) not in self.identities:
+            exported.hook_lock = asyncio.Lock() if _hooks_of(cls) else None
+            if self._has_idempotency_cache and id(target) not in self.identities:
                 self.identities[id(target)] = new_rng().randbytes(16)
                 if cls.__weakrefoffset__:  # its instances support weak references
                     weakref.finalize(target, self.identities.pop, id(target))
         exported.uses += 1
-        if exported.closing is not None:
+        if exported.hook_lock is not None:
             exported.cleanup = Cleanup.add(exported, is_client=self._is_client)
-            exported.is_passed_by_hook |= _running_hooks.get(None) is exported.closing
+            exported.is_passed_by_hook |= _running_hooks.get(None) is exported.hook_lock
         return exported, kind
 
     def target_of(self, call: Call) -> Any:
@@ -170,15 +170,17 @@ class ExportedObjects:
     def release(self, exported: Exported, *, runs_hooks: bool = True) -> None:
         """Count the end of a reference or a call. After the last one, run the object's cleanup hooks."""
         exported.uses -= 1
-        if exported.uses or exported.is_due:
+        if exported.uses or exported.is_cleanup_queued:
             return
-        # Forget the object at once if it has no hooks, or if they are to be skipped and are not already running.
-        if exported.closing is None or not (runs_hooks or exported.closing.locked()):
+        lock = exported.hook_lock
+        # Running hooks need the object's entry, so it cannot be forgotten here even if `runs_hooks` is false.
+        needs_cleanup = lock is not None and (runs_hooks or lock.locked())
+        if not needs_cleanup:
             self._forget(exported)
             return
-        exported.is_due = True
-        self._due.append(exported)
-        if len(self._due) == 1:
+        exported.is_cleanup_queued = True
+        self._cleanup_queue.append(exported)
+        if len(self._cleanup_queue) == 1:  # otherwise, `_start_hooks` is already scheduled
             asyncio.get_running_loop().call_soon(self._start_hooks, context=exported.context.copy())
 
     def replace(self, originals: Sequence[Exported], ids: Iterable[int]) -> None:
@@ -188,11 +190,13 @@ class ExportedObjects:
         replacement has cleanup hooks, it is responsible for the cleanup, and the hooks of the originals do not run.
         """
         wrappers = [self._objects[key] for key in ids if key in self._objects]
-        # The originals are released at once in two cases. If no replacement is exported, their hooks run as usual. If a
-        # replacement has its own hooks, the hooks of the originals are skipped.
-        if not wrappers or any(each.closing for each in wrappers):
+        if not wrappers:
             for exported in originals:
-                self.release(exported, runs_hooks=not wrappers)
+                self.release(exported)
+            return
+        if any(each.hook_lock is not None for each in wrappers):
+            for exported in originals:
+                self.release(exported, runs_hooks=False)
             return
         remaining = len(wrappers)
 
@@ -214,18 +218,18 @@ class ExportedObjects:
             exported.cleanup.remove(exported)
         if not self._objects:
             self._objects.clear()  # a dict only frees its table when it is cleared
-        if self._has_cache and not type(exported.target).__weakrefoffset__:
+        if self._has_idempotency_cache and not type(exported.target).__weakrefoffset__:
             del self.identities[id(exported.target)]
 
     def _start_hooks(self) -> None:
         """Start a batch of cleanup hooks, so that a lost connection does not create thousands of tasks at once."""
         loop = asyncio.get_running_loop()
-        for _ in range(min(len(self._due), _HOOKS_PER_ITERATION)):
-            exported = self._due.popleft()
+        for _ in range(min(len(self._cleanup_queue), _HOOKS_PER_ITERATION)):
+            exported = self._cleanup_queue.popleft()
             task = loop.create_task(self._clean_up(exported), context=exported.context.copy())
-            self._hooks.add(task)
-            task.add_done_callback(self._hooks.discard)
-        if self._due:
+            self._hook_tasks.add(task)
+            task.add_done_callback(self._hook_tasks.discard)
+        if self._cleanup_queue:
             loop.call_soon(self._start_hooks)
 
     def keep(self, objects: Sequence[Exported]) -> Callable[[float], None]:
@@ -257,7 +261,7 @@ class ExportedObjects:
         try:
             async with asyncio.timeout(timeout_s):
                 # If a cleanup hook has started the shutdown, its own object cannot be released until this returns.
-                own_objects = 1 if asyncio.current_task() in self._hooks else 0
+                own_objects = 1 if asyncio.current_task() in self._hook_tasks else 0
                 while len(self._objects) > own_objects:
                     for key in list(self._delayed):
                         self._end_delay(key)
@@ -266,22 +270,22 @@ class ExportedObjects:
             logger.warning(
                 "the calls or cleanup hooks of remote objects did not finish within %g s", timeout_s
             )
-            for task in self._hooks:
+            for task in self._hook_tasks:
                 task.cancel()
 
     async def _clean_up(self, exported: Exported) -> None:
         """Run an object's cleanup hooks, unless it has been passed again since its release."""
-        assert exported.closing is not None
+        assert exported.hook_lock is not None
         assert exported.cleanup is not None
-        _running_hooks.set(exported.closing)
-        async with exported.closing:
-            exported.is_due = exported.is_passed_by_hook = False
+        _running_hooks.set(exported.hook_lock)
+        async with exported.hook_lock:
+            exported.is_cleanup_queued = exported.is_passed_by_hook = False
             exported.handlers.clear()  # so that new calls wait in `_handler`
             try:
                 if not exported.uses and exported.cleanup.claim(exported):
                     await self._run_hooks(exported.target)
             finally:
-                if not (exported.uses or exported.is_due):
+                if not (exported.uses or exported.is_cleanup_queued):
                     self._forget(exported)
 
     async def _run_hooks(self, target: Any) -> None:
@@ -386,19 +390,20 @@ class ExportedObjects:
                 return await handler(call)
             # Give this call its own table, so that `_call` finds the reference even after the holder has released it.
             current_exports.set({number: found})
-            found[0].uses += 1
+            exported, _ = found
+            exported.uses += 1
             try:
                 return await handler(call)
             finally:
-                self.release(found[0])
+                self.release(exported)
 
         return keep
 
     async def _handler(self, exported: Exported, method: MethodSpec) -> Handler:
         # If the object was passed to a peer again while its cleanup hooks are running, wait for them to finish.
-        if exported.closing is not None and not exported.is_passed_by_hook:
-            await exported.closing.acquire()
-            exported.closing.release()
+        if exported.hook_lock is not None and not exported.is_passed_by_hook:
+            await exported.hook_lock.acquire()
+            exported.hook_lock.release()
         if isinstance(exported.target, Stub):
             handler = _forwarder(with_keywords(getattr(exported.target, method.attribute), method), method)
         elif hasattr(type(exported.target), _FORWARD):

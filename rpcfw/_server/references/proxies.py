@@ -28,7 +28,7 @@ from rpcfw._protocols.native.client.connection import ClientConnection
 from rpcfw.errors import Origin, ReferenceLost, RpcError
 
 _LOST = "reference_lost"
-"""The error detail that tells a third party that the connection to the owner has closed."""
+"""The error detail that reports to a third party that the connection to the owner has closed."""
 
 
 class Holder(Protocol):
@@ -57,7 +57,7 @@ class Holder(Protocol):
         ...
 
     def release(self, number: int) -> None:
-        """Tell the owner that a reference is no longer held."""
+        """Notify the owner that a reference is no longer held."""
 
 
 class Handle:
@@ -137,8 +137,11 @@ class Handle:
 
     def __del__(self) -> None:
         holder = self.holder
+        if self.is_released or holder.lost:
+            return
         runs = getattr(holder.loop, "runs", None)  # simulated loops know which hosts have crashed
-        if not (self.is_released or holder.lost or (runs is not None and not runs(holder.context))):
+        is_host_alive = runs is None or runs(holder.context)
+        if is_host_alive:
             # `holder.release` does nothing unless its weak reference to this handle is dead or `is_released` is set. If
             # `__del__` runs in another thread, the loop may call `release` before Python has cleared the weak
             # reference. Setting the flag ensures that the release is not lost.
@@ -252,17 +255,17 @@ class Proxy(Stub):
 @functools.lru_cache(maxsize=1024)
 def proxy_class(interface: type) -> type[Proxy]:
     """Return the class of the proxies for an interface."""
-    bases: Any = (stub_class(interface), Proxy)
+    stub: Any = stub_class(interface)
     # The order is reversed so that the first spec wins if several have a method of the same name.
-    every = {
+    specs_by_attribute = {
         method.attribute: method for spec in reversed(specs_of(interface)) for method in spec.methods.values()
     }
     methods = {
-        name: _blocking_in_threads(getattr(bases[0], name))
-        for name, method in every.items()
+        name: _blocking_in_threads(getattr(stub, name))
+        for name, method in specs_by_attribute.items()
         if not method.kind.streams_out
     }
-    return type(f"{interface.__name__}Ref", bases, methods)
+    return type(f"{interface.__name__}Ref", (stub, Proxy), methods)
 
 
 def _blocking_in_threads(start: Callable[..., Any]) -> Callable[..., Any]:

@@ -34,7 +34,7 @@ from rpcfw._server.references.objects import Exported, ExportedObjects, ObjectKi
 from rpcfw._server.references.proxies import Handle, call_owner, handle_of, proxy_class
 from rpcfw.errors import Code, ProtocolError, ReferenceLost, RpcError
 
-_TOKEN: Final = re.compile(r"([0-9a-f]{1,16})(?:\.([0-9]{1,9})\.([0-9]{1,19}))?")
+_TOKEN: Final = re.compile(r"(?P<id>[0-9a-f]{1,16})(?:\.(?P<tunnel>[0-9]{1,9})\.(?P<key>[0-9]{1,19}))?")
 """Matches ``id.tunnel.key`` for a new reference, or only ``id`` if the sender returns a reference to its owner."""
 _MAX_TUNNELS: Final = 256
 """How many tunnels this end opens on one connection. The peer chooses their numbers, so they need a limit."""
@@ -109,11 +109,11 @@ class ConnectionReferences:
         self.exports: dict[int, tuple[Exported, ObjectKind]] = {}
         self.held: dict[int, weakref.ref[Handle]] = {}
         self.returned: list[int] = []
-        # Counts the uses of `keep` by calls in progress. These calls can still pass references, so the connection
-        # counts as in use even if it has no references yet.
-        self._calls = 0
+        # The delays from `keep` that have not been ended. A call in progress holds one even without objects, so that
+        # the connection stays open for any references in its result.
+        self._active_keeps = 0
         self._unsettled: set[int] = set()  # the received references whose SETTLE frame has not arrived
-        self._released: list[int] = []  # the releases that have not been sent
+        self._unsent_releases: list[int] = []
         self._kinds: dict[int, ObjectKind] = {}
         self._tunnels: dict[tuple[int, int], Tunnel] = {}  # by the action of incoming frames, and the kind
         self._handlers: dict[int, Handler] = {}
@@ -122,7 +122,7 @@ class ConnectionReferences:
         self._callees: list[ServerConnection] = []
         self._rng = new_rng()
         self._secret = b""
-        self._is_ending = False
+        self._is_peer_shutting_down = False
         if not self.lost:
             references.tables.add(self)
             session.limit_silence(references.lease_s)
@@ -132,11 +132,10 @@ class ConnectionReferences:
     @property
     def is_in_use(self) -> bool:
         """Whether the connection must stay open for its references, or for their calls during a shutdown."""
-        # After the server has sent ENDING, only the calls in tunnels keep the connection open. That rule no longer
-        # applies once the connection is lost, because `close` has removed the tunnels.
-        if self.lost or not self._is_ending:
-            return bool(self.exports or self.held or self._calls)
-        return any(each.pending for each in self._callers) or any(each.running for each in self._callees)
+        if self._is_peer_shutting_down and not self.lost:
+            # Idle references must not delay the shutdown, so only the calls in tunnels count.
+            return any(each.pending for each in self._callers) or any(each.running for each in self._callees)
+        return bool(self.exports or self.held or self._active_keeps)
 
     # Tokens
 
@@ -178,13 +177,13 @@ class ConnectionReferences:
 
     def keep(self, numbers: Sequence[int]) -> Callable[[float], None]:
         """Delay the cleanup of exported objects. Return a function that ends the delay after a number of seconds."""
-        self._calls += 1
+        self._active_keeps += 1
         release_after = self._references.objects.keep(
             [self.exports[n][0] for n in numbers if n in self.exports]
         )
 
         def end(delay_s: float) -> None:
-            self._calls -= 1
+            self._active_keeps -= 1
             release_after(delay_s)
             self._check_unused()
 
@@ -201,7 +200,7 @@ class ConnectionReferences:
         """
         for number in self.returned:
             exported = self.exports[number][0]
-            if exported.closing is not None and exported.key not in kept:
+            if exported.hook_lock is not None and exported.key not in kept:
                 if len(kept) > self._references.max_references:
                     raise self._too_many()
                 kept[exported.key] = self.keep([number])
@@ -211,8 +210,8 @@ class ConnectionReferences:
         found = _TOKEN.fullmatch(token)
         if found is None:
             raise ValueError(f"expected a reference to an object that implements {interface.__name__}")
-        number = int(found[1], 16)
-        if found[2] is None:  # the peer returns one of this end's own objects
+        number = int(found["id"], 16)
+        if found["tunnel"] is None:  # the peer returns one of this end's own objects
             exported, kind = self.exports.get(number) or (None, None)
             if exported is None or kind is None or interface not in kind.interface.__mro__:
                 raise ValueError(f"this connection holds no such reference to {interface.__name__}")
@@ -226,7 +225,7 @@ class ConnectionReferences:
             # no entry to `held`.
             if max(len(self.held), len(self._unsettled)) >= self._references.max_references and known is None:
                 raise self._too_many()
-            handle = Handle(self, number, int(found[2]), int(found[3]))
+            handle = Handle(self, number, int(found["tunnel"]), int(found["key"]))
             self.held[number] = weakref.ref(handle)
             self._unsettled.add(number)
         return self._references.adapt(proxy_class(interface)(handle))
@@ -239,25 +238,25 @@ class ConnectionReferences:
     # Releasing
 
     def release(self, number: int) -> None:
-        """Tell the owner that a reference is no longer held. Releases are sent once per event loop iteration."""
+        """Notify the owner that a reference is no longer held. Releases are sent once per event loop iteration."""
         known = self.held.get(number)
         if known is not None and ((handle := known()) is None or handle.is_released):
             del self.held[number]
             self._release_soon([number])
 
     def _release_soon(self, numbers: list[int]) -> None:
-        if numbers and not self._released:
+        if numbers and not self._unsent_releases:
             self.loop.call_soon(self._send_releases, context=self.context)
-        self._released += numbers
+        self._unsent_releases += numbers
 
     def _send_releases(self) -> None:
         """Send the releases after all earlier messages in the tunnels, which may still use these references."""
-        if not self._released or self.lost:
+        if not self._unsent_releases or self.lost:
             return
         for tunnel in list(self._tunnels.values()):
             tunnel.inner.writer.flush()
         if not self._session.writer.congested:  # otherwise `on_congestion` tries again
-            released, self._released = self._released, []
+            released, self._unsent_releases = self._unsent_releases, []
             send_ids(self._session.writer, Action.RELEASE, released)
             self.loop.call_soon(self._check_unused, context=self.context)
 
@@ -285,7 +284,7 @@ class ConnectionReferences:
             self.loop.call_later(_ENDING_POLL_S, self._poll_until_closed, context=self.context)
 
     def shut_down(self) -> None:
-        """Tell the client to disconnect once its calls have finished, even if it holds references."""
+        """Ask the client to disconnect once its calls have finished, even if it holds references."""
         self._session.writer.send(REFERENCE, Action.ENDING, 0, 0, 0)  # the other header fields are unused
 
     def close(self, reason: str) -> None:
@@ -315,12 +314,12 @@ class ConnectionReferences:
             self._unsettled.difference_update(sent)
         elif action == Action.RELEASE:
             self._withdraw_soon(list(ids_in(body)))
-        elif action != Action.ENDING:
+        elif action == Action.ENDING:  # from the server's `shut_down`
+            if not self._is_peer_shutting_down:
+                self._is_peer_shutting_down = True
+                self._poll_until_closed()
+        else:
             raise ProtocolError(f"invalid REFERENCE frame with the action {action} for the tunnel {number}")
-        elif not self._is_ending:
-            # The action is ENDING, which a server sends from `shut_down`.
-            self._is_ending = True
-            self._poll_until_closed()
 
     def on_congestion(self, is_congested: bool) -> None:
         """Pause or resume writing on all tunnels."""
@@ -345,7 +344,7 @@ class ConnectionReferences:
 
     def handler_for(self, kind: int) -> Handler:
         """Return the handler for calls through a tunnel to the owner. The tunnel is opened on first use."""
-        if self._is_ending and not self._may_need_calls():
+        if self._is_peer_shutting_down and not self._may_need_calls():
             raise ReferenceLost("the server that owns this object is shutting down")
         return self._handlers.get(kind) or self.context.copy().run(self._connect, kind)
 

@@ -87,7 +87,7 @@ async def check_grace_s():
         async with app.lifespan():
             waiting = asyncio.create_task(web.post("/Api/wait", json={}))
             await service.started.wait()
-            assert (await app._started())[0].grace_s == 0
+            assert (await app._ensure_started())[0].grace_s == 0
         assert (await waiting).json()["code"] == "UNAVAILABLE"
 
 
