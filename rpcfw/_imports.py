@@ -54,7 +54,7 @@ class ModuleKeeper:
     """
 
     def __init__(self) -> None:
-        self._paths: frozenset[str] = frozenset()
+        self._paths: frozenset[str] = frozenset()  # the names that were passed to `keep`
         self._modules: dict[str, ModuleType] = {}
 
     def load(self, *paths: str) -> list[ModuleType]:
@@ -75,8 +75,8 @@ class ModuleKeeper:
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Restore the kept modules if they were removed, unless `rpcfw` itself was removed too."""
-        # `_paths` has the names passed to `keep`. If all of them are still imported, there is nothing to restore.
-        if self._paths <= sys.modules.keys() or sys.modules.get("rpcfw") is not self._modules.get("rpcfw"):
+        are_still_imported = self._paths <= sys.modules.keys()
+        if are_still_imported or sys.modules.get("rpcfw") is not self._modules.get("rpcfw"):
             return None
         # Leave `name` itself to `exec_module`. If a module appears in `sys.modules` during `find_spec`, Python uses
         # that module's original spec instead of the one returned here, and runs the module's code again.

@@ -101,7 +101,7 @@ def merge_headers(old: Sequence[tuple[str, str]], new: Sequence[tuple[str, str]]
 def pack_metadata(metadata: Metadata) -> bytes:
     """Encode metadata as a msgpack map. Raises RpcError INVALID_ARGUMENT for an invalid key or value."""
     parts: list[tuple[str, str | bytes]] = []
-    is_built_in = type(metadata) is dict
+    has_exact_types = type(metadata) is dict
     for name, value in metadata.items():
         if not isinstance(name, str) or not name or name != name.lower():
             raise RpcError(
@@ -109,7 +109,7 @@ def pack_metadata(metadata: Metadata) -> bytes:
             )
         if type(name) is str and (type(value) is str or type(value) is bytes):
             continue
-        is_built_in = False
+        has_exact_types = False
         if isinstance(value, _Repeated):
             parts += [(name, part) for part in value.parts]
         elif not isinstance(value, str | bytes):
@@ -117,7 +117,7 @@ def pack_metadata(metadata: Metadata) -> bytes:
                 Code.INVALID_ARGUMENT,
                 f"the value of metadata key {name!r} must be str or bytes, got {value!r}",
             )
-    if is_built_in:  # msgspec is faster, but rejects subclasses
+    if has_exact_types:  # msgspec is faster, but rejects subclasses
         return _encode(metadata) if metadata else b""
     # A repeated key is written once for each value, and then once more with the combined value, because older releases
     # only keep the last entry of each key.
@@ -155,7 +155,8 @@ def unpack_metadata(data: bytes | memoryview) -> dict[str, str | bytes]:
             text: dict[str, Any] = _decode_text(data)
             # A map with fewer than 16 entries has its size in the first byte. If the dict has the same size, no key is
             # repeated. Larger maps have another header, and are left to the code below.
-            if data[0] == _FIXMAP + len(text) < _FIXMAP + 16:
+            size = len(text)
+            if size < 16 and data[0] == _FIXMAP + size:
                 return text
         except (msgspec.DecodeError, ValueError):
             pass

@@ -68,7 +68,7 @@ class MethodCodec:
         self.is_plain = self.is_unary and not spec.oneway
         # An implementation can add validators to its parameters, and decoding a stored copy would run them a second
         # time. A stored copy therefore uses the interface's parameters, which are in `inherited` if the two differ.
-        parameters = (stored and spec.inherited.parameters) or spec.parameters
+        parameters = spec.inherited.parameters if stored and spec.inherited.parameters else spec.parameters
         fields = [(p.name, p.type, p.default) for p in parameters if not p.is_stream]
         self.arguments: ArgumentsPlan = plan_of_arguments(
             f"{spec.name}_arguments", fields, REQUIRED, stored=stored

@@ -137,7 +137,7 @@ else:
 
 
 class Remote(Protocol):
-    """An optional base class for interfaces that tells type checkers that a reference supports ``async with``.
+    """An optional base class for interfaces that declares to type checkers that a reference supports ``async with``.
 
     Leaving the block releases the reference. For a local object, the block does nothing.
 

@@ -45,7 +45,7 @@ class Reflection:
         if spec is None:
             known = ", ".join(sorted(self._specs))
             raise RpcError(Code.NOT_FOUND, f"unknown service {service!r}; available services: {known}")
-        # "numbered" tells the compatibility check that a lock file fixes the service's protobuf field numbers.
+        # For the compatibility check, "numbered" means that a lock file fixes the service's protobuf field numbers.
         lock = lock_path(spec.interface)
         return {**self._schema_of(spec), **({"numbered": True} if lock and lock.exists() else {})}
 

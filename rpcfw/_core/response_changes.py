@@ -47,12 +47,14 @@ def record_change(context: Any, change: ResponseChange) -> None:
         changes.append(change)
 
 
-def change_response(context: Any, status: int | Part | None, headers: Sequence[tuple[str, Any]]) -> None:
+def change_response(
+    context: Any, status_or_part: int | Part | None, pairs: Sequence[tuple[str, Any]]
+) -> None:
     """Apply a `ResponseChange`, as far as the protocol of the context supports it."""
-    # A string is not a status but a `Part`, which means that the pairs are a grpcio servicer's metadata.
-    if isinstance(status, str):
-        add_metadata_pairs(context, status, headers)
+    if isinstance(status_or_part, str):
+        add_metadata_pairs(context, status_or_part, pairs)
         return
+    status, headers = status_or_part, pairs
     # The contexts of HTTP, gRPC and MCP calls and of replicated commands handle the change themselves.
     if hasattr(context, "_set_response"):
         context._set_response(status, headers)
@@ -60,9 +62,8 @@ def change_response(context: Any, status: int | Part | None, headers: Sequence[t
     earlier = getattr(context, "reply_metadata", None) or {}
     # This protocol has no status or headers, so the headers become reply metadata.
     joined: dict[str, str] = {}
-    for name, value in merge_headers(
-        [(name, earlier[name]) for name in dict(headers) if name in earlier], headers
-    ):
+    same_names = [(name, earlier[name]) for name in dict(headers) if name in earlier]
+    for name, value in merge_headers(same_names, headers):
         joined[name] = SuccessOnly(f"{joined[name]}, {value}" if name in joined else value)
     try:
         context.set_reply_metadata(joined)
@@ -86,8 +87,7 @@ def add_metadata_pairs(context: Any, part: Part, pairs: MetadataPairs) -> None:
     pack_metadata(added)  # validates the keys and values
     context.set_reply_metadata(added)
     # Restore the replaced headers, except Content-Type, of which a response can only have one.
-    for name, headers in before.items():
-        if lost := [
-            pair for pair in headers if pair not in getattr(context, name) and pair[0] != "content-type"
-        ]:
-            setattr(context, name, [*lost, *getattr(context, name)])
+    for attribute, old_headers in before.items():
+        new_headers = getattr(context, attribute, ())
+        if lost := [pair for pair in old_headers if pair not in new_headers and pair[0] != "content-type"]:
+            setattr(context, attribute, [*lost, *new_headers])

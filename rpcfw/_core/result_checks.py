@@ -5,7 +5,10 @@ That is too late if exit code commits the call. Decoding the reply would find su
 encoding it. The tests in this module mostly run in C, so a result is only decoded if it fails them.
 
 *Exit code* runs after the method, like the part of a dependency after its `yield`. A *stand-in* is a dict or an ORM row
-that is returned in place of a message. `codec.send.exact` explains policies and rules.
+that is returned in place of a message.
+
+A test consists of *rules*, which map each allowed class to a further condition, or to None if all its instances pass.
+A value fails if its class has no rule, and there is none for `OTHER_CLASSES`. See `codec.send.exact`.
 """
 
 from __future__ import annotations
@@ -83,16 +86,14 @@ class ResultChecks:
         self.is_plain = _test(node, _Declared(checks_scalars=False))
         self.is_valid = _test(node, _Declared(checks_scalars=True))
         self.is_acceptable = _test(node, _Declared(checks_scalars=True, accepts_stand_ins=True))
-        # Relaxes `is_acceptable` to allow unlisted values of a `Literal`, which JSON sends unchanged. `problem_of` uses
-        # this test for every format.
-        self._fits_json = _test(
+        self._is_acceptable_with_any_literal = _test(
             node, _Declared(checks_scalars=True, accepts_stand_ins=True, checks_choices=False)
         )
         self.is_rewritten = is_serialized(node) or holds_secrets(node)
 
     def problem_of(self, value: object) -> MessageError | None:
         """Return the error for a value that has been encoded, if a caller would reject it."""
-        if self._fits_json(value) or not needs_decoding(self._node):
+        if self._is_acceptable_with_any_literal(value) or not needs_decoding(self._node):
             return None
         # This encoding is never sent. It has no masks and skips serializers, so that the real values are checked.
         plan = plan_of(self._node.declared, reveal=True, stored=True)
@@ -255,6 +256,6 @@ def _is_stand_in(node: Record, rules: Rules, nested: dict[str, Expected], value:
     """Return whether the encoder validates all parts of an object that is passed in place of a message."""
     if type(value) is dict:  # the instances in it are not validated
         return all(is_exact(nested[name], value[name]) for name in nested.keys() & value.keys())
-    if isinstance(value, node.cls):
+    if isinstance(value, node.cls):  # test a subclass with the rule of the declared class
         return is_exact({type(value): rules.get(node.cls, never)}, value)
     return not isinstance(value, _SCALAR_CLASSES)

@@ -7,6 +7,7 @@ replaced with a *mask* of asterisks, but a validator or a computed field may nee
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import json
 from collections import Counter
@@ -52,12 +53,14 @@ def encode_copy(declared: Any, result: Any) -> bytes:
             copy = reveal()
             # Decoding can move a secret into a field that is not masked, such as a `str`. A value leaks if it is in
             # both the unmasked `copy` and the reply from that copy, but not in `masked`, the original's reply.
-            sent_from_copy = _unpacked(encode(plan.decode_stored(copy)))
-            if (sent_from_copy & _unpacked(copy)) - _unpacked(masked):
+            sent_from_copy = _leaves_of(encode(plan.decode_stored(copy)))
+            if (sent_from_copy & _leaves_of(copy)) - _leaves_of(masked):
                 raise MessageError(
                     "a copy would reveal a secret in a field of another type; declare that field as a secret"
                 )
-    if _serializes_text(node) and _texts(node, encode(plan.decode_stored(copy))) != _texts(node, masked):
+    if _has_serializer_in_json(node) and _embedded_json(
+        node, encode(plan.decode_stored(copy))
+    ) != _embedded_json(node, masked):
         raise MessageError(
             "a copy would apply a serializer inside Json[...] twice; remove Json or the serializer"
         )
@@ -68,29 +71,38 @@ def decode_copy(declared: Any, copy: bytes) -> Any:
     """Return the result in a copy. Warn if a validator changes the values in one of the first copies of a type."""
     plan = plan_of(declared, stored=True)
     result = receiving_arrays(plan.decode_stored)(copy)
-    # `remaining` is a cached list that all copies of this type share. `pop` uses up one comparison, and returns True.
-    if len(copy) < _MAX_COMPARED_BYTES and (remaining := _comparisons(node_of(declared))) and remaining.pop():
-        with contextlib.suppress(Exception):  # the reply reports a value that cannot be encoded
-            if changed := _unpacked(copy) - _unpacked(in_one_buffer(plan.encode)(result)):
-                remaining.clear()
-                path, _ = next(iter(changed))
-                logger.warning(
-                    "in_process and IdempotencyCache validate a result again, which changed %s of %r; make the "
-                    "validator leave its own output unchanged",
-                    ".".join(map(str, path)),
-                    declared,
-                )
+    if len(copy) >= _MAX_COMPARED_BYTES:
+        return result
+    comparisons = _comparisons(node_of(declared))
+    if comparisons.remaining <= 0:
+        return result
+    comparisons.remaining -= 1
+    with contextlib.suppress(Exception):  # the reply reports a value that cannot be encoded
+        if changed := _leaves_of(copy) - _leaves_of(in_one_buffer(plan.encode)(result)):
+            comparisons.remaining = 0  # warn only once
+            path, _ = next(iter(changed))
+            logger.warning(
+                "in_process and IdempotencyCache validate a result again, which changed %s of %r; make the "
+                "validator leave its own output unchanged",
+                ".".join(map(str, path)),
+                declared,
+            )
     return result
 
 
-@per_node
-def _comparisons(node: Node) -> list[bool]:
-    """Return the countdown of the copies of a type that are still to be compared. Each comparison pops one item."""
-    return [True] * _COMPARED_COPIES if node.holds(PydanticClass) and not holds_secrets(node) else []
+@dataclasses.dataclass(slots=True)
+class _Countdown:
+    remaining: int
 
 
 @per_node
-def _serializes_text(node: Node) -> bool:
+def _comparisons(node: Node) -> _Countdown:
+    """Return the shared count of the copies of a type that are still to be compared."""
+    return _Countdown(_COMPARED_COPIES if node.holds(PydanticClass) and not holds_secrets(node) else 0)
+
+
+@per_node
+def _has_serializer_in_json(node: Node) -> bool:
     """Return whether a type contains a serializer inside `Json[...]`. A stored copy cannot skip it."""
     contents = (part.bare for part in node.walk() if has_encoding(part))
     return any(content.holds(Record) and content.holds(runs_serializers) for content in contents)
@@ -112,14 +124,17 @@ def _needs_secrets(declared: Any, result: Any, masked: bytes, reveal: Callable[[
         return True
     if not reads_secrets(node_of(declared)):
         return False
-    first, original = written(copy), written(result)
-    if first == original:
+    with_masks, with_secrets = written(copy), written(result)
+    if with_masks == with_secrets:
         return False
     # A field that reads a clock or a random number differs in every copy, with or without masks. To ignore those
-    # fields, compare two masked versions (`first`, `second`) with two unmasked ones (`original`, `revealed`). The masks
-    # only matter if a value is in both versions of one pair, and in neither version of the other.
-    revealed, second = written(decode(reveal())), written(decode(masked))
-    return bool((original & revealed) - (first | second) or (first & second) - (original | revealed))
+    # fields, write each version again, and only count the values that appear both times.
+    with_secrets_again, with_masks_again = written(decode(reveal())), written(decode(masked))
+    lost_by_masks = (with_secrets & with_secrets_again) - (with_masks | with_masks_again)
+    if lost_by_masks:
+        return True
+    added_by_masks = (with_masks & with_masks_again) - (with_secrets | with_secrets_again)
+    return bool(added_by_masks)
 
 
 def _leaves(data: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
@@ -134,11 +149,11 @@ def _leaves(data: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, 
         yield path, data
 
 
-def _unpacked(message: bytes) -> _Leaves:
+def _leaves_of(message: bytes) -> _Leaves:
     return Counter(_leaves(msgspec.msgpack.decode(message)))
 
 
-def _texts(node: Node, message: bytes) -> _Leaves:
+def _embedded_json(node: Node, message: bytes) -> _Leaves:
     """Return the JSON documents that a message contains as text, or their scalars if they may contain sets."""
     texts = filter(is_encoded, node.walk())
     has_sets = any(part.cls in SETS for text in texts for part in text.walk())

@@ -65,20 +65,20 @@ def counting_of(
 ) -> tuple[Observer | None, list[OutcomeCounter], list[Observer]]:
     """Return the observer whose counters are updated, those that are only given outcomes, and all others."""
     # Prefer an observer that needs a full counter, because an `OutcomeCounter` also works without one.
-    able = sorted(filter(counts, observers), key=lambda observer: isinstance(observer, OutcomeCounter))
-    counting = able[0] if able else None
+    candidates = sorted(filter(counts, observers), key=lambda observer: isinstance(observer, OutcomeCounter))
+    counting = candidates[0] if candidates else None
     rest = [observer for observer in observers if observer is not counting]
-    timing = [observer for observer in rest if isinstance(observer, OutcomeCounter)]
-    return counting, timing, [observer for observer in rest if not isinstance(observer, OutcomeCounter)]
+    outcome_counters = [observer for observer in rest if isinstance(observer, OutcomeCounter)]
+    others = [observer for observer in rest if not isinstance(observer, OutcomeCounter)]
+    return counting, outcome_counters, others
 
 
 def skips_served_of(observer: Observer) -> Callable[[bytes], bool] | None:
     """Return the observer's `skips_served` method, or None if that method is missing or cannot be used."""
-    # `skips_served` is a fast alternative to `skip` for the C extension.
-    # Returns None if there is none, or if a subclass overrides `skip`, because the C extension would bypass the
-    # override.
-    owner = next(each for each in type(observer).__mro__ if "skip" in vars(each))
-    return getattr(observer, "skips_served", None) if "skips_served" in vars(owner) else None
+    # The C extension calls `skips_served(metadata)` instead of `skip(call)`, so one class must define both. If a
+    # subclass of `Tracing` only overrides `skip`, the inherited `skips_served` would bypass that override.
+    class_of_skip = next(each for each in type(observer).__mro__ if "skip" in vars(each))
+    return getattr(observer, "skips_served", None) if "skips_served" in vars(class_of_skip) else None
 
 
 class SkippingObserver(Observer):
@@ -91,10 +91,10 @@ class SkippingObserver(Observer):
     def begin(self, seen: ObservedCall) -> Any:
         """Notify the wrapped observer that a call has started, unless the observer skips the call."""
         # `skip` returns None to observe the call. To skip it, `skip` returns the call, possibly with new metadata.
-        given = self._observer.skip(seen.call)
-        if given is None:
+        skipped_call = self._observer.skip(seen.call)
+        if skipped_call is None:
             return self._observer.begin(seen)
-        seen.call = given
+        seen.call = skipped_call
         return _SKIPPED
 
     def end(self, seen: ObservedCall, token: Any) -> None:

@@ -42,27 +42,30 @@ from rpcfw.errors import Code, RpcError
 _MAX_COUNTERS = 10_000
 """A safety limit on the number of cached counters. Clients normally call far fewer methods."""
 _UNARY, _CLIENT = CallKind.UNARY, Side.CLIENT  # looking up an enum member is slow on Python 3.11
-_BOTH = {Side.CLIENT, Side.ATTEMPT}
+_CLIENT_SIDES = {Side.CLIENT, Side.ATTEMPT}
 
 
 class ClientObservers:
     """Builds the handlers that notify a client's observers."""
 
     def __init__(self, observers: Sequence[Observer]) -> None:
-        subscribed = [observer for observer in observers if _BOTH & set(observer.sides)]
-        # The observers form three groups. `_counting` is the one observer whose counters are updated directly. The
-        # observers in `_timing` only receive each call's duration and outcome. All others are in `_notified`, and need
-        # `begin` and `end`.
-        self._counting, self._timing, _ = counting_of(
+        subscribed = [observer for observer in observers if _CLIENT_SIDES & set(observer.sides)]
+        # The observers form three groups. `_counting` is the one observer whose counters are updated directly.
+        # `_outcome_counters` only receive each call's duration and outcome. `_notified` need `begin` and `end`.
+        self._counting, self._outcome_counters, _ = counting_of(
             [each for each in subscribed if Side.CLIENT in each.sides]
         )
-        counting = {id(observer) for observer in (self._counting, *self._timing)}
+        counting = {id(observer) for observer in (self._counting, *self._outcome_counters)}
         self._notified = notified = [observer for observer in subscribed if id(observer) not in counting]
-        self._all_skip = bool(notified) and all(
+        self._all_can_skip = bool(notified) and all(
             skips(each) and not isinstance(each, Forwarder) for each in notified
         )
         self._forwarder: Forwarder | None = None
-        if len(notified) == 1 and isinstance(notified[0], Forwarder) and set(notified[0].sides) >= _BOTH:
+        if (
+            len(notified) == 1
+            and isinstance(notified[0], Forwarder)
+            and set(notified[0].sides) >= _CLIENT_SIDES
+        ):
             self._forwarder = notified[0]
 
     def around_attempts(self, handler: Handler, peer: str) -> Handler:
@@ -76,24 +79,26 @@ class ClientObservers:
             return _ForwardedAttempts(
                 handler, observed_attempts(handler, self._notified, peer), self._forwarder
             )
-        if not self._all_skip:
+        if not self._all_can_skip:
             return observed_attempts(handler, _with_skipping(self._notified), peer)
         observed = observed_attempts(handler, self._notified, peer)
-        return handler if observed is handler else _Attempts(handler, observed)
+        return handler if observed is handler else _AttemptsUnlessSkipped(handler, observed)
 
     def around_calls(self, handler: Handler) -> Handler:
         """Wrap the client's outermost handler so that observers are notified of each call."""
         observed = handler
         if self._forwarder is not None:
             observed = _unless_forwarded(handler, observed_calls(handler, self._notified), self._forwarder)
-        elif self._all_skip:
+        elif self._all_can_skip:
             observed = _unless_skipped(handler, observed_calls(handler, self._notified), self._skip)
         elif self._notified:
             observed = observed_calls(handler, _with_skipping(self._notified))
         if self._counting is None:
             return observed
-        everyone = _with_skipping([self._counting, *self._timing, *self._notified])
-        counting = _Counting(self._counting, self._timing, observed_calls(handler, everyone))
+        everyone = _with_skipping([self._counting, *self._outcome_counters, *self._notified])
+        counting = _Counting(
+            self._counting, self._outcome_counters, fallback=observed_calls(handler, everyone)
+        )
         top = counting.around(observed)
         if calls is not None:
             # The C extension, `calls`, counts most unary calls itself, and then bypasses the Python handler.
@@ -104,12 +109,12 @@ class ClientObservers:
         """Return the call to send if all observers skip it, or None if the call must be observed."""
         for observer in self._notified:
             try:
-                given = observer.skip(call)
-            except Exception:  # logged later, when the observer is notified and fails again
+                skipped_call = observer.skip(call)
+            except Exception:  # observe the call; an error is only logged if `begin` fails too
                 return None
-            if given is None:
+            if skipped_call is None:
                 return None
-            call = given
+            call = skipped_call
         return call
 
 
@@ -119,19 +124,16 @@ def _unless_skipped(unobserved: Handler, observed: Handler, skip: Callable[[Call
 
     def choose(call: Call) -> Awaitable[Any]:
         # `skip` returns None to observe the call. Otherwise, it returns the call, possibly with new metadata.
-        given = skip(call)
-        return observed(call) if given is None else unobserved(given)
+        skipped_call = skip(call)
+        return observed(call) if skipped_call is None else unobserved(skipped_call)
 
     return choose
 
 
-class _Attempts(RetryableHandler):
-    """A client handler that reports each attempt of a call to the observers."""
-
-    # unobserved: The handler for the attempts of skipped calls.
+class _AttemptsUnlessSkipped(RetryableHandler):
+    """A client handler that reports each attempt of a call, unless the observers have skipped that call."""
 
     def __init__(self, unobserved: Handler, observed: Handler) -> None:
-        self.unobserved = unobserved
         self._unobserved = retryable(unobserved).attempt
         assert isinstance(observed, RetryableHandler)
         self._observed = observed.attempt
@@ -153,7 +155,7 @@ def _unless_forwarded(handler: Handler, observed: Handler, forwarder: Forwarder)
     async def choose(call: Call) -> Any:
         try:
             entry = forwarder.new_entry() if call.method.kind is _UNARY else b""
-        except Exception:  # logged later, when the observer is notified and fails again
+        except Exception:  # observe the call; an error is only logged if `begin` fails too
             entry = b""
         if not entry:
             return await observed(call)
@@ -182,13 +184,16 @@ class _ForwardedAttempts(RetryableHandler):
     def attempt(self, call: Call, recover: Recover | None = None) -> Awaitable[Any]:
         """Make one attempt at a call."""
         whole = call.traffic
+        # Report the attempt as usual if its call is fully observed (no entry) or has already ended (no context).
         if type(whole) is not MadeCall or not whole.entry or whole.context is None:
             return self._observed(call, recover)
-        if not whole.attempts and (metadata := self._forwarder.with_entry(call.metadata_bytes, whole.entry)):
+        if whole.attempts == 0 and (metadata := self._forwarder.with_entry(call.metadata_bytes, whole.entry)):
             whole.attempts = 1
             # Clear `exchange` as an observed attempt does, because an outgoing call has no server context.
             sent = replace(call, metadata_bytes=metadata, exchange=None, traffic=None)
-            return self._unobserved(sent, recover and functools.partial(_recover_original, recover, call))
+            if recover:
+                recover = functools.partial(_recover_original, recover, call)
+            return self._unobserved(sent, recover)
         # This attempt must be reported, so catch up on the `begin` that was skipped for the call.
         entry, whole.entry = whole.entry, b""
         whole.context.run(self._forwarder.resume, entry)
@@ -203,8 +208,8 @@ def _recover_original(
     return recover(call, began, error)
 
 
-class _Counters:
-    """Stands in for an observer's `CallCounter`, and also passes each outcome to other counters."""
+class _CounterGroup:
+    """Wraps an observer's `CallCounter`, and also passes each outcome to other counters."""
 
     __slots__ = ("_counter", "_others")
 
@@ -245,7 +250,9 @@ class CountedCalls:
 
     __slots__ = ("_observer", "_observers", "clock", "counter")
 
-    def __init__(self, counter: CallCounter | _Counters, observer: Observer, observers: Observers) -> None:
+    def __init__(
+        self, counter: CallCounter | _CounterGroup, observer: Observer, observers: Observers
+    ) -> None:
         self.counter = counter
         self.clock = exact_clock(asyncio.get_running_loop())
         self._observer = observer
@@ -286,25 +293,26 @@ class _Counting:
 
     # unary: The unary methods that have a counter. The C extension may handle calls to these methods.
 
-    def __init__(self, observer: Observer, timing: Sequence[OutcomeCounter], observed: Handler) -> None:
-        """Initialize the handler."""
-        # `observed` handles the calls that need `begin` and `end` notifications.
+    def __init__(
+        self, observer: Observer, outcome_counters: Sequence[OutcomeCounter], fallback: Handler
+    ) -> None:
+        """`fallback` handles the methods without a counter, and calls `begin` and `end` on all observers."""
         self._observer = observer
-        self._timing = timing
-        self._observed = observed
+        self._outcome_counters = outcome_counters
+        self._fallback = fallback
         # This empty group is only used for its rate-limited `log` method.
         self._observers = Observers((), Side.CLIENT)
-        self._known: dict[str, CountedCalls | None] = {}  # by path: interfaces can share methods
+        self._by_path: dict[str, CountedCalls | None] = {}  # interfaces can share methods
         self.unary: dict[MethodSpec, CountedCalls] = {}
 
     def around(self, handler: Handler) -> Handler:
         """Wrap a handler so that its calls are counted."""
-        known, find, observed = self.unary.get, self._find, self._observed
+        known, find, fallback = self.unary.get, self._find, self._fallback
 
         async def count(call: Call) -> Any:
             counted = known(call.method) or find(call.method)
             if counted is None:
-                return await observed(call)
+                return await fallback(call)
             counter, clock = counted.counter, counted.clock
             began = clock()
             counter.begun += 1
@@ -322,21 +330,20 @@ class _Counting:
 
     def _find(self, method: MethodSpec) -> CountedCalls | None:
         """Return the call counter for a method, creating it if necessary, or None if the method has no counter."""
-        if method.path not in self._known:
-            if len(self._known) >= _MAX_COUNTERS:
-                self._known.clear()
-            counter: CallCounter | _Counters | None
+        if method.path not in self._by_path:
+            if len(self._by_path) >= _MAX_COUNTERS:
+                self._by_path.clear()
+            counter: CallCounter | _CounterGroup | None
             counter = counter_of(self._observer, method, self._observers)
-            if counter is not None and self._timing:
-                # A stream outlasts its handler, so timing the handler would give the `_timing` observers a wrong
-                # duration. Dropping the counter sends the stream through `begin` and `end`. Without `_timing`, the
-                # counting observer decides alone: the built-in metrics return no counter for a stream.
-                others = [observer.outcomes(method) for observer in self._timing]
-                counter = _Counters(counter, others) if method.kind is _UNARY else None
-            self._known[method.path] = (
+            if counter is not None and self._outcome_counters:
+                # A stream outlasts its handler, so the outcome counters would get too short a duration. Without a
+                # counter, the stream is reported through `begin` and `end` instead.
+                others = [observer.outcomes(method) for observer in self._outcome_counters]
+                counter = _CounterGroup(counter, others) if method.kind is _UNARY else None
+            self._by_path[method.path] = (
                 None if counter is None else CountedCalls(counter, self._observer, self._observers)
             )
-        counted = self._known[method.path]
+        counted = self._by_path[method.path]
         if counted is not None and method.kind is CallKind.UNARY:
             if len(self.unary) >= _MAX_COUNTERS:
                 self.unary.clear()

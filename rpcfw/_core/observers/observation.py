@@ -38,15 +38,15 @@ class Observers:
     Attributes:
         each: The subscribed observers.
         clock: The loop's clock, with microsecond resolution.
-        counts_items: Whether any observer needs to be notified of individual stream items.
+        observes_items: Whether any observer needs to be notified of individual stream items.
     """
 
-    __slots__ = ("_logged", "clock", "counts_items", "each", "side")
+    __slots__ = ("_logged", "clock", "each", "observes_items", "side")
 
     def __init__(self, observers: Sequence[Observer], side: Side) -> None:
         self.each = tuple(observer for observer in observers if side in observer.sides)
         self.side = side
-        self.counts_items = any(type(observer).item is not Observer.item for observer in self.each)
+        self.observes_items = any(type(observer).item is not Observer.item for observer in self.each)
         self._logged: dict[Observer | None, float] = {}
         self.clock: Callable[[], float] = self._find_clock
 
@@ -77,8 +77,7 @@ class Observers:
         return self.clock()
 
 
-_NOBODY = Observers((), Side.SERVER)
-"""An empty group, as the default of `Observation.observers`."""
+_NO_OBSERVERS = Observers((), Side.SERVER)
 
 
 def check_observers(observers: Sequence[Observer]) -> None:
@@ -109,7 +108,7 @@ class Observation(ObservedCall):
         begun: The observers whose `begin` has run, with their tokens. Empty before and after the call.
     """
 
-    observers: Observers = _NOBODY
+    observers: Observers = _NO_OBSERVERS
     begun: Sequence[tuple[Observer, Any]] = ()
 
     def begin(self, only: Sequence[Observer] = ()) -> None:
@@ -124,7 +123,7 @@ class Observation(ObservedCall):
                 begun.append((observer, observer.begin(self)))
             except Exception as error:
                 observers.log(observer, error)
-        if self.items_received and observers.counts_items:
+        if self.items_received and observers.observes_items:
             self._notify_items(self.items_received, is_sent=False)
 
     def replied(self) -> None:
@@ -168,12 +167,12 @@ class Observation(ObservedCall):
             self.items_sent += count
         else:
             self.items_received += count
-        # Items belong to the reply if a server sends them, or if a client receives them.
-        if is_sent is (self.side is Side.SERVER):
+        is_reply = is_sent if self.side is Side.SERVER else not is_sent
+        if is_reply:
             self.reply_bytes += size
         else:
             self.request_bytes += size
-        if self.begun and self.observers.counts_items:
+        if self.begun and self.observers.observes_items:
             self._notify_items(count, is_sent=is_sent)
 
     def _notify_items(self, count: int, *, is_sent: bool) -> None:
@@ -258,21 +257,21 @@ class ObservedHandler(RetryableHandler):
         metadata = seen.call.metadata_bytes
         # Copy the call, so that this attempt's metadata does not leak into a retry.
         # `exchange` is the field behind `Call.server_context`, which an outgoing call does not have.
-        given = msgspec.structs.replace(call, metadata_bytes=metadata, exchange=None, traffic=seen)
+        outgoing = msgspec.structs.replace(call, metadata_bytes=metadata, exchange=None, traffic=seen)
         try:
-            result = await self._handler(given)
+            result = await self._handler(outgoing)
         except BaseException as error:
             seen.finish(error)
             began = seen.began_at
             # Break the reference cycle from `seen` through the error's traceback back to `seen`.
-            msgspec.structs.force_setattr(given, "traffic", None)
-            del seen, given
+            msgspec.structs.force_setattr(outgoing, "traffic", None)
+            del seen, outgoing
             if recover is None or not isinstance(error, RpcError):
                 raise
             failure = error
         else:
             if call.method.kind.streams_out:
-                ended = functools.partial(_end_stream, seen, given)
+                ended = functools.partial(_end_stream, seen, outgoing)
                 return through(result, lambda items: WatchedItems(items, ended))
             seen.finish()
             return result

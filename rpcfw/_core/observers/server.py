@@ -27,20 +27,23 @@ class _ServedMethod(Hashable, Protocol):
     spec: MethodSpec
 
 
+def _never_skip(metadata: bytes) -> bool:
+    return False
+
+
 class ServerObservers(Observers):
     """The observers that are attached to a server.
 
     Attributes:
-        has_fast_path: Whether `counted` uses counters. That requires that at most one other observer needs `begin`, or
-            that all of them can skip calls.
         counting: The observer that counts calls, if there is one.
-        timing: The observers that are also given the outcome of each counted call.
+        outcome_counters: The observers that are also given the outcome of each counted call.
+        others: All remaining observers. They need `begin` and `end` for each call that they do not skip.
+        has_fast_path: Whether `counted` uses counters. That requires that there is only one observer in `others`, or
+            that all of them can skip calls.
         counters: The counter for each method that has been called, or None if the method needs `begin` and `end`.
-        skipping: The observers other than `counting` and `timing`. Each is notified of a call unless its `skip` method
-            excludes the call, which the default method never does.
-        skips_served: A function that decides from a call's metadata whether to skip it. The C extension uses it, and
-            reports the other calls to `_notified`.
-        reports_failures: Whether a skipped call that fails is still reported to the observers in `skipping`.
+        skips_served: The C extension's replacement for the `skip` methods of `others`, which takes a call's metadata.
+            If there are such observers but this is None, the compiled path is disabled.
+        reports_failures: Whether a skipped call that fails is still reported to `others`.
         creates_spans: Whether an observer creates OpenTelemetry server spans.
     """
 
@@ -49,7 +52,7 @@ class ServerObservers(Observers):
         super().__init__(with_skipping(subscribed), Side.SERVER)
         # `Tracing` has this attribute. `_server/servicers/spans.py` checks the result to avoid a second span per call.
         self.creates_spans = any(hasattr(type(observer), "_creates_spans") for observer in subscribed)
-        self.counting, self.timing, others = counting_of(subscribed)
+        self.counting, self.outcome_counters, others = counting_of(subscribed)
         self.counters: dict[Hashable, CallCounter | None] = {}
         # An access log that only samples successful calls offers `sampled`, a variant of itself that can skip calls.
         sampled = getattr(others[0], "sampled", None) if len(others) == 1 else None
@@ -57,22 +60,22 @@ class ServerObservers(Observers):
         if isinstance(sampled, Observer):
             others = [sampled]
         self.has_fast_path = bool(subscribed) and (len(others) == 1 or all(map(skips, others)))
-        # Python calls `skip` itself before it notifies `skipping`. The C extension calls `skips_served` instead, and
-        # then notifies `_notified`. A function that always returns False therefore reports every call. If there are
-        # observers in `skipping` but `skips_served` is None, the compiled path is disabled.
-        self.skipping = self._notified = Observers(others, Side.SERVER)
+        self.others = Observers(others, Side.SERVER)
+        self._others_for_compiled_calls = self.others
         self.skips_served: Callable[[bytes], bool] | None = None
         if len(others) == 1:
-            self.skips_served = skips_served_of(others[0]) if skips(others[0]) else lambda metadata: False
+            self.skips_served = skips_served_of(others[0]) if skips(others[0]) else _never_skip
         elif others:
-            self.skips_served = lambda metadata: False  # each `SkippingObserver` decides in its `begin`
-            self._notified = Observers(with_skipping(others), Side.SERVER)
-            self._notified._logged = self._logged  # one rate limit for the errors of an observer
+            # One answer cannot apply to several observers. The C extension therefore reports every call, and a wrapper
+            # around each observer calls its `skip`.
+            self.skips_served = _never_skip
+            self._others_for_compiled_calls = Observers(with_skipping(others), Side.SERVER)
+            self._others_for_compiled_calls._logged = self._logged  # share the rate limit for errors
 
     def counted(self, method: _ServedMethod, call: Call, peer: str, size: int) -> CountedCall:
         """Return the object that reports a small unary call to the observers."""
-        # On the fast path, only the observers in `skipping` are notified. `self` is the group of all observers.
-        observers, counter = self.skipping, None
+        # On the fast path, only `others` are notified. `self` is the group of all observers.
+        observers, counter = self.others, None
         if not self.has_fast_path:
             observers = self
         elif self.counting is not None:
@@ -94,9 +97,10 @@ class ServerObservers(Observers):
 
     def running(self, call: Call, began: float, peer: str, size: int) -> CountedCall:
         """Return the object that reports a call which the C extension has started and counted."""
+        observers = self._others_for_compiled_calls
         # The fields are in the same order as in `counted`.
         return CountedCall(
-            call, _SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, self._notified, (), self, None
+            call, _SERVER, began, 0.0, peer, 0, size, 0, 0, 0, None, None, False, observers, (), self, None
         )  # fmt: skip
 
     def succeeded(self, counter: CallCounter, took_s: float) -> None:
@@ -107,8 +111,8 @@ class ServerObservers(Observers):
             self.log(self.counting, problem)
 
     def timed(self, method: _ServedMethod, took_s: float) -> None:
-        """Report a successful counted call to the observers in `timing`. Called by the C extension."""
-        for observer in self.timing:
+        """Report a successful counted call to `outcome_counters`. Called by the C extension."""
+        for observer in self.outcome_counters:
             observer.outcomes(method.spec).succeeded(took_s)
 
 
@@ -126,16 +130,14 @@ class CountedCall(Observation):
     counter: CallCounter | None = None
 
     def begin(self, only: Sequence[Observer] = ()) -> None:
-        """Count the call, and notify the other observers unless they skip it."""
+        """Count the call, and notify the other observers unless they skip it. `only` is ignored."""
         clock = self.observers.clock
         self.began_at = clock()
         if (counter := self.counter) is not None:
             counter.begun += 1
             counter.request_bytes += self.request_bytes
-        # The parameter `only` exists to match `Observation.begin`. Its value is overwritten here with the observers
-        # that do not skip this call.
-        if self.observers.each and (only := self._not_skipping()):
-            Observation.begin(self, only)
+        if self.observers.each and (interested := self._interested_observers()):
+            Observation.begin(self, interested)
 
     def replied(self) -> None:
         """Mark the call as finished as soon as its reply is queued.
@@ -165,19 +167,19 @@ class CountedCall(Observation):
                     counter.failed(took_s, self.code, self.error, refused=self.refused)
                 except Exception as problem:
                     self.server.log(self.server.counting, problem)
-                for observer in self.server.timing:
+                for observer in self.server.outcome_counters:
                     outcomes = observer.outcomes(self.call.method)
                     outcomes.failed(took_s, self.code, self.error, refused=self.refused)
             else:
                 # `replied` returns False for a slow call, whose duration must be recorded separately.
                 if not counter.replied(took_s, self.reply_bytes):
                     self.server.succeeded(counter, took_s)
-                for observer in self.server.timing:
+                for observer in self.server.outcome_counters:
                     observer.outcomes(self.call.method).succeeded(took_s)
         if self.begun:
             Observation.end(self, error)
 
-    def _not_skipping(self) -> list[Observer]:
+    def _interested_observers(self) -> list[Observer]:
         subscribed = []
         for observer in self.observers.each:
             try:

@@ -24,8 +24,8 @@ class Backoff:
 
     def next_s(self) -> float:
         """Return the next delay in the sequence."""
-        # `_last_s` is 0 at the start of the sequence, which selects `first_s`.
-        self._last_s = min(self._last_s * self.factor or self.first_s, self.max_s)
+        grown_s = self._last_s * self.factor  # 0 at the start of the sequence
+        self._last_s = min(grown_s or self.first_s, self.max_s)
         return self._jittered(self._last_s)
 
     def reset(self) -> None:

@@ -17,7 +17,7 @@ _S_PER_ENTRY = 5e-6
 """The minimum time between two checks, per call in progress: 1,000 calls are checked at most every 5 ms."""
 
 
-_READING_S = 0.1
+_POSTPONE_S = 0.1
 """After a stall, the time allowed for reading replies that have already arrived before their calls expire."""
 
 
@@ -30,7 +30,7 @@ class Deadlines:
         expire: Called for each expired call. It may remove the call.
     """
 
-    __slots__ = ("_context", "_entries", "_expire", "_is_reading", "_loop", "_timer", "next_look")
+    __slots__ = ("_context", "_entries", "_expire", "_is_postponed", "_loop", "_timer", "next_look")
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class Deadlines:
         self._timer: asyncio.TimerHandle | None = None
         self._context = contextvars.copy_context()
         """The connection's context. Otherwise the timer would keep the context of the call that set it."""
-        self._is_reading = False
+        self._is_postponed = False
         self.next_look = math.inf
         """The time at which the timer fires, or `math.inf`. Callers read it to skip `watch` for a later deadline."""
 
@@ -72,9 +72,9 @@ class Deadlines:
         self._timer, self.next_look = None, math.inf
         # If this process was stalled, replies may be waiting in the socket, so allow time to read them. Never do that
         # twice in a row, or calls would not expire on a loop that is always late.
-        self._is_reading = is_late and not self._is_reading
-        if self._is_reading:
-            self.watch(now + _READING_S)
+        self._is_postponed = is_late and not self._is_postponed
+        if self._is_postponed:
+            self.watch(now + _POSTPONE_S)
             return
         entries = list(self._entries())
         for stream, deadline in entries:

@@ -23,9 +23,9 @@ ThreadMark = Any
 NO_THREAD: ThreadMark = threading.RLock()
 """A `ThreadMark` lock that is not owned by any thread."""
 
-_here = threading.local()
+_this_thread = threading.local()
 _marks: weakref.WeakSet[ThreadMark] = weakref.WeakSet()
-_PLAIN = ("asyncio", "uvloop")
+_REAL_LOOP_PACKAGES = ("asyncio", "uvloop")
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
@@ -42,9 +42,9 @@ def mark_of_thread() -> ThreadMark:
     The thread never releases the lock, so `lock._is_owned()` is a fast way to check whether code is running in that
     thread.
     """
-    mark: ThreadMark = getattr(_here, "mark", NO_THREAD)
+    mark: ThreadMark = getattr(_this_thread, "mark", NO_THREAD)
     if not mark._is_owned():
-        mark = _here.mark = threading.RLock()
+        mark = _this_thread.mark = threading.RLock()
         mark.acquire()
         _marks.add(mark)
     return mark
@@ -82,4 +82,4 @@ def running_loop_check(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEvent
     # The caller uses the result's `is_running` method. asyncio and uvloop loops are returned unchanged, and their
     # `is_running` is true in every thread while the loop runs. The caller must therefore also check the thread, with a
     # lock from `mark_of_thread`.
-    return loop if type(loop).__module__.partition(".")[0] in _PLAIN else RunningLoopCheck(loop)
+    return loop if type(loop).__module__.partition(".")[0] in _REAL_LOOP_PACKAGES else RunningLoopCheck(loop)

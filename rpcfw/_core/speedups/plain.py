@@ -113,19 +113,19 @@ class Splitter:
         position, frames, unpack = 0, 0, HEADER.unpack_from
         size, limit, assemblies = len(data), self.max_frame_bytes, self._assemblies
         header_bytes = HEADER.size
-        last = size - header_bytes
-        # Frames that end before this are complete and within the limit.
-        surely_fine = size if size <= limit else 0
+        last_header_at = size - header_bytes
+        # If the whole read is within the limit, so is each complete frame in it. Otherwise, check every frame.
+        check_beyond = size if size <= limit else 0
         if not self._greeted:
             self._greet(data)
         while True:
             # Testing here takes one instruction, while a loop condition would take two.
-            if position > last:
+            if position > last_header_at:
                 break
             length, kind, flags, method, stream, extra = unpack(data, position)
             start = position + header_bytes
             position = start + length
-            if position > surely_fine:
+            if position > check_beyond:
                 if length > limit:
                     self._too_long(length)
                 if position > size:
@@ -160,7 +160,7 @@ class Splitter:
         raise NotImplementedError
 
     def _within(self, header: Header, body: bytes, handlers: OnFrames) -> int:
-        """Handle a frame that arrives while a chunked message is being received."""
+        """Handle a chunk, or any frame that arrives while a chunked message is being received."""
         raise NotImplementedError
 
 
@@ -372,18 +372,20 @@ def better_of(pair: tuple[Any, Any, NodeLoad, NodeLoad], same_s: float) -> Any:
     # `pair` holds the two nodes followed by their statistics. This covers the common case under load, in which the
     # nodes differ only in latency and calls in progress. Latencies measured within `same_s` seconds of each other are
     # compared without decay.
-    first, second, one, two = pair
+    first, second, first_load, second_load = pair
     # A latency of 0 means that the server has not been measured yet.
-    load, other = one.peak_s, two.peak_s
+    first_s, second_s = first_load.peak_s, second_load.peak_s
     if (
-        load
-        and other
+        first_s
+        and second_s
         and first.weight == second.weight > 0
-        and not one.consecutive_failures
-        and not two.consecutive_failures
-        and -same_s < two.seen_at - one.seen_at < same_s
+        and not first_load.consecutive_failures
+        and not second_load.consecutive_failures
+        and -same_s < second_load.seen_at - first_load.seen_at < same_s
     ):
-        return second if other * (two.in_flight + 1) < load * (one.in_flight + 1) else first
+        if second_s * (second_load.in_flight + 1) < first_s * (first_load.in_flight + 1):
+            return second
+        return first
     return None
 
 

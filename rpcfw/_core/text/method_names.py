@@ -62,12 +62,14 @@ def declared_name(service: str, name: str, methods: Collection[str]) -> str:
 def selectors(service: str, method: str) -> tuple[str, ...]:
     """Return the names that select a method, by priority: its path, its other spellings, and its service."""
     path = f"{service}/{method}"
-    # `other` is a spelling to exclude. ``Shop.Search`` could be the gRPC name of ``Shop/search``, but it more likely
-    # means the service ``Search`` in the package ``Shop``.
-    other = f"{service}.{pascal_case(method)}" if service[:1].isupper() and method[:1].islower() else ""
+    excluded = {path}
+    if service[:1].isupper() and method[:1].islower():
+        # ``Shop.Search`` could be the gRPC name of ``Shop/search``, but it more likely means the service ``Search`` in
+        # the package ``Shop``.
+        excluded.add(f"{service}.{pascal_case(method)}")
     # Sorting makes the priority the same in every process. The reverse order puts lowercase first, so
     # ``shop.Orders.get`` takes priority over the gRPC spelling ``shop.Orders.Get``.
-    return path, *sorted(spellings(service, method) - {path, other}, reverse=True), service
+    return path, *sorted(spellings(service, method) - excluded, reverse=True), service
 
 
 def _joined(service: str, method: str) -> set[str]:

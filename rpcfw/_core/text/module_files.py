@@ -91,27 +91,28 @@ def _root_around(folder: Path, path: Path) -> Path:
     If the folder is a namespace package, this is the parent of the outermost package. Otherwise it is the folder
     itself.
     """
-    names, is_in_package = _imports_beside(path)
+    names, has_relative_imports = _imports_beside(path)
     # If the files import their siblings by bare names, the folder holds scripts.
     if any((folder / name).is_dir() or (folder / f"{name}.py").is_file() for name in names):
         return folder
-    around = list(_importable_from(folder))
+    candidates = list(_importable_from(folder))
     # If they import an enclosing directory by name, that directory is a namespace package.
-    for inner, root in itertools.pairwise(around):
+    for inner, root in itertools.pairwise(candidates):
         if inner.name in names and not _is_found_elsewhere(inner.name):
             return root
     here = Path.cwd()
     on_path = {Path(entry) for entry in sys.path if entry} - {here}
-    for root in around:
+    for root in candidates:
         if root in on_path or (root.name == "src" and _is_of_project(root, here)):
             return root
     # Relative imports only work inside a package, so a folder that uses them is one even without `__init__.py`.
-    # `is_outermost` means that `locate` found no `__init__.py`, so `folder` is still the path's own directory.
-    is_outermost = folder == (path if path.is_dir() else path.parent)
-    if is_in_package and is_outermost and len(around) > 1:
+    # `locate` only passes the path's own directory if that has no such file.
+    lacks_init_file = folder == (path if path.is_dir() else path.parent)
+    if has_relative_imports and lacks_init_file and len(candidates) > 1:
         # Use the nearest ancestor that is the current directory or a project root, or else the folder's parent.
         return next(
-            (root for root in around[1:] if root == here or (root / "pyproject.toml").is_file()), around[1]
+            (root for root in candidates[1:] if root == here or (root / "pyproject.toml").is_file()),
+            candidates[1],
         )
     return folder
 

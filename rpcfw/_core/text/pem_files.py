@@ -31,9 +31,9 @@ def for_openssl(path: Path | str) -> Iterator[str]:
     data = Path(path).read_bytes() if os.path.isfile(path) else b""
     decoded = pem_text(data).encode()
     # For a UTF-8 file, decoding only removes the byte order mark and normalizes the line endings.
-    unchanged = data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
-    # No copy is needed for UTF-8 or a legacy encoding, in which the PEM blocks are already ASCII.
-    if decoded == unchanged or decoded == data.decode("latin-1").encode():
+    is_utf8 = decoded == data.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
+    is_legacy_encoding = decoded == data.decode("latin-1").encode()
+    if is_utf8 or is_legacy_encoding:  # the PEM blocks are already ASCII
         yield os.fspath(path)
     elif hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
         with open(os.memfd_create("pem"), "wb", buffering=0) as memory:

@@ -54,7 +54,8 @@ class _AcceptedData:
         matches = []
         for keys, allowed in self.tags:
             if given := [fields[key] for key in keys if key in fields]:
-                matches.append(getattr(given[0], "value", given[0]) in allowed)
+                tag = getattr(given[0], "value", given[0])  # unwraps an enum member
+                matches.append(tag in allowed)
         return all(matches), len(matches), len(self.names & fields.keys()), -len(self.names)
 
 
@@ -139,8 +140,8 @@ class MemberSelector:
         elif self._is_untagged:
             return max(places, key=lambda place: _item_score(self._members[place], items_of(value) or ()))
         else:  # array-like Structs, whose first item is the tag
-            keys, _ = self._data[places[0]].tags[0]
-            fields = dict(zip(keys, value, strict=False))
+            tag_keys, _ = self._data[places[0]].tags[0]  # one key, which all of them share
+            fields = dict(zip(tag_keys, value, strict=False))
         return max(places, key=lambda place: self._data[place].score(fields))
 
     def _of_kind(self, kind: type) -> list[int]:
@@ -252,7 +253,9 @@ class DataclassChooser:
             if isinstance(member, Record) and member.class_kind == "dataclass"
         }
         places = list(self._classes)
-        self._owners = {name: places[index] for name, index in own_fields([*self._classes.values()]).items()}
+        self._by_unique_field = {
+            name: places[index] for name, index in own_fields([*self._classes.values()]).items()
+        }
         self._tag, self._by_tag = self._common_tag()
         fields = [field for record in self._classes.values() for field in record.fields]
         names = {field.name for field in fields}
@@ -265,7 +268,8 @@ class DataclassChooser:
         tags = {place: tags_of(record) for place, record in self._classes.items()}
         for name in next(iter(tags.values())):
             pairs = [(value, place) for place, own in tags.items() for value in own.get(name, ())]
-            if all(name in own for own in tags.values()) and len(dict(pairs)) == len(pairs):
+            is_in_every_class = all(name in own for own in tags.values())
+            if is_in_every_class and len(dict(pairs)) == len(pairs):  # no two classes share a value
                 return name, dict(pairs)
         return None, {}
 
@@ -278,10 +282,12 @@ class DataclassChooser:
             if isinstance(tag, str | int) and tag in self._by_tag:
                 return self._by_tag[tag]
             raise ValueError(f"the field `{self._tag}` must be one of {', '.join(map(repr, self._by_tag))}")
-        found = {place for name, place in self._owners.items() if name in data}
+        found = {place for name, place in self._by_unique_field.items() if name in data}
         if not data:
             found = {place for place, record in self._classes.items() if not record.fields}
         if len(found) == 1:
             return found.pop()
-        expected = [f"`{name}` ({self._classes[place].cls.__name__})" for name, place in self._owners.items()]
+        expected = [
+            f"`{name}` ({self._classes[place].cls.__name__})" for name, place in self._by_unique_field.items()
+        ]
         raise ValueError(f"expected the fields of exactly one member of the union: {', '.join(expected)}")

@@ -59,9 +59,9 @@ def _mode_of_field(model: Model, field: TypedField) -> Mode:
     if node.holds(Custom):  # in Python mode, pydantic leaves custom types for rpcfw to convert
         return "python" if is_conditional(model, field) else ""
     parts = list(node.walk(Reach.OUTSIDE_CLASSES))
-    special = [part for part in parts if _is_special(part) and not part.children]
+    not_native = [part for part in parts if _is_not_native(part) and not part.children]
     has_bytes = any(part.cls is bytes for part in parts)
-    if has_bytes and special and all(is_secret(part) or is_sent_as_text(part.cls) for part in special):
+    if has_bytes and not_native and all(is_secret(part) or is_sent_as_text(part.cls) for part in not_native):
         return "python"  # JSON cannot represent binary data
     if is_conditional(model, field) or not is_native(node):
         return "json"
@@ -77,13 +77,13 @@ def _names_members(model: Model, field: TypedField) -> bool:
     return not any(part.cls in (re.Pattern, fractions.Fraction) for part in parts)
 
 
-def _is_special(node: Node) -> bool:
+def _is_not_native(node: Node) -> bool:
     return isinstance(node, Foreign | Custom | Reference | Unsupported)
 
 
 def is_native(node: Node) -> bool:
     """Return whether a type consists only of scalars, enums, collections and classes with fields."""
-    return not node.holds(_is_special, Reach.OUTSIDE_CLASSES)
+    return not node.holds(_is_not_native, Reach.OUTSIDE_CLASSES)
 
 
 def is_plain_field(model: Model, field: TypedField) -> bool:

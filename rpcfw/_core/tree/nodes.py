@@ -135,14 +135,14 @@ class Node:
         while pending:
             node = pending.pop()
             yield node
-            if not node._is_within(reach):
+            if not node._walks_children(reach):
                 continue
             for child in node.children:
                 if child not in seen:
                     seen.add(child)
                     pending.append(child)
 
-    def _is_within(self, reach: Reach) -> bool:
+    def _walks_children(self, reach: Reach) -> bool:
         """Return whether a walk with this reach visits the children of this node."""
         return True
 
@@ -307,14 +307,14 @@ class Record(Node):
             for field, node in zip(self.shape.fields, self.children, strict=True)
         )
 
-    def _is_within(self, reach: Reach) -> bool:
+    def _walks_children(self, reach: Reach) -> bool:
         return reach is not Reach.OUTSIDE_CLASSES
 
 
 class PydanticClass(Record):
     """A class that pydantic validates: a pydantic dataclass, or a `Model`."""
 
-    def _is_within(self, reach: Reach) -> bool:
+    def _walks_children(self, reach: Reach) -> bool:
         return reach is Reach.EVERYWHERE
 
 

@@ -155,7 +155,7 @@ def _unwrapped(declared: object) -> tuple[object, tuple[object, ...], str]:
             inside, added = _peel(inner)
         except UnresolvedAnnotation as error:
             return inner, notes, str(error)
-        if inside is inner and not is_alias(inner):
+        if inside is inner and not is_alias(inner):  # `type A = A` must reach the error below
             return inner, notes, ""
         inner = inside
         notes = added + notes

@@ -45,8 +45,8 @@ def stored_fields(record: Record) -> Sequence[Field]:
 
     Release 0.4.0 did not distinguish the two kinds of dataclass, and its stored descriptions must still match.
     """
-    # A `Model` is a `PydanticClass` too, so this is true for every class except a pydantic dataclass.
-    if isinstance(record, Model) or not isinstance(record, PydanticClass):
+    is_pydantic_dataclass = isinstance(record, PydanticClass) and not isinstance(record, Model)
+    if not is_pydantic_dataclass:
         return record.shape.fields
     hints = class_hints(record.cls, record.arguments)
     return [

@@ -147,18 +147,17 @@ def is_input_validator(note: object) -> bool:
     return is_instance_of(note, *_INPUT_VALIDATORS)
 
 
-def takes_input(node: Node) -> bool:
+def has_input_validator_note(node: Node) -> bool:
     """Return whether a type's own metadata has a validator that receives the raw input, such as `BeforeValidator`."""
     return has_note(node, *_INPUT_VALIDATORS)
 
 
-def sees_input(node: Node) -> bool:
+def may_arrive_as_other_type(node: Node) -> bool:
     """Return whether the data that is received for a type may have another type.
 
     For example, an `int` may arrive as text if a `BeforeValidator` parses the text, or if a `PlainSerializer` wrote it.
-    `takes_input` only covers the validator.
     """
-    return takes_input(node) or bool(serializers_of(node, is_json=False))
+    return has_input_validator_note(node) or bool(serializers_of(node, is_json=False))
 
 
 def has_validator_note(node: Node) -> bool:

@@ -49,7 +49,7 @@ class Distinction:
     Attributes:
         discriminator: The field whose value identifies a class. It is empty if required fields do that, and None if
             no two members share a family.
-        rivals: Members that a receiver cannot tell apart. `is_untagged` decides whether the sender names them.
+        rivals: Members that a receiver cannot distinguish. `is_untagged` decides whether the sender names them.
         family: The family that the rivals share, such as "text" or "map".
     """
 
@@ -137,10 +137,9 @@ def _name_of(node: Node, depth: int) -> str:
     return str(node.cls.__name__)
 
 
-def _wire_forms(node: Node, around: tuple[Node, ...] = ()) -> Iterator[Node]:
+def _wire_forms(node: Node, enclosing: tuple[Node, ...] = ()) -> Iterator[Node]:
     """Yield the types in which the values of a type are sent, after flattening unions and root models."""
-    # `around` holds the enclosing nodes. This ends the recursion for a root model that contains itself.
-    if node in around:
+    if node in enclosing:  # a root model that contains itself
         return
     if is_sent_as_name(node):
         yield node_of(str)
@@ -156,7 +155,7 @@ def _wire_forms(node: Node, around: tuple[Node, ...] = ()) -> Iterator[Node]:
             yield node
             return
     for part in inside:
-        yield from _wire_forms(part, (*around, node))
+        yield from _wire_forms(part, (*enclosing, node))
 
 
 @per_node
@@ -240,8 +239,9 @@ def _discriminator(rivals: Sequence[Node]) -> str | None:
     class_kinds = {record.class_kind for record in records}
     tags = [record.shape.tag for record in records if record.shape.tag]
     candidates = []
-    if len(tags) == len(records) and len({name for name, _ in tags}) == 1:
-        candidates = [tags[0][0]]
+    tag_fields = {name for name, _ in tags}
+    if len(tags) == len(records) and len(tag_fields) == 1:  # msgspec Structs with the same `tag_field`
+        candidates = [*tag_fields]
     elif class_kinds in ({"model"}, {"dataclass"}):
         candidates = [field.name for field in records[0].fields]
     for name in candidates:
@@ -256,8 +256,8 @@ def _values_of_field(record: Record, name: str) -> list[object]:
         return [record.shape.tag[1]]
     forms = [form for field in record.fields if field.name == name for form in _wire_forms(field.node)]
     choices = [form for form in forms if isinstance(form, Choice) and not form.is_nullable]
-    is_one_set = len(choices) == 1 or all(choice.is_literal for choice in choices)
-    if len(choices) < len(forms) or not is_one_set:
+    is_one_enum_or_literals = len(choices) == 1 or all(choice.is_literal for choice in choices)
+    if len(choices) < len(forms) or not is_one_enum_or_literals:
         return []
     return list(dict.fromkeys(value for choice in choices for value in choice.values))
 

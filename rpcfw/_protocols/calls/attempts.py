@@ -92,13 +92,13 @@ def has_key(metadata: bytes) -> bool:
     return metadata.find(_KEY_ON_THE_WIRE) >= 0 or metadata.find(_MEMORY_ON_THE_WIRE) >= 0
 
 
-def check_server(call: Call, peer: str, memory: str) -> None:
+def check_server(call: Call, peer: str, cache_id: str) -> None:
     """Reject a call that has an idempotency key if the server cannot prevent the call from running twice.
 
     Args:
         call: a call with an idempotency key in its metadata.
         peer: the server's address.
-        memory: the ID of the server's idempotency cache, or an empty string if it has none.
+        cache_id: the ID of the server's idempotency cache, or an empty string if it has none.
 
     Raises:
         RpcError: ABORTED if an earlier attempt went to another server, or if the server has restarted since.
@@ -108,8 +108,8 @@ def check_server(call: Call, peer: str, memory: str) -> None:
         return
     metadata = call.metadata
     # A retry carries the ID of the cache that the first attempt was sent to. No other cache can detect the duplicate.
-    known_to = metadata.get(MEMORY)
-    if known_to is not None and known_to != memory:
+    first_cache_id = metadata.get(MEMORY)
+    if first_cache_id is not None and first_cache_id != cache_id:
         raise RpcError(
             Code.ABORTED,
             f"{call.method.path}: cannot determine whether the first attempt of this call succeeded. Either {peer} "
@@ -119,9 +119,9 @@ def check_server(call: Call, peer: str, memory: str) -> None:
         )
     key = metadata.get(KEY)
     # Without a cache, a bytes key causes at most a warning. A replicated service detects duplicates by itself.
-    if isinstance(key, bytes) and not memory:
+    if isinstance(key, bytes) and not cache_id:
         check_uncached_key(call.method, call.metadata_bytes)
-    if isinstance(key, str) and not memory and not is_replicated_method(call.method):
+    if isinstance(key, str) and not cache_id and not is_replicated_method(call.method):
         raise RpcError(
             Code.FAILED_PRECONDITION,
             f"{call.method.path}: {peer} has no idempotency cache, so the idempotency key {key!r} cannot "

@@ -29,7 +29,7 @@ class CallQueue:
         self._calls = calls
         self._most = most
         self._waiting: OrderedDict[asyncio.Future[bool], Call] = OrderedDict()
-        self._woken = 0  # calls that were admitted but have not started yet
+        self._woken = 0  # calls that have left the queue, but whose tasks have not resumed yet
         self.limit = 0
 
     def __len__(self) -> int:

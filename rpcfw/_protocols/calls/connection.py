@@ -113,9 +113,8 @@ class PooledConnection:
             if future is not None and isinstance(error, asyncio.CancelledError):
                 self.give_up(stream, Code.CANCELLED)
             future = None  # break the cycle: future -> error -> traceback -> this frame
-            # From here on, `result` is the awaitable of the next attempt, or None if there is no further attempt.
-            result = next_attempt(call, recover, above, began, error)
-            if result is None:
+            retry = next_attempt(call, recover, above, began, error)
+            if retry is None:
                 if counted is not None:
                     counted.failed(clock() - began, error)
                 raise
@@ -124,8 +123,7 @@ class PooledConnection:
             if counted is not None and not counted.counter.replied(clock() - began, 0):
                 counted.succeeded(clock() - began)
             return result
-        # Only a failed attempt reaches this line.
-        return await (result if counted is None else counted.outcome_of(result, began))
+        return await (retry if counted is None else counted.outcome_of(retry, began))
 
     async def opened(self, timeout_s: float) -> None:
         """Wait for the handshake. On failure or timeout, close the connection and raise RpcError UNAVAILABLE."""

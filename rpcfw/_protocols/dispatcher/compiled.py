@@ -28,7 +28,7 @@ def compiled_dispatch(dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop) -
     observers = dispatcher.observers
     # The core decides from the encoded metadata whether observers skip a call (`skips_served`). It cannot do that for
     # an observer that has its own `skip` method.
-    if observers.skipping and observers.skips_served is None:
+    if observers.others and observers.skips_served is None:
         return None
     callbacks = CompiledDispatch(dispatcher)
     dispatch: object = choice.compiled.Dispatch(
@@ -37,9 +37,9 @@ def compiled_dispatch(dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop) -
         task_factory=loop.get_task_factory,
         observers=observers,
         # `counters` has the metrics of each method. The `timed` callback reports the duration of a successful call to
-        # the observers in `timing`.
+        # the observers in `outcome_counters`.
         counters=None if observers.counting is None else observers.counters,
-        timed=observers.timed if observers.timing else None,
+        timed=observers.timed if observers.outcome_counters else None,
         skips_served=observers.skips_served,
         clock=exact_clock(loop) if callbacks.is_timed else None,
         # The server's totals, such as `running` and `served`.

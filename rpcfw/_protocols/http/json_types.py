@@ -25,7 +25,7 @@ from rpcfw._core.tree import (
     node_of,
 )
 from rpcfw._core.tree.classes import reads_input
-from rpcfw._core.tree.traits import is_encoded, takes_input
+from rpcfw._core.tree.traits import has_input_validator_note, is_encoded
 from rpcfw._protocols.http.context import File
 
 UrlStyle = Literal["value", "list", "json"]
@@ -79,7 +79,7 @@ def message_keys(declared: Any) -> set[str] | None:
 
 def validates_input(declared: Any, field: str = "") -> bool:
     """Return whether a validator receives the unconverted input of a type, or of the given field of a model."""
-    if any(map(takes_input, node_of(declared).members)):
+    if any(map(has_input_validator_note, node_of(declared).members)):
         return True
     return any(reads_input(cls, field) for cls in _pydantic_classes(declared))
 

@@ -36,7 +36,7 @@ from rpcfw._core.tree import (
     node_of,
 )
 from rpcfw._core.tree.classes import config_of, decorators_of, reads_input
-from rpcfw._core.tree.traits import has_note, takes_input
+from rpcfw._core.tree.traits import has_input_validator_note, has_note
 from rpcfw._protocols.mcp.messages import quoted
 
 
@@ -266,7 +266,7 @@ def _node_contents(node: Node) -> Iterator[_Contents]:
 
 def _reads_raw_input(node: Node) -> bool:
     """Return whether a program's own code receives the JSON of a type, and so may read any name."""
-    if takes_input(node) or has_note(node, "SkipValidation"):
+    if has_input_validator_note(node) or has_note(node, "SkipValidation"):
         return True
     if isinstance(node, PydanticClass):
         return reads_input(node.cls) or _has_own_init(node.cls)

@@ -44,11 +44,11 @@ from rpcfw._core.tree.model_fields import serializer_mode
 from rpcfw._core.tree.traits import (
     foreign_kind,
     has_encoding,
+    has_input_validator_note,
     is_described,
     is_secret,
     is_table,
     serializers_of,
-    takes_input,
 )
 from rpcfw._core.tree.unions import LITERAL_NAME, is_untagged, member_names
 from rpcfw._protocols.protobuf.messages import ProtoEnum
@@ -176,10 +176,10 @@ class _Context:
         has_serializer = bool(serializers_of(node))
         # A model's `val_json_bytes` says how to read a serializer's text, unless a validator receives that text first.
         # Such a validator also disables `is_lax`, as explained in `in_field`.
-        is_read_by_model = self.is_in_model and not takes_input(node)
+        is_read_by_model = self.is_in_model and not has_input_validator_note(node)
         return _Context(
             aliases=(*self.aliases, node) if _may_recur(node) else self.aliases,
-            is_lax=(self.is_lax or has_serializer) and not takes_input(node),
+            is_lax=(self.is_lax or has_serializer) and not has_input_validator_note(node),
             text_encoding=self.text_encoding,
             has_unknown_format=self.has_unknown_format or (has_serializer and not is_read_by_model),
             is_in_model=self.is_in_model,
@@ -399,7 +399,8 @@ def _copier(default: object) -> Callable[[], object]:
 def _has_unknown_format(record: PydanticClass, field: TypedField) -> bool:
     """Return whether a serializer writes a field, and a validator receives that output before pydantic converts it."""
     return has_serializer(record, field) and (
-        reads_input(record.cls, field.name) or field.node.holds(takes_input, Reach.OUTSIDE_CLASSES)
+        reads_input(record.cls, field.name)
+        or field.node.holds(has_input_validator_note, Reach.OUTSIDE_CLASSES)
     )
 
 

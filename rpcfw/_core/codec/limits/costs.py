@@ -36,7 +36,7 @@ from rpcfw._core.tree import (
     Union,
     per_node,
 )
-from rpcfw._core.tree.traits import is_foreign, is_table, sees_input
+from rpcfw._core.tree.traits import is_foreign, is_table, may_arrive_as_other_type
 from rpcfw._core.tree.unions import is_untagged, member_names
 
 FIELD_BYTES = 48
@@ -342,7 +342,7 @@ def validated_parts(node: Node) -> Iterator[Node]:
 
 def _has_hook(node: Node) -> bool:
     """Return whether msgspec decodes a type as built-in data first, and passes that data to a Python hook."""
-    return is_foreign(node) or sees_input(node)
+    return is_foreign(node) or may_arrive_as_other_type(node)
 
 
 def _wire_of(node: Node) -> Node | None:
@@ -350,7 +350,7 @@ def _wire_of(node: Node) -> Node | None:
 
 
 def _least_price(node: Node) -> int:
-    if sees_input(node):
+    if may_arrive_as_other_type(node):
         return HOOK_BYTES
     is_checked = any(type(note).__module__.startswith(("annotated_types", "pydantic")) for note in node.notes)
     return _CHECKED_BYTES if is_checked else 0

@@ -26,11 +26,11 @@ from rpcfw._core.codec.receive.explanations import explain_conversion
 from rpcfw._core.tree import Choice, Custom, Node, Reach, Record, node_of
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
+    has_input_validator_note,
     is_foreign,
     is_input_validator,
     is_instance_of,
     serializers_of,
-    takes_input,
 )
 from rpcfw._core.tree.unions import is_untagged
 
@@ -129,7 +129,7 @@ class InputValidator:
             self._converts_without_user_code and not is_json
         )
         # JSON must match the type strictly, unless a validator has read it first and may have returned another type.
-        allows_coercion = not is_json or takes_input(node)
+        allows_coercion = not is_json or has_input_validator_note(node)
         # Only one library applies lax rules, such as reading "1" as 1. If pydantic can do so, msgspec stays strict and
         # `_convert_output` passes rejected values on to pydantic.
         self._pydantic_decides = (

@@ -30,7 +30,7 @@ from rpcfw._core.codec.receive.targets import target_of
 from rpcfw._core.custom_types import CustomType
 from rpcfw._core.tree import Choice, Custom, Model, Node, PydanticClass, Reach, Record, TypedField, Union
 from rpcfw._core.tree.classes import reads_input
-from rpcfw._core.tree.traits import is_encoded, is_foreign, takes_input, wire_types
+from rpcfw._core.tree.traits import has_input_validator_note, is_encoded, is_foreign, wire_types
 from rpcfw._core.tree.unions import is_untagged
 
 MAX_REWRITTEN_BYTES = 1 << 20
@@ -220,7 +220,7 @@ class _Rewriter(Walker):
     is_input: bool = False
 
     def of(self, node: Node) -> Convert:
-        if takes_input(node) and not self.is_input:
+        if has_input_validator_note(node) and not self.is_input:
             return dataclasses.replace(self, is_input=True).of(node)
         if isinstance(node, Custom):
             return (

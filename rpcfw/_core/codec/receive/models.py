@@ -62,15 +62,15 @@ from rpcfw._core.tree.model_fields import serializer_mode
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
     constrained_class,
+    has_input_validator_note,
     has_note,
     is_encoded,
     is_foreign,
     is_secret,
     is_table,
     is_unknown_to_pydantic,
+    may_arrive_as_other_type,
     runs_validators,
-    sees_input,
-    takes_input,
 )
 from rpcfw._core.tree.unions import LITERAL_NAME, is_untagged, member_names, named_member
 
@@ -287,7 +287,7 @@ class _MemberValue(Walker):
             return _NamedMembers(self.dialect).of(node)
         if node.wrapped:
             convert = self.of(node.bare)
-            return _unchanged_on_error(convert) if sees_input(node) else convert
+            return _unchanged_on_error(convert) if may_arrive_as_other_type(node) else convert
         # Convert the value as a whole in three cases:
         # - The value becomes an instance, whose fields pydantic does not validate again.
         # - The type has no validators or encodings, so a second validation changes nothing.
@@ -447,7 +447,7 @@ def _unconstrained(node: Node) -> object:
         return plain
     # Keep a type with a validator unchanged, because the validator may be needed to read a serializer's output. Keep a
     # type alias too, because rewriting a recursive alias would never end.
-    has_validator = takes_input(node) or has_note(node, "AfterValidator")
+    has_validator = has_input_validator_note(node) or has_note(node, "AfterValidator")
     is_built_in = isinstance(node, Scalar | Union | Items | Positions | Entries) and not node.holds(Record)
     if has_validator or is_encoded(node) or node.is_alias or not is_built_in:
         return node.declared
@@ -496,7 +496,7 @@ def _reads_lax_input(owner: Record, field: TypedField) -> bool:
     """Return whether a validator receives the data of a field that strict mode does not apply to."""
     if not isinstance(owner, PydanticClass) or _declares_strict(owner) or field.node.holds(_declares_strict):
         return False
-    return reads_input(owner.cls, field.name) or field.node.holds(takes_input)
+    return reads_input(owner.cls, field.name) or field.node.holds(has_input_validator_note)
 
 
 def _needs_preparation(node: Node) -> bool:

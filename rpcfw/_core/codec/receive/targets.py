@@ -46,7 +46,7 @@ from rpcfw._core.tree import (
 )
 from rpcfw._core.tree.members import DataclassChooser, selector_of
 from rpcfw._core.tree.reader import rewritten
-from rpcfw._core.tree.traits import is_foreign, sees_input
+from rpcfw._core.tree.traits import is_foreign, may_arrive_as_other_type
 from rpcfw._core.tree.unions import is_untagged, joins_dataclasses
 
 _MAX_EXPANDED_REFERENCES = 64
@@ -161,7 +161,7 @@ def is_substituted(node: Node) -> bool:
 
     The type then gets a placeholder. For the other kind of substitute, a private copy of a class, see `_is_copied`.
     """
-    return is_adapted(node) or sees_input(node) or (not node.wrapped and _needs_selection(node))
+    return is_adapted(node) or may_arrive_as_other_type(node) or (not node.wrapped and _needs_selection(node))
 
 
 @per_node
@@ -178,7 +178,7 @@ def is_adapted(node: Node) -> bool:
     parts = [part.bare for part in inner.walk(Reach.OUTSIDE_CLASSES) if not isinstance(part, Union)]
     classes = {part for part in parts if part.cls is not type(None)}
     are_models = bool(classes) and all(isinstance(part, Model) for part in classes)
-    return are_models and (len(classes) > 1 or sees_input(node))
+    return are_models and (len(classes) > 1 or may_arrive_as_other_type(node))
 
 
 def _only_pydantic_accepts(node: Node) -> bool:
@@ -199,7 +199,9 @@ def _needs_selection(node: Node) -> bool:
     """Return whether a type is a union whose member msgspec cannot select."""
     return len(node.members) > 1 and (
         joins_dataclasses(node)
-        or any(isinstance(member, PydanticClass) or sees_input(member) for member in node.members)
+        or any(
+            isinstance(member, PydanticClass) or may_arrive_as_other_type(member) for member in node.members
+        )
         or any(map(_is_deferred_alias, node.children))
     )
 
@@ -374,7 +376,7 @@ def _placeholder(node: Node, reader: Callable[[DataDialect], Convert]) -> type:
 
 
 def _reader_of(node: Node) -> Callable[[DataDialect], Convert]:
-    if sees_input(node):
+    if may_arrive_as_other_type(node):
 
         def validator(dialect: DataDialect) -> Convert:
             converter = functools.partial(converter_of, dialect=dialect)
@@ -396,7 +398,9 @@ def _union_reader(node: Node, dialect: DataDialect) -> Convert:
     chooser = DataclassChooser(node) if joins_dataclasses(node) else None
     converters = [converter_of(member, dialect) for member in node.members]
     # If no member matches, prefer one whose validator may convert the data. Otherwise, the first reports the error.
-    fallback = next((place for place, member in enumerate(node.members) if sees_input(member)), 0)
+    fallback = next(
+        (place for place, member in enumerate(node.members) if may_arrive_as_other_type(member)), 0
+    )
     is_nullable = node.is_nullable
 
     def read(data: object) -> object:

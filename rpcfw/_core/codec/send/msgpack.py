@@ -76,6 +76,7 @@ from rpcfw._core.tree.model_fields import is_native, mode_of_encoded, serializer
 from rpcfw._core.tree.reader import rewritten
 from rpcfw._core.tree.traits import (
     has_encoding,
+    has_input_validator_note,
     holds_encoded,
     holds_messages,
     holds_secrets,
@@ -83,7 +84,6 @@ from rpcfw._core.tree.traits import (
     is_encoded,
     is_secret,
     serializers_of,
-    takes_input,
 )
 from rpcfw._core.tree.unions import (
     MEMBER_KEY,
@@ -188,7 +188,7 @@ class Reducer(Walker, Policy):
 
     def _reducer_for(self, node: Node) -> Reducer:
         """Return the reducer for a type, which differs from this one if a validator reads the type's raw input."""
-        return self._as_input() if takes_input(node) else self
+        return self._as_input() if has_input_validator_note(node) else self
 
     def _members(self, node: Union) -> list[tuple[Node, Reducer]]:
         members = node.bare.members

@@ -33,11 +33,11 @@ from rpcfw._core.tree import Items, Model, Node, Positions, PydanticClass, Recor
 from rpcfw._core.tree.classes import has_own_model_validate, reads_input
 from rpcfw._core.tree.traits import (
     has_encoding,
+    has_input_validator_note,
     holds_messages,
     is_table,
     is_unknown_to_pydantic,
     runs_validators,
-    takes_input,
 )
 
 
@@ -173,7 +173,7 @@ def reads_its_input(node: Node) -> bool:
     """Return whether a type, or one of its fields, has a validator that receives the raw input."""
     if isinstance(node, PydanticClass):
         return any(reads_input(node.cls, field.name) for field in node.fields)
-    return takes_input(node)
+    return has_input_validator_note(node)
 
 
 def has_aliases(node: Node) -> bool:

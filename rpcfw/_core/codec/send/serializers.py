@@ -34,13 +34,13 @@ from rpcfw._core.tree import Custom, Model, Node, Reach, Record, node_of
 from rpcfw._core.tree.built_ins import SCALARS, items_of
 from rpcfw._core.tree.traits import (
     has_encoding,
+    has_input_validator_note,
     holds_encoded,
     holds_messages,
     is_array,
     is_encoded,
     is_instance_of,
     serializers_of,
-    takes_input,
 )
 
 if TYPE_CHECKING:
@@ -173,7 +173,9 @@ class _FieldNames(Walker):
     def of(self, node: Node) -> Convert:
         # A type with a validator of raw input, as in `Annotated[User, BeforeValidator(parse)]`, is not renamed. If the
         # serializer writes the alias "userName", the receiver's `parse` therefore gets that key.
-        return self.inside(node) if node.holds(_names_by_alias) and not takes_input(node) else same
+        return (
+            self.inside(node) if node.holds(_names_by_alias) and not has_input_validator_note(node) else same
+        )
 
     def record(self, node: Record) -> Convert:
         convert = super().record(node)

@@ -28,7 +28,7 @@ from rpcfw._core.codec.send.stand_ins import is_revealing
 from rpcfw._core.tree import Model, Node, Reach, TypedField, per_node
 from rpcfw._core.tree.classes import changes_writers, decorators_of, has_validators, reads_input
 from rpcfw._core.tree.model_fields import is_conditional, is_plain_field, serializer_mode
-from rpcfw._core.tree.traits import holds_secrets, is_open, runs_validators, takes_input
+from rpcfw._core.tree.traits import has_input_validator_note, holds_secrets, is_open, runs_validators
 
 _MINUTE = datetime.timedelta(minutes=1)
 _reduced = ContextVar[dict[tuple[int, Model], tuple[object, object]] | None]("rpcfw_reduced", default=None)
@@ -50,7 +50,7 @@ def with_offset(value: Any) -> object:
 
 def has_input_validator(model: Model, field: TypedField) -> bool:
     """Return whether a validator of a model receives the data of a field before it is converted."""
-    return reads_input(model.cls, field.name) or takes_input(field.node)
+    return reads_input(model.cls, field.name) or has_input_validator_note(field.node)
 
 
 def may_need_serializer(node: Node) -> bool:

@@ -54,11 +54,11 @@ def agree(server: Schema, client: Schema, comparison: Comparison) -> Agreement:
         return Agreement(
             (f"the server declares it as {server['kind']}, and this client as {client['kind']}",)
         )
-    sent = [*comparison.parameters(_plain(server), _plain(client), Owner("", "parameter"))]
+    sent = [*comparison.parameters(_not_streamed(server), _not_streamed(client), Owner("", "parameter"))]
     for theirs, ours in zip(_streamed(server), _streamed(client), strict=True):
         sent += comparison.types(theirs["type"], ours["type"], ours["name"])
     # Two result types are incompatible if None is their only common value, as with `int | None` and `str | None`.
-    received = [*comparison.types(server["result"], client["result"], "the result", none_suffices=False)]
+    received = [*comparison.types(server["result"], client["result"], "the result", counts_shared_none=False)]
     known = {error["name"]: error["type"] for error in client["raises"]}
     for error in server["raises"]:
         if error["name"] in known:
@@ -93,7 +93,7 @@ class _Refusals:
             self.obstacles[refusal.text] = None
 
 
-def _plain(method: Schema) -> list[Schema]:
+def _not_streamed(method: Schema) -> list[Schema]:
     return [parameter for parameter in method["parameters"] if not parameter.get("stream")]
 
 

@@ -88,18 +88,20 @@ class Comparison:
         self._has_constraints = constraints
         self._classes: dict[tuple[str, str], _Differences] = {}
 
-    def types(self, old: Schema, new: Schema, path: str, *, none_suffices: bool = True) -> Iterator[Found]:
+    def types(
+        self, old: Schema, new: Schema, path: str, *, counts_shared_none: bool = True
+    ) -> Iterator[Found]:
         """Return the differences between two types, including all classes that they use.
 
         Args:
             old: The type in the old version.
             new: The type in the new version.
             path: The location of the declaration.
-            none_suffices: Whether `int | None` and `str | None` count as partly compatible, because both allow None.
-                The `agreement` module passes False for a method's result.
+            counts_shared_none: Whether `int | None` and `str | None` count as partly compatible, because both allow
+                None. The `agreement` module passes False for a method's result.
         """
         found = _Differences()
-        self._types(old, new, path, found, none_suffices=none_suffices)
+        self._types(old, new, path, found, counts_shared_none=counts_shared_none)
         # `presence_problem` compares fields, so describe each type as a required field.
         was, now = ({"type": each, "required": True} for each in (old, new))
         if self._grpc == "breaking" and (problem := presence_problem(was, now)):
@@ -115,14 +117,14 @@ class Comparison:
     def _with_classes(self, found: _Differences) -> Iterator[Found]:
         """Yield the differences that were found, and those of all classes that can be reached from there."""
         yield from found.drifts
-        entered: dict[tuple[str, str], bool] = {}
+        visited: set[tuple[tuple[str, str], bool]] = set()
         waiting = found.classes[::-1]
         while waiting:
             pair, always = waiting.pop()
             # Visit a pair again only if it was first reached through an optional part, and is now in every message.
-            if entered.get(pair) or (pair in entered and not always):
+            if (pair, True) in visited or (pair, always) in visited:
                 continue
-            entered[pair] = always
+            visited.add((pair, always))
             inner = self._classes.get(pair)
             if inner is None:
                 inner = self._classes[pair] = self._objects(self._old[pair[0]], self._new[pair[1]])
@@ -137,7 +139,7 @@ class Comparison:
         found: _Differences,
         *,
         always: bool = True,
-        none_suffices: bool = True,
+        counts_shared_none: bool = True,
     ) -> None:
         if self.full_contract:
             # An implementation may accept fewer values than its interface. See `constraints.narrowed`.
@@ -145,20 +147,20 @@ class Comparison:
         if old.get("alternatives") != new.get("alternatives"):
             found.add(self._alternatives(old, new, path), always)
             return
-        self._structures(old, new, path, found, always, none_suffices)
+        self._structures(old, new, path, found, always, counts_shared_none)
         found.add(self._custom_types(old, new, path), always)
         if old["kind"] == new["kind"] and self._has_constraints:
             found.add(constraint_drift(old, new, path), always)
 
     def _structures(
-        self, old: Schema, new: Schema, path: str, found: _Differences, always: bool, none_suffices: bool
+        self, old: Schema, new: Schema, path: str, found: _Differences, always: bool, counts_shared_none: bool
     ) -> None:
         """Compare the encoded forms of two types, including their members and items."""
         kinds = old["kind"], new["kind"]
         if bool(old.get("untagged")) != bool(new.get("untagged")):
-            found.add(self._other_naming(old, new, path, none_suffices), always)
+            found.add(self._untagged_on_one_side(old, new, path, counts_shared_none), always)
         elif "union" in kinds and "any" not in kinds:
-            self._unions(old, new, path, found, always, none_suffices)
+            self._unions(old, new, path, found, always, counts_shared_none)
         elif kinds == ("ref", "ref"):
             found.classes.append(((old["name"], new["name"]), always))
         elif kinds == ("enum", "enum"):
@@ -195,13 +197,13 @@ class Comparison:
     def _alternatives(self, old: Schema, new: Schema, path: str) -> Drift:
         """Compare the overlapping types that an implementation accepts, such as ``PositiveInt | Literal[-1]``."""
         before, after = (each.get("alternatives", [each]) for each in (old, new))
-        # An old alternative is lost if none of the new ones is compatible with it.
-        is_lost = any(
-            all(any(drift.level == "breaking" for drift, _ in self.types(was, now, path)) for now in after)
-            for was in before
-        )
+
+        def is_compatible(was: Schema, now: Schema) -> bool:
+            return all(drift.level != "breaking" for drift, _ in self.types(was, now, path))
+
+        keeps_all = all(any(is_compatible(was, now) for now in after) for was in before)
         text = "the implementation accepts other values now; keep those that old callers send"
-        return Drift(path, "constraint changed", text, at_least="breaking" if is_lost else "warning")
+        return Drift(path, "constraint changed", text, at_least="warning" if keeps_all else "breaking")
 
     def _other_type(self, old: Schema, new: Schema, path: str) -> Drift:
         was, now = spell(old, self._old), spell(new, self._new)
@@ -213,12 +215,12 @@ class Comparison:
         return Drift(
             path,
             "type changed",
-            f"{self._was(old, new)}: {_about(forward, backward)}",
+            f"{self._was(old, new)}: {_effect_and_advice(forward, backward)}",
             _expecting(now, was, forward),
             _expecting(was, now, backward),
         )
 
-    def _other_naming(self, old: Schema, new: Schema, path: str, none_suffices: bool) -> Drift:
+    def _untagged_on_one_side(self, old: Schema, new: Schema, path: str, counts_shared_none: bool) -> Drift:
         """Describe a type that has become an untagged union, or is no longer one."""
         was, now = spell(old, self._old), spell(new, self._new)
         sender = "new" if new.get("untagged") else "old"
@@ -227,7 +229,7 @@ class Comparison:
             "name of their member; add a new field instead"
         )
         # None is sent without a name.
-        fit = Fit.SOME if none_suffices and _is_nullable(old) and _is_nullable(new) else Fit.NONE
+        fit = Fit.SOME if counts_shared_none and _is_nullable(old) and _is_nullable(new) else Fit.NONE
         return Drift(path, "type changed", text, _expecting(now, was, fit), _expecting(was, now, fit))
 
     def _unions(
@@ -237,18 +239,18 @@ class Comparison:
         path: str,
         found: _Differences,
         always: bool,
-        none_suffices: bool,
+        counts_shared_none: bool,
     ) -> None:
         before, after = self._paired_members(old, new)
         both = [key for key in before if key in after]
         if not both:
             found.add(self._other_type(old, new, path), always)
             return
-        # Count the members that both versions have. None only counts if `none_suffices` is true. With two or more
-        # shared members, a message can use another member, so a difference in one does not affect every message.
-        alternatives = sum(none_suffices or before[key]["kind"] != "null" for key in both)
+        usable = [key for key in both if counts_shared_none or before[key]["kind"] != "null"]
+        # A difference in one member does not affect every message if a message can use another member instead.
+        has_alternative = len(usable) > 1
         for key in both:
-            self._types(before[key], after[key], path, found, always=always and alternatives < 2)
+            self._types(before[key], after[key], path, found, always=always and not has_alternative)
         for key, member in before.items():
             if key not in after:
                 name = key if isinstance(key, str) else spell(member, self._old)
@@ -264,6 +266,7 @@ class Comparison:
         """Return the members of both versions of a union. Corresponding members have the same key."""
         if old.get("untagged"):
             return _by_name(old), _by_name(new)
+        # If `Cat` has become `Cat | Dog`, only one version has a discriminator. Use it for both, to get equal keys.
         field = old.get("discriminator", new.get("discriminator"))
         before = _members_of(old, field, self._old)
         after = _members_of(new, new.get("discriminator", field), self._new)
@@ -297,7 +300,9 @@ class Comparison:
             found.add(Drift(path, "layout changed", f"{text}; make a new class", *effects))
             return found
         found.add(_tags(old, new))
-        owner = Owner(path, "field", (bool(old.get("closed")), bool(new.get("closed"))))
+        owner = Owner(
+            path, "field", old_is_closed=bool(old.get("closed")), new_is_closed=bool(new.get("closed"))
+        )
         if old["layout"] == "map":
             self._members(by_name(old["fields"], new["fields"]), owner, found)
             if self.full_contract:
@@ -454,7 +459,7 @@ def _unexpected(name: str) -> Effect:
     return Effect(Fit.SOME, f"{{reader}} does not expect {name}, which {{writer}} may send")
 
 
-def _about(forward: Fit, backward: Fit) -> str:
+def _effect_and_advice(forward: Fit, backward: Fit) -> str:
     """Describe the effect of a type change, with advice for the developer."""
     if forward is backward is Fit.NONE:
         return "neither version reads what the other sends; add a new field instead"

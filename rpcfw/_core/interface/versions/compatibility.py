@@ -16,7 +16,7 @@ from rpcfw._core.interface.versions.comparison import Comparison
 from rpcfw._core.interface.versions.drift import Drift, Level
 from rpcfw._core.interface.versions.members import Owner
 
-_MAX_USERS: Final = 5
+_MAX_LISTED_METHODS: Final = 5
 """The maximum number of methods to list for a changed message type."""
 
 
@@ -108,18 +108,16 @@ def _changes(found: Iterable[tuple[str, Drift]]) -> list[Change]:
 
     Each difference comes with the path of the method in which it was found, or "" if it concerns no method.
     """
-    users: dict[Drift, dict[str, None]] = {}
-    for user, drift in found:
-        users.setdefault(drift, {})[user] = None
+    methods_by_drift: dict[Drift, dict[str, None]] = {}
+    for method, drift in found:
+        methods_by_drift.setdefault(drift, {})[method] = None
     changes = []
-    for drift, names in users.items():
-        # A path that does not start with a method's path belongs to a message class, which methods can share.
-        is_message = all(names) and not any(
-            drift.path == name or drift.path.startswith(f"{name}.") for name in names
-        )
-        shown = [*names][:_MAX_USERS]
-        more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
-        used = f" (used by {', '.join(shown)}{more})" if is_message else ""
+    for drift, methods in methods_by_drift.items():
+        # A path such as ``Order.price`` does not show which methods are affected, so the message lists them.
+        path_names_method = any(drift.path == each or drift.path.startswith(f"{each}.") for each in methods)
+        shown = [*methods][:_MAX_LISTED_METHODS]
+        more = f" and {len(methods) - len(shown)} more" if len(methods) > len(shown) else ""
+        used = "" if path_names_method or "" in methods else f" (used by {', '.join(shown)}{more})"
         message = f"{drift.path}{used}: {drift.text}"
         is_breaking, is_warning = drift.level == "breaking", drift.level == "warning"
         changes.append(Change(drift.path, drift.kind, is_breaking, message, is_warning))

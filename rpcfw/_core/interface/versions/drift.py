@@ -49,7 +49,7 @@ class Drift:
         text: A description of the change, its effect and a fix.
         forward: The effect on messages from the old version to the new one.
         backward: The effect on messages from the new version to the old one.
-        at_least: The minimum severity, for changes that silently lose data.
+        at_least: The minimum severity, for a change that does harm even though messages can still be decoded.
         only_if: "read" or "written" if the change matters only for messages that a server reads or writes.
     """
 

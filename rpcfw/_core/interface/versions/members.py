@@ -30,12 +30,14 @@ class Owner:
     Attributes:
         path: The name of the method or class, used as a prefix for parameter and field names.
         noun: The word to use in messages, either "parameter" or "field".
-        closed: Two flags, for the old and the new version. Each is True if that version rejects unknown fields.
+        old_is_closed: Whether the old version rejects unknown fields.
+        new_is_closed: Whether the new version rejects unknown fields.
     """
 
     path: str
     noun: Literal["parameter", "field"]
-    closed: tuple[bool, bool] = (False, False)
+    old_is_closed: bool = False
+    new_is_closed: bool = False
 
 
 def by_name(old: Sequence[Schema], new: Sequence[Schema]) -> MatchedMembers:
@@ -65,18 +67,7 @@ def drifts_of_members(
     renamed = _renamed(removed, added, definitions)
     names_before = {new: old for old, new in renamed.items()}
     for old, new in both:
-        # protobuf omits zero values, so a reader may mistake a 0 for an absent field, and use its default or None.
-        problem = presence_problem(old, new) if grpc != "safe" else ""
-        drifts = [*_of_default(old, new, owner)]
-        # If the default has changed, `problem` is appended to that report. A change from `int` to `int | None` has no
-        # report yet, and only gets one if the service is known to use gRPC; see `compatibility._grpc_level`.
-        if problem and not drifts and grpc == "breaking":
-            drifts = [
-                Drift(f"{owner.path}.{new['name']}", "presence changed", "only one version allows None")
-            ]
-        for drift in drifts:
-            worse = dataclasses.replace(drift, text=f"{drift.text}. {problem}", at_least=grpc)
-            yield worse if problem and drift.level != "breaking" else drift
+        yield from _of_presence(old, new, owner, grpc)
     for member in removed:
         yield _removed(member, owner, renamed.get(member["name"]))
     for member in added:
@@ -124,7 +115,7 @@ def _renamed(
 def _added(member: Schema, owner: Owner, name_before: str | None) -> Drift:
     forward = _missing(owner) if member["required"] else FINE
     hint = "" if name_before is None else _RENAMED.format("from", name_before)
-    if owner.closed[0]:
+    if owner.old_is_closed:
         return _drift(owner, member, "added, closed", (forward, _unknown(member, owner)), hint)
     if member["required"]:
         return _drift(owner, member, "added", (forward, FINE), hint)
@@ -135,7 +126,7 @@ def _added(member: Schema, owner: Owner, name_before: str | None) -> Drift:
 def _removed(member: Schema, owner: Owner, name_now: str | None) -> Drift:
     backward = _missing(owner) if member["required"] else FINE
     hint = "" if name_now is None else _RENAMED.format("to", name_now)
-    if owner.closed[1]:
+    if owner.new_is_closed:
         return _drift(owner, member, "removed, closed", (_unknown(member, owner), backward), hint)
     if member["required"]:
         return _drift(owner, member, "removed", (FINE, backward), hint)
@@ -143,22 +134,50 @@ def _removed(member: Schema, owner: Owner, name_now: str | None) -> Drift:
     return _drift(owner, member, "removed, with default", (), hint, level)
 
 
+def _of_presence(old: Schema, new: Schema, owner: Owner, grpc: Level) -> Iterator[Drift]:
+    """Yield the change to a member's default or to whether it allows None, including its effect over gRPC."""
+    grpc_problem = presence_problem(old, new) if grpc != "safe" else ""
+    drifts = [*_of_default(old, new, owner)]
+    if not grpc_problem:
+        yield from drifts
+        return
+    # A change from `int` to `int | None` changes no default. It is only reported here if the service is known to use
+    # gRPC; see `compatibility._grpc_level`.
+    if not drifts and grpc == "breaking":
+        drifts = [Drift(f"{owner.path}.{new['name']}", "presence changed", "only one version allows None")]
+    for drift in drifts:
+        if drift.level == "breaking":
+            yield drift
+        else:
+            yield dataclasses.replace(drift, text=f"{drift.text}. {grpc_problem}", at_least=grpc)
+
+
 def presence_problem(old: Schema, new: Schema) -> str:
     """Describe how a changed default corrupts values in protobuf, or return an empty string."""
-    # protobuf omits zero values, which is only harmless if the reader's default is also zero. A default that the schema
-    # does not record, such as one from a factory, counts as nonzero.
-    is_nonzero = [bool(each.get("default", not each["required"])) for each in (old, new)]
-    if old["type"]["kind"] in ("array", "set", "map") and is_nonzero[0] != is_nonzero[1]:
+    is_collection = old["type"]["kind"] in ("array", "set", "map")
+    if is_collection and _has_nonzero_default(old) != _has_nonzero_default(new):
         return "Over gRPC, only a collection with a non-empty default is wrapped in a message; add a new field instead"
-    for sender, reader, has_default in ((old, new, is_nonzero[1]), (new, old, is_nonzero[0])):
-        # The key "flags" marks an `enum.Flag`.
-        is_scalar = (
-            sender["type"]["kind"] in ("bool", "int", "float", "str", "bytes") or "flags" in sender["type"]
+    if _loses_zero(sender=old, reader=new) or _loses_zero(sender=new, reader=old):
+        return (
+            "Over gRPC, 0, False or '' from the other version arrives as the default or None; use a new name"
         )
-        is_optional = any(each["kind"] == "null" for each in reader["type"].get("members", ()))
-        if is_scalar and sender["required"] and (has_default or is_optional):
-            return "Over gRPC, 0, False or '' from the other version arrives as the default or None; use a new name"
     return ""
+
+
+def _loses_zero(sender: Schema, reader: Schema) -> bool:
+    """Return whether the sender omits a zero value in protobuf, and the reader then fills in another value."""
+    is_flag_enum = "flags" in sender["type"]
+    is_scalar = is_flag_enum or sender["type"]["kind"] in ("bool", "int", "float", "str", "bytes")
+    omits_zero = is_scalar and bool(sender["required"])
+    allows_none = any(each["kind"] == "null" for each in reader["type"].get("members", ()))
+    return omits_zero and (allows_none or _has_nonzero_default(reader))
+
+
+def _has_nonzero_default(member: Schema) -> bool:
+    if "default" in member:
+        return bool(member["default"])
+    # A default that the schema does not record, such as one from a factory, may be nonzero.
+    return not member["required"]
 
 
 def _of_default(old: Schema, new: Schema, owner: Owner) -> Iterator[Drift]:
