@@ -169,14 +169,14 @@ class _AliasImporter:
             if name in moved:
                 path, _, attribute = moved[name].partition(":")
                 return getattr(import_module(path), attribute)
-            # A missing name may be a submodule that is not imported yet. The default, `current`, is a module, so a
-            # missing name passes this test just like an imported submodule.
-            if is_package and isinstance(getattr(current, name, current), ModuleType):
+            # A name that a package lacks may be a submodule that is not imported yet.
+            if is_package and (not hasattr(current, name) or isinstance(getattr(current, name), ModuleType)):
                 return submodule(name)
             return getattr(current, name)
 
         vars(module).update(__doc__=current.__doc__, __all__=[*exported, *moved], __getattr__=get)
         vars(module)["__dir__"] = lambda: [*dir(current), *moved]
         if is_package:
+            # With the real path, the standard finder would load a second copy of each submodule under its old name.
             module.__path__ = []
         return module

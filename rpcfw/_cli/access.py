@@ -74,12 +74,12 @@ class ServerOptions:
             CommandError: If two servers were specified, or the metadata or token cannot be read.
         """
         # A bare host:port means tcp://, except after --registry, where it means the built-in registry (rpcfw://).
-        # `as_url` returns a full URL or an empty string unchanged, so the outer call keeps the registry's scheme.
-        named = [as_url(url) for url in (place, self.endpoint, as_url(self.registry or "", "rpcfw")) if url]
+        urls = (as_url(place), as_url(self.endpoint or ""), as_url(self.registry or "", "rpcfw"))
+        named = [url for url in urls if url]
         if len(named) > 1:
             both = " and ".join(repr(without_password(url)) for url in named)
             raise CommandError(f"multiple servers specified ({both}); specify only one", Exit.USAGE)
-        specified = plain_url(named[0]) if named else _of_environment(prefers_registry=prefers_registry)
+        specified = plain_url(named[0]) if named else _url_from_environment(prefers_registry=prefers_registry)
         url = specified or (DEFAULT_REGISTRY if prefers_registry else DEFAULT_ENDPOINT)
         sent = read_metadata(self.metadata, self.token_file)
         return Access(
@@ -107,7 +107,7 @@ def split_url(words: Sequence[str | None]) -> tuple[str, list[str]]:
     return "", given
 
 
-def _of_environment(*, prefers_registry: bool) -> str:
+def _url_from_environment(*, prefers_registry: bool) -> str:
     registry = plain_url(os.environ.get(REGISTRY_VARIABLE, "")) if prefers_registry else ""
     return as_url(registry, "rpcfw") or as_url(plain_url(os.environ.get(ENDPOINT_VARIABLE, "")))
 

@@ -43,9 +43,9 @@ def override(
     ]
     followed = {str(source) for one in rules for source in one._sources}
     _, rule_variables = environment()
-    # Add the middleware if a configured source is not followed yet. Any `TrafficRules` reads the RPCFW_RULES variables,
-    # so those only require a new one if the server has none.
-    if set(default_sources()) - followed or (not rules and rule_variables):
+    has_unread_sources = not followed.issuperset(default_sources())
+    has_unread_variables = bool(rule_variables) and not rules  # any `TrafficRules` reads RPCFW_RULES
+    if has_unread_sources or has_unread_variables:
         # Rate limits go after authentication, but before an idempotency cache, which would store their rejections.
         at = next(
             (n for n, wrap in enumerate(middleware) if isinstance(wrap, IdempotencyCache)), len(middleware)
@@ -54,11 +54,17 @@ def override(
     return ServerTable.model_validate({"limits": table}).limits._over(limits), middleware
 
 
+def _has_rate_limit(rules: Any) -> bool:
+    """Return whether an unvalidated `rpcfw.rules` table contains a valid rate limit."""
+    unnamed_source = ("", {"rpcfw": {"rules": rules}})
+    return any(kind == "rate_limit" for _, kind, _ in combine([unnamed_source]).origins)
+
+
 @contextlib.asynccontextmanager
 async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterator[None]:
     """Apply changes of the log level, and report the changes that cannot be applied."""
     root = logging.getLogger()
-    has_rules = any(isinstance(middleware, TrafficRules) for middleware in server.middleware)
+    follows_rules = any(isinstance(middleware, TrafficRules) for middleware in server.middleware)
     async with Config(OtherOptions, section="rpcfw", overrides=flags) as config:
         first = config.latest
         has_level = False
@@ -73,10 +79,7 @@ async def following(server: rpcfw.Server, flags: dict[str, Any]) -> AsyncIterato
                 changed.append("log.format")
             if changed:
                 log.warning("restart `rpcfw run` to apply the change of %s", ", ".join(changed))
-            # A server without `TrafficRules` ignores rate limit rules, so warn if there are any. A server with that
-            # middleware needs no warning, so its list of layers to search is empty.
-            layers = [] if has_rules else [("", {"rpcfw": {"rules": new.rules}})]
-            if any(kind == "rate_limit" for _, kind, _ in combine(layers).origins):
+            if not follows_rules and _has_rate_limit(new.rules):
                 log.warning("rate limit rules require rpcfw.config.TrafficRules() in the server's middleware")
 
         apply(first)

@@ -46,9 +46,10 @@ def fit_of(value: object, schema: Schema, definitions: Mapping[str, Schema]) -> 
         case "any" | "message", _:
             return ValueFit.CONVERTIBLE
         case "union", _:
-            # The user can name the member explicitly. `named` is then (name, value), and only the name is checked.
+            # If the user names the member explicitly, only that name is checked.
             if schema.get("untagged") and (named := named_member(value)):
-                return _exact_if(named[0] in schema["names"])
+                member_name, _ = named
+                return _exact_if(member_name in schema["names"])
             return max(fit_of(value, member, definitions) for member in schema["members"])
         case "array" | "set", list() as items:
             return worst((item, schema["items"]) for item in items)
@@ -71,10 +72,9 @@ def _typed_fields(value: object, cls: Schema) -> list[tuple[object, Schema]] | N
         value = dict(zip(types, value, strict=False))
     if not isinstance(value, dict) or not required_fields(cls) <= value.keys() <= types.keys():
         return None
-    # `unset` has the fields whose default is None. Their type may exclude None, as for the primary key of a table, so a
-    # None value in one of these fields is not rated.
-    unset = {field["name"] for field in cls["fields"] if field.get("default", ...) is None}
-    return [(part, types[name]) for name, part in value.items() if part is not None or name not in unset]
+    # A field whose default is None accepts None even if its type does not, as the primary key of a table does.
+    nullable = {field["name"] for field in cls["fields"] if "default" in field and field["default"] is None}
+    return [(part, types[name]) for name, part in value.items() if part is not None or name not in nullable]
 
 
 def _scalar_fit(value: object, schema: Schema) -> ValueFit:

@@ -29,7 +29,7 @@ class ProgressLine:
         self._terminal = sys.stderr.isatty()
         self.every_s = every_s if self._terminal else LOG_S
         self._shown_at_s = clock() if began_s is None else began_s
-        self._shown = 0  # the length of the line on the terminal, which the next line must overwrite
+        self._shown_length = 0  # the next line must overwrite this many characters
 
     def due(self) -> bool:
         """Return True and reset the timer if the progress line is due to be redrawn."""
@@ -43,13 +43,13 @@ class ProgressLine:
         """Show a new progress line in place of the previous line."""
         line = as_line(line)
         if self._terminal:
-            print(f"\r{line:<{self._shown}}", end="", file=sys.stderr, flush=True)
-            self._shown = len(line)
+            print(f"\r{line:<{self._shown_length}}", end="", file=sys.stderr, flush=True)
+            self._shown_length = len(line)
         else:
             say(line)
 
     def clear(self) -> None:
         """Erase the progress line. Call this before printing other output."""
-        if self._shown:
-            print(f"\r{'':<{self._shown}}\r", end="", file=sys.stderr, flush=True)
-            self._shown = 0
+        if self._shown_length:
+            print(f"\r{'':<{self._shown_length}}\r", end="", file=sys.stderr, flush=True)
+            self._shown_length = 0

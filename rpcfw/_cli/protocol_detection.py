@@ -36,7 +36,8 @@ _BEGINNINGS = (
     (b"220", "SMTP or FTP"),
     (b"* OK", "IMAP"),
 )
-_KNOWN = {"MySQL's protocol", *(name for _, name in _BEGINNINGS)}
+_UNAMBIGUOUS = {"MySQL's protocol", *(name for _, name in _BEGINNINGS)}
+"""The protocols that the reply to `_HTTP` identifies, so that the other probes need not be awaited."""
 _MYSQL = re.compile(rb"...\x00(\x0a[0-9]|\xff)", re.DOTALL)
 """Matches MySQL's first packet: a length, the sequence number 0, and then a version 10 handshake or an error."""
 _HTTP2 = re.compile(rb"\x00\x00.\x04[\x00\x01]\x00\x00\x00\x00", re.DOTALL)
@@ -81,7 +82,7 @@ async def detect_protocol(endpoint: Endpoint) -> str:
         # If the HTTP reply looks like rpcfw's, `_probe_http` returns the reply to an invalid handshake instead.
         if plain_reply is not None and _RPCFW in plain_reply:
             return f"the server does not use TLS; use {_with_scheme('tcp', endpoint)}" if has_tls else ""
-        if plain_reply and not plain_reply.startswith(b"HTTP/") and _protocol(plain_reply) in _KNOWN:
+        if plain_reply and _protocol(plain_reply) in _UNAMBIGUOUS:
             return _mismatch_message(_protocol(plain_reply))
         # an HTTPS server may also answer plain HTTP
         tls_reply, postgres, grpc_url = await asyncio.gather(*probes[1:])
@@ -205,11 +206,9 @@ async def _probe(endpoint: Endpoint, request: bytes, *, tls: bool = False) -> by
                 # A clean TLS shutdown may read an alert, which OpenSSL would then report on an unrelated connection.
                 writer.transport.abort()
     except ssl.SSLError as error:
-        # An alert proves that the server uses TLS, although it may require a certificate or another TLS version. Return
-        # b"" for an alert, as for a server that connects but stays silent. Any other error counts as a failure to
-        # connect. For example, WRONG_VERSION_NUMBER means that the reply was not TLS.
-        return (
-            b"" if "ALERT" in (error.reason or "") and "WRONG_VERSION" not in (error.reason or "") else None
-        )
+        # An alert proves that the server uses TLS, although it may require a certificate or another TLS version. It
+        # therefore counts as a connection with an empty reply.
+        is_alert = "ALERT" in (error.reason or "")
+        return b"" if is_alert else None
     except (OSError, TimeoutError):
         return b"" if connected else None

@@ -43,6 +43,14 @@ def warn_of_unmatched(
             say(f"warning: {warning}")
 
 
+def _service_of(target: str) -> str:
+    """Reduce a rule's target, such as /shop.Orders/place or shop.Orders.place, to the service shop.Orders."""
+    leading_slash = r"^/"
+    slash_and_method = r"/.*"
+    class_and_method = r"(?P<class_name>[A-Z]\w*)\.[a-z]\w*$"
+    return re.sub(f"{leading_slash}|{slash_and_method}|{class_and_method}", r"\g<class_name>", target)
+
+
 async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
     """Return a warning for each rule that matches nothing, or for each server or registry that cannot be queried."""
     instances: dict[str, list[Registration]] = {}
@@ -56,12 +64,8 @@ async def _check(rules: Rules, urls: Sequence[str]) -> list[str]:
                 TargetServers(Access(url), _REQUEST_TIMEOUT_S, show_notices=False) as servers,
             ):
                 if (registry := servers.registry) is not None:
-                    # If the registry cannot list its services, fall back to the services that the rules name. The
-                    # pattern reduces /shop.Orders/place and shop.Orders.place to shop.Orders. It removes a leading "/",
-                    # a "/method", or a ".method" after a class name, which the group keeps.
-                    names = frozenset(
-                        re.sub(r"^/|/.*|([A-Z]\w*)\.[a-z]\w*$", r"\1", target) for target in rules.services
-                    )
+                    # If the registry cannot list its services, fall back to the services that the rules name.
+                    names = frozenset(map(_service_of, rules.services))
                     with contextlib.suppress(RpcError):  # DNS and Kubernetes cannot list their services
                         names = await registry.services()
                     for name in names:

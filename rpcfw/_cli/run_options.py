@@ -36,18 +36,18 @@ def resolve(base: RunOptions, sources: Sequence[str], flags: dict[str, dict[str,
         flags["log"][key] = value.lower()
     if flags["log"].get("format") == "json":
         use_json_messages()  # an invalid configuration is also reported as JSON
-    # `given` holds the effective settings: the flags, merged with the configuration if there is any. `configuration`
-    # only holds the server's limits, and the flags, which are needed again when the configuration changes.
-    given, configuration = flags, None
+    effective = flags
+    configuration = None
     if sources or any(value and _VARIABLES.match(name) for name, value in os.environ.items()):
         from rpcfw._cli.configured import load
 
-        given = load(sources, flags)
-        configuration = {"flags": flags, "limits": given.get("server", {}).get("limits", {})}
+        effective = load(sources, flags)
+        # The flags must override the sources again whenever those change.
+        configuration = {"flags": flags, "limits": effective.get("server", {}).get("limits", {})}
     server = {
-        key: _normalized(key, value) for key, value in given.get("server", {}).items() if key in SETTINGS
+        key: _normalized(key, value) for key, value in effective.get("server", {}).items() if key in SETTINGS
     }
-    log = given.get("log", {})
+    log = effective.get("log", {})
     if log.get("format") == "json":
         use_json_messages()
     if base.reload:  # overrides the configured options that it cannot be combined with

@@ -30,7 +30,7 @@ from rpcfw._protocols.native.client.options import ConnectionOptions
 from rpcfw.errors import InterfaceError
 from rpcfw.generic import GenericStub, service_from_schema
 
-BUSY_FROM = 32
+BUSY_POLL_BELOW = 32
 """The number of concurrent calls at which the benchmark client disables busy polling.
 
 Under this much load, busy polling does not reduce latency and only inflates the measured CPU time.
@@ -116,10 +116,10 @@ class Generator:
         self._clock = clock
         self.stopped = False
         # With a fixed rate, `in_flight` is only an upper limit, so it does not indicate the actual load.
-        self._client = _client(target, busy_polls=plan.rate is not None or plan.in_flight < BUSY_FROM)
+        self._client = _connect(target, busy_polls=plan.rate is not None or plan.in_flight < BUSY_POLL_BELOW)
         self._metadata = target.metadata
         self._stub, method, arguments = _prepared(target, self._client)
-        self._call = _call(self, method, arguments)
+        self._call = _call_function(self, method, arguments)
         self._grace_s = _grace_s(target.timeout_s or method.timeout_s, method)
         self._load: Load | None = None
 
@@ -182,7 +182,7 @@ def _completed(node: Node) -> int:
     return node.statistics.successes + node.statistics.failures
 
 
-def _client(target: BenchTarget, *, busy_polls: bool) -> Client:
+def _connect(target: BenchTarget, *, busy_polls: bool) -> Client:
     """Create a client without retries, so that each call is exactly one request."""
     return rpcfw.connect(
         target.url,
@@ -216,7 +216,7 @@ def _grace_s(timeout_s: float | None, method: MethodSpec) -> float:
     return (timeout_s or DEFAULT_TIMEOUT_S) + _MARGIN_S
 
 
-def _call(
+def _call_function(
     generator: Generator, method: MethodSpec, arguments: tuple[Any, ...]
 ) -> Callable[[Results], Awaitable[object]]:
     """Return a function that makes one call. It looks up the stub each time, because `_renew_token` replaces it."""

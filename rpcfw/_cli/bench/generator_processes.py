@@ -26,7 +26,7 @@ from rpcfw._cli.output import CommandError, Exit
 from rpcfw._cli.serve.run import loop_factory
 from rpcfw.errors import RpcError
 
-_SETTLE_S = 5.0
+_EXIT_TIMEOUT_S = 5.0
 """Seconds to wait for a process to exit before killing it."""
 _REPORT_INTERVAL_S = 0.5
 """Seconds between progress reports from a load generator. Each report blocks its calls for about 1 ms."""
@@ -53,7 +53,7 @@ class GeneratorProcesses:
         context = multiprocessing.get_context("spawn")
         # The children inherit SIG_IGN. The terminal sends SIGINT to every process, and only the parent should handle
         # it.
-        self._handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
+        self._previous_handler = signal.signal(signal.SIGINT, signal.SIG_IGN)
         try:
             for part in share(plan, processes):
                 ours, theirs = context.Pipe()
@@ -70,11 +70,11 @@ class GeneratorProcesses:
         return self
 
     def __exit__(self, *_: object) -> None:
-        signal.signal(signal.SIGINT, self._handler)
+        signal.signal(signal.SIGINT, self._previous_handler)
         for link in self._results:
             link.close()
         for process in self._processes:
-            process.join(_SETTLE_S)
+            process.join(_EXIT_TIMEOUT_S)
             process.kill()
             process.join()
 
@@ -104,10 +104,10 @@ class GeneratorProcesses:
                     if ready == len(self._results):
                         reported_s = time.monotonic()
                         self._send(_GO)
-                elif kind == "failed":
-                    # `code` is the code of an `RpcError`, or None for any other error (see `_generate`).
-                    message, code, exit_code = content
-                    raise CommandError(message, exit_code) if code is None else RpcError(code, message)
+                elif kind == "rpc_error":
+                    raise RpcError(*content)
+                elif kind == "command_error":
+                    raise CommandError(*content)
                 else:
                     self._results[link] = content
                     if kind == "done":
@@ -138,11 +138,11 @@ def _generate(target: BenchTarget, plan: LoadPlan, warm_up_s: float, link: Conne
         with asyncio.Runner(loop_factory=loop_factory(None)) as runner:
             message = ("done", runner.run(_measured(target, plan, warm_up_s, link)))
     except RpcError as error:
-        message = ("failed", (error.message, error.code, Exit.FAILED))
+        message = ("rpc_error", (error.code, error.message))
     except CommandError as error:
-        message = ("failed", (str(error), None, error.code))
+        message = ("command_error", (str(error), error.code))
     except Exception as error:
-        message = ("failed", (f"{type(error).__name__}: {error}", None, Exit.FAILED))
+        message = ("command_error", (f"{type(error).__name__}: {error}", Exit.FAILED))
     with contextlib.suppress(OSError):  # the parent process is gone
         link.send(message)
 
@@ -166,7 +166,7 @@ async def _measured(target: BenchTarget, plan: LoadPlan, warm_up_s: float, link:
                 with contextlib.suppress(EOFError, OSError):
                     while True:
                         loop.call_soon_threadsafe(on_command, link.recv())
-                loop.call_soon_threadsafe(on_command, _STOP)
+                loop.call_soon_threadsafe(on_command, _STOP)  # the parent has closed the pipe or died
 
         threading.Thread(target=read_commands, name="rpcfw-commands", daemon=True).start()
         await generator.warm_up(warm_up_s)

@@ -111,10 +111,10 @@ class Load:
         self._running: set[asyncio.Task[None]] = set()
         self._pacing: asyncio.Task[None] | None = None
         self._stopped = False
-        self._left = math.inf if plan.calls is None else plan.calls
+        self._calls_left = math.inf if plan.calls is None else plan.calls
         self._began = self._ends_at = 0.0
         self._cpu_began_s = 0.0
-        self._refusal: RpcError | None = None
+        self._fatal_error: RpcError | None = None
 
     async def run(self) -> None:
         """Run the load test, then wait up to `grace_s` seconds for unfinished calls.
@@ -127,22 +127,22 @@ class Load:
         self._ends_at = self._began + (math.inf if self._plan.seconds is None else self._plan.seconds)
         try:
             if self._plan.rate is None:
-                for _ in range(int(min(self._plan.in_flight, self._left))):
-                    self._start(self._caller())
+                for _ in range(int(min(self._plan.in_flight, self._calls_left))):
+                    self._start(self._call_repeatedly())
             else:
                 self._pacing = asyncio.create_task(self._keep_schedule(self._plan.rate))
                 # `_stop_starting` may cancel the task. Awaiting it directly would then raise CancelledError here.
                 await asyncio.wait([self._pacing])
                 if not self._pacing.cancelled():
                     self._pacing.result()
-            if not await self._settle(max(self._ends_at, self._clock.now()) + self._grace_s):
+            if not await self._wait_for_calls(max(self._ends_at, self._clock.now()) + self._grace_s):
                 self.stop()
-                await self._settle(math.inf)
+                await self._wait_for_calls(math.inf)
         finally:
             self.stop()
             self.measure()
-        if self._refusal is not None:
-            raise self._refusal
+        if self._fatal_error is not None:
+            raise self._fatal_error
 
     def stop(self) -> None:
         """Stop the test and make `run` return. Calls in progress are cancelled and counted as unfinished."""
@@ -156,7 +156,7 @@ class Load:
         self.results.cpu_s = time.process_time() - self._cpu_began_s
         return self.results
 
-    async def _settle(self, until: float) -> bool:
+    async def _wait_for_calls(self, until: float) -> bool:
         """Wait for running calls until the given clock time. Return whether all of them finished."""
         while self._running:
             left_s = until - self._clock.now()
@@ -168,19 +168,19 @@ class Load:
                     task.result()
         return True
 
-    async def _caller(self) -> None:
+    async def _call_repeatedly(self) -> None:
         """Make calls one after another until the load test ends."""
         clock, results = self._clock.now, self.results
         record, call = results.latencies.record, self._call
-        while self._left > 0 and not self._stopped:
+        while self._calls_left > 0 and not self._stopped:
             started = clock()
             if started >= self._ends_at:
                 return
-            self._left -= 1
+            self._calls_left -= 1
             try:
                 await call(results)
             except Exception as error:
-                self._failed(error, clock() - started)
+                self._record_failure(error, clock() - started)
                 # yield, because the call may have failed without suspending
                 await self._clock.wait(_PAUSE_S if _was_not_sent(error) else 0)
             except asyncio.CancelledError:
@@ -199,37 +199,36 @@ class Load:
             if due > now:
                 await clock.wait(due - now)
                 continue
-            last_due = math.floor((now - began) * rate)  # the last call that is due, apart from rounding
-            # Start the calls with numbers from `number` to `last_due`, but at most `_MAX_BURST`. Call `number` is known
-            # to be due, so `max` includes that call even if rounding has made `last_due` too small.
-            upto = min(total, number + _MAX_BURST, max(last_due, number) + 1)
-            for late in range(number, upto):
+            # Call `number` is known to be due, even if a rounding error makes the product smaller.
+            last_due = max(number, math.floor((now - began) * rate))
+            burst_end = min(last_due + 1, number + _MAX_BURST, total)
+            for index in range(number, burst_end):
                 if len(self._running) < self._plan.in_flight:
-                    self._start(self._scheduled(began + late / rate))
+                    self._start(self._call_once(began + index / rate))
                 else:
                     self.results.not_started += 1
-            number = upto
+            number = burst_end
             await asyncio.sleep(0)
 
-    async def _scheduled(self, due: float) -> None:
+    async def _call_once(self, due: float) -> None:
         """Make one call of a fixed-rate test, and measure its latency from the time at which it was due."""
         clock, results = self._clock.now, self.results
         results.delays.record(max(clock() - due, 0.0))
         try:
             await self._call(results)
         except Exception as error:
-            self._failed(error, clock() - due)
+            self._record_failure(error, clock() - due)
         except asyncio.CancelledError:
             results.unfinished += 1
             raise
         else:
             results.latencies.record(max(clock() - due, 0.0))
 
-    def _failed(self, error: Exception, took_s: float) -> None:
+    def _record_failure(self, error: Exception, took_s: float) -> None:
         first = not self.results.errors and not self.results.latencies.count
         self.results.fail(error, took_s)
         if first and isinstance(error, RpcError) and error.code in FATAL_CODES:
-            self._refusal = error
+            self._fatal_error = error
             self._stop_starting()
 
     def _start(self, calling: Coroutine[Any, Any, None]) -> None:

@@ -8,7 +8,7 @@ import platform
 from typing import Any
 
 import rpcfw
-from rpcfw._cli.bench.generator import BUSY_FROM, BenchTarget
+from rpcfw._cli.bench.generator import BUSY_POLL_BELOW, BenchTarget
 from rpcfw._cli.bench.histogram import Histogram
 from rpcfw._cli.bench.load import LoadPlan
 from rpcfw._cli.bench.results import Failures, Results
@@ -17,7 +17,7 @@ from rpcfw._core.endpoint import without_password as shown
 from rpcfw._core.text.printable import as_line
 
 PERCENTILES = {"p50": 50.0, "p90": 90.0, "p99": 99.0, "p99.9": 99.9}
-BUSY = 0.95
+BOTTLENECK_CPU = 0.95
 """CPU utilization above which the client is considered the bottleneck."""
 LATE_S = 0.001
 """The start delay, in seconds, above which a call is considered late. A warning is shown if over 10% are late."""
@@ -82,7 +82,7 @@ class BenchReport:
             ],
             "nodes": dict(sorted(results.nodes.items())),
             "client_cpu": round(self._cpu, 4),
-            "client_was_the_limit": bool(self._limit()),
+            "client_was_the_limit": bool(self._bottleneck_warning()),
             "python": platform.python_version(),
             "rpcfw": rpcfw.__version__,
         }
@@ -97,7 +97,7 @@ class BenchReport:
             parts.append(self._errors())
         if len(results.nodes) > 1:
             parts.append(self._nodes())
-        parts += [line for line in (self._limit(), self._missed()) if line]
+        parts += [line for line in (self._bottleneck_warning(), self._not_started_warning()) if line]
         return "\n\n".join(parts)
 
     @property
@@ -185,7 +185,7 @@ class BenchReport:
         ]
         return table_lines(("NODE", "CALLS", "SHARE"), rows)
 
-    def _limit(self) -> str:
+    def _bottleneck_warning(self) -> str:
         """Return a warning if the client appears to be the bottleneck, otherwise an empty string."""
         more = self.processes * 2
         if self.results.elapsed_s < JUDGED_FROM_S:
@@ -198,11 +198,11 @@ class BenchReport:
                 f"try --processes {more}, or a less busy machine."
             )
         # With few calls in flight the client busy-polls, so high CPU usage does not indicate a bottleneck.
-        if self._cpu < BUSY or self.plan.in_flight // self.processes < BUSY_FROM:
+        if self._cpu < BOTTLENECK_CPU or self.plan.in_flight // self.processes < BUSY_POLL_BELOW:
             return ""
         return f"The client was the bottleneck: the server may be faster; try --processes {more}."
 
-    def _missed(self) -> str:
+    def _not_started_warning(self) -> str:
         if not self.results.not_started:
             return ""
         return (

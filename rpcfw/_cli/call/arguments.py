@@ -51,17 +51,15 @@ def read_arguments(
             raise ValueProblem(
                 f"cannot combine {where} with the JSON arguments {typed[0]!r}; pass the arguments only once"
             )
-        named, typed = _whole(typed[0], list(parameters), signature), ()
+        named, typed = _json_arguments(typed[0], list(parameters), signature), ()
     found = {
-        name: reader.from_json(value, _known(parameters, name, signature)["type"], name)
+        name: reader.from_json(value, _parameter_named(parameters, name, signature)["type"], name)
         for name, value in with_field_names(named, method["parameters"]).items()
     }
     seen: set[str] = set()
     for pair in typed:
         name, equals, text = pair.partition("=")
-        # Translate a protobuf JSON name, such as orderId, to the declared name. `with_field_names` renames the keys of
-        # a dict, so pass one entry and unpack the only key.
-        (name,) = with_field_names({name.strip(): text}, method["parameters"])
+        name = _declared_name(name.strip(), method)
         if not equals:
             fix = _as_pair(pair, [name for name in parameters if name not in seen])
             raise ValueProblem(
@@ -70,11 +68,17 @@ def read_arguments(
         if name in seen:
             raise ValueProblem(f"duplicate argument {name!r} in {pair!r}; method signature: {signature}")
         seen.add(name)
-        found[name] = reader.from_text(text, _known(parameters, name, signature)["type"], name)
+        found[name] = reader.from_text(text, _parameter_named(parameters, name, signature)["type"], name)
     missing = [name for name, parameter in parameters.items() if parameter["required"] and name not in found]
     if missing:
         raise ValueProblem(f"missing required argument {missing[0]!r}; method signature: {signature}")
     return found
+
+
+def _declared_name(name: str, method: Schema) -> str:
+    """Translate a parameter's protobuf JSON name, such as orderId. Any other name is returned unchanged."""
+    (declared,) = with_field_names({name: None}, method["parameters"])
+    return declared
 
 
 def _read_document(option: str | None, *, stdin: bool) -> tuple[str | None, str]:
@@ -141,7 +145,7 @@ def _as_pair(word: str, missing: Sequence[str]) -> str:
     return f"; use {missing[0]}={shlex.quote(word)}" if missing else ""
 
 
-def _known(parameters: Mapping[str, Schema], name: str, signature: str) -> Schema:
+def _parameter_named(parameters: Mapping[str, Schema], name: str, signature: str) -> Schema:
     if name not in parameters:
         # `parameters` omits a stream parameter, so it can only be recognized in the text of the signature.
         streamed = (
@@ -171,7 +175,7 @@ def _object(text: str, where: str) -> dict[str, Any]:
     return value
 
 
-def _whole(text: str, names: Sequence[str], signature: str) -> dict[str, Any]:
+def _json_arguments(text: str, names: Sequence[str], signature: str) -> dict[str, Any]:
     """Parse a JSON object of keyword arguments, or a JSON list of positional arguments, into a dictionary."""
     try:
         value = parse_json(text)

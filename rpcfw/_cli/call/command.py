@@ -120,8 +120,7 @@ async def _call(options: CallOptions) -> None:
                 from rpcfw._cli.call.proto_json import JsonCall
 
                 reflection = _grpc_reflection(servers.client, options.access.metadata)
-                # The second argument of `run` is the indent of the printed JSON.
-                await JsonCall(stub, name, reflection).run(data, None if options.as_json else 2)
+                await JsonCall(stub, name, reflection).run(data, indent=None if options.as_json else 2)
         except GenericError as error:
             # Convert the protobuf messages in the fields of a declared error, before the error is printed.
             for declared in (each for each in method["raises"] if each["name"] == type(error).__name__):
@@ -158,8 +157,8 @@ def _arguments(method: Schema, definitions: Mapping[str, Schema], options: CallO
         source, pairs = _input_of(stream, pairs, raw=options.raw_input)
     elif options.raw_input:
         raise ValueProblem(f"cannot use --raw-input because {method['name']} does not take a stream")
-    # If the stream's items come from stdin, the other arguments cannot.
-    stdin = options.stdin and (stream is None or source is not None)
+    stream_uses_stdin = stream is not None and source is None
+    stdin = options.stdin and not stream_uses_stdin
     found = read_arguments(method, definitions, pairs, document=options.arguments, stdin=stdin)
     if stream is not None:
         source = source or ItemInput.of_stdin(raw=options.raw_input)

@@ -58,14 +58,14 @@ class ServerState:
         load: The load reported in its heartbeat, or empty if the query failed.
         services: The names and versions of its services.
         reason: Why the query failed.
-        silent: True for a datagram server, which cannot be queried.
+        is_datagram: True for a datagram server, which cannot be queried.
         methods: The method names of its services.
     """
 
     load: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     services: Mapping[str, str] = dataclasses.field(default_factory=dict)
     reason: str = ""
-    silent: bool = False
+    is_datagram: bool = False
     methods: Mapping[str, Iterable[str]] = dataclasses.field(default_factory=dict)
 
 
@@ -168,7 +168,9 @@ class StatusClients:
 
     async def _query(self, endpoint: Endpoint, listed: Iterable[Registration]) -> ServerState:
         if endpoint.scheme == "udp":
-            return ServerState(reason="a server that is reached by datagrams cannot be asked", silent=True)
+            return ServerState(
+                reason="a server that is reached by datagrams cannot be asked", is_datagram=True
+            )
         try:
             async with asyncio.timeout(self._timeout_s):
                 channel = self._channel(endpoint)
@@ -319,13 +321,12 @@ class LiveInventory:
         return ""
 
     @property
-    def silent(self) -> bool:
+    def is_loading(self) -> bool:
         """Whether the first response from the registry is still pending, so the list of servers may be incomplete."""
-        # This property describes the registry, and is unrelated to `ServerState.silent`. If services were named, the
-        # list for each must have arrived. Otherwise, `__aenter__` has already asked the registry, so a response is only
-        # pending if that request failed and no list has arrived since.
-        pending = [name for name in self._names if name not in self._listed]
-        return bool(pending) if self._names else bool(self._problem and not self._listed)
+        if self._names:
+            return any(name not in self._listed for name in self._names)
+        # `__aenter__` has waited for the service names. Unless that failed, an empty list can mean an empty registry.
+        return bool(self._problem and not self._listed)
 
     async def __aenter__(self) -> Self:
         for name in self._names:
@@ -421,12 +422,12 @@ class LiveInventory:
             state = self._states[address] = await self._clients.ask(endpoint, self._servers[address])
             for registration in self._servers[address]:
                 self._entries[registration] = entry_of(registration, state)
-            if before is None or _changed(before, state):
+            if before is None or _has_health_changed(before, state):
                 self._updated.set()
             await asyncio.sleep(POLL_S)
 
 
-def _changed(before: ServerState, after: ServerState) -> bool:
+def _has_health_changed(before: ServerState, after: ServerState) -> bool:
     """Return whether a server's reachability, shutdown state or health differs between two status checks."""
     flags = [(bool(a.reason), a.load.get("draining"), a.load.get("unhealthy")) for a in (before, after)]
     return flags[0] != flags[1]
@@ -442,7 +443,9 @@ def entry_of(registration: Registration, state: ServerState | None) -> Inventory
     if state is None:
         return InventoryEntry(registration, reason="not asked yet")
     if state.reason:
-        return InventoryEntry(registration, UNKNOWN if state.silent else UNREACHABLE, reason=state.reason)
+        return InventoryEntry(
+            registration, UNKNOWN if state.is_datagram else UNREACHABLE, reason=state.reason
+        )
     load, name = state.load, registration.service
     if not registration.version:  # manually maintained registries have no versions
         registration = dataclasses.replace(registration, version=state.services.get(name, ""))

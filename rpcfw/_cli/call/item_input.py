@@ -65,9 +65,7 @@ class ItemInput:
             form = "line of text" if _is_text(schema) else "JSON value per line"
             say(f"reading items from this terminal, one {form}; end with Ctrl-D")
         if schema["kind"] == "bytes" and self._raw:
-            # `_read` passes the file's `read` method to the outer lambda. `iter` then calls the inner lambda for each
-            # chunk, until it returns b"" at the end of the input.
-            return self._read(lambda read: iter(lambda: read(_PIECE_BYTES), b""))
+            return self._read(_chunks_of)
         if _is_text(schema):
             return self._texts(reader, schema)
         if self._raw:
@@ -93,7 +91,7 @@ class ItemInput:
                     yield ""
                 is_first, empty = False, 0
                 yield line
-        for _ in range(empty - 1):
+        for _ in range(empty - 1):  # all but the line after the trailing newline
             yield ""
 
     async def _values(
@@ -154,6 +152,10 @@ class ItemInput:
                 raise part
             room.release()
             yield part
+
+
+def _chunks_of(read: Read) -> Iterator[bytes]:
+    return iter(lambda: read(_PIECE_BYTES), b"")
 
 
 def _is_text(schema: Schema) -> bool:

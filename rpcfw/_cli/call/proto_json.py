@@ -35,7 +35,7 @@ class JsonCall:
         self._codec: Any = proto_method(self._spec)
         self._finder = TypeFinder(self._codec.descriptor.input_type.file.pool)
         self._fetched: dict[str, Any] = {}
-        self._missing = ""
+        self._missing = ""  # the type whose lookup failed in the current conversion
 
     async def run(self, text: str, indent: Literal[2] | None) -> None:
         """Send the JSON messages in `text`, and print the replies."""
@@ -108,7 +108,7 @@ def _parse(text: str, message_class: Any, descriptor_pool: Any) -> Any:
     if not text.startswith("{") and not message_class.DESCRIPTOR.full_name.startswith("google.protobuf."):
         raise ValueError(f"expected a JSON object, got {text!r:.40}")
     masks: list[Any] = []
-    document = _standard(message_class.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique), masks)
+    document = _standard_json(message_class.DESCRIPTOR, json.loads(text, object_pairs_hook=_unique), masks)
     # This raises for values that `json_format` would accept but silently corrupt.
     _known(message_class.DESCRIPTOR, document)
     message = json_format.ParseDict(document, message_class(), descriptor_pool=descriptor_pool)
@@ -118,7 +118,7 @@ def _parse(text: str, message_class: Any, descriptor_pool: Any) -> Any:
 
 
 def _restore_masks(message: Any, masks: list[Any]) -> None:
-    """Replace the placeholders from `_standard` with the real paths of their field masks."""
+    """Replace the placeholders from `_standard_json` with the real paths of their field masks."""
     # A placeholder is a mask with two paths, such as ["#", "0"]. The second path is an index into `masks`.
     if message.DESCRIPTOR.full_name == "google.protobuf.FieldMask" and message.paths[:1] == ["#"]:
         message.paths[:] = masks[int(message.paths[1])]
@@ -131,11 +131,11 @@ def _restore_masks(message: Any, masks: list[Any]) -> None:
                 _restore_masks(item, masks)
 
 
-def _standard(descriptor: Any, value: Any, masks: list[Any], field: Any = None) -> Any:
+def _standard_json(descriptor: Any, value: Any, masks: list[Any], field: Any = None) -> Any:
     """Replace the other forms that grpcurl accepts: a mask as an object, and a duration such as ``1h``."""
     name = descriptor.full_name if descriptor else ""
     if name and isinstance(value, list):
-        return [_standard(descriptor, item, masks, field) for item in value]
+        return [_standard_json(descriptor, item, masks, field) for item in value]
     # `_from_text` requires a field. There is none if the whole request is a Duration, which must then be in seconds.
     if name == "google.protobuf.Duration" and field and isinstance(value, str):
         return _from_text(field, value)
@@ -150,7 +150,7 @@ def _standard(descriptor: Any, value: Any, masks: list[Any], field: Any = None) 
     # A map entry has two fields: the key and the value.
     fields = dict.fromkeys(value, descriptor.fields[1]) if is_map else _fields_by_key(descriptor)
     return {
-        key: _standard(fields[key].message_type, part, masks, fields[key]) if key in fields else part
+        key: _standard_json(fields[key].message_type, part, masks, fields[key]) if key in fields else part
         for key, part in value.items()
     }
 

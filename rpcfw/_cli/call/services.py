@@ -66,14 +66,8 @@ def show(access: Access, names: Sequence[str], *, watch: bool, as_json: bool, ti
         registry = await registry_at(access, timeout_s)
         try:
             if watch:
-                if as_json:
-                    screen = _json_lines
-                elif sys.stdout.isatty():
-                    screen = _on_terminal
-                else:
-                    screen = _on_change
                 async with LiveInventory(registry, names, timeout_s, shown(url), transports) as live:
-                    await screen(live, url, names)  # never returns
+                    await _watch_forever(live, url, names, as_json=as_json)
             return await take_inventory(registry, names, timeout_s, shown(url), transports)
         finally:
             await registry.close()
@@ -111,10 +105,14 @@ async def _updates(live: LiveInventory) -> AsyncIterator[list[InventoryEntry]]:
         yield entries
 
 
-async def _json_lines(live: LiveInventory, url: str, names: Sequence[str]) -> None:
-    """Print each list as a line of JSON. `url` and `names` are unused; `show` passes them to every display."""
-    async for entries in _updates(live):
-        put(to_json([entry.document() for entry in entries]))
+async def _watch_forever(live: LiveInventory, url: str, names: Sequence[str], *, as_json: bool) -> None:
+    if as_json:
+        async for entries in _updates(live):
+            put(to_json([entry.document() for entry in entries]))
+    elif sys.stdout.isatty():
+        await _on_terminal(live, url, names)
+    else:
+        await _on_change(live, url, names)
 
 
 async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> None:
@@ -122,15 +120,14 @@ async def _on_change(live: LiveInventory, url: str, names: Sequence[str]) -> Non
     printed: object = None
     async for entries in _updates(live):
         known = [(entry.registration, entry.health, entry.reason) for entry in entries]
-        # `live.silent` means that the registry has not sent its first response yet.
-        if (known, live.problem, live.silent) == printed:
+        if (known, live.problem, live.is_loading) == printed:
             continue
-        printed = known, live.problem, live.silent
+        printed = known, live.problem, live.is_loading
         put(f"{datetime.datetime.now().astimezone():%Y-%m-%d %H:%M:%S}  {_state(live, url)}")
         if entries:
             # Laying out thousands of rows takes seconds, during which the status queries would time out.
             put_rendered(await asyncio.to_thread(table_lines, *_table(entries)))
-        elif not live.silent:
+        elif not live.is_loading:
             put(_nothing(url, names))
 
 
@@ -148,7 +145,7 @@ async def _on_terminal(live: LiveInventory, url: str, names: Sequence[str]) -> N
             if len(visible) < len(entries):
                 parts.insert(0, Text(f"Not all {len(entries):,} rows fit; omit --watch to list them all"))
             if not entries:
-                parts = [Text(as_line(_state(live, url) if live.silent else _nothing(url, names)))]
+                parts = [Text(as_line(_state(live, url) if live.is_loading else _nothing(url, names)))]
             parts += [Text(), Text(as_line(_footer(live, url, entries)))]
             screen.update(Group(*parts), refresh=True)
 
@@ -157,7 +154,7 @@ def _state(live: LiveInventory, url: str) -> str:
     """Return a status line with the registry's URL and any problem that may make the list out of date."""
     if live.problem:
         return f"{shown(url)} is unavailable: {live.problem}"
-    return f"{shown(url)} has not answered yet" if live.silent else shown(url)
+    return f"{shown(url)} has not answered yet" if live.is_loading else shown(url)
 
 
 def _footer(live: LiveInventory, url: str, entries: Sequence[InventoryEntry]) -> str:
@@ -170,9 +167,9 @@ def _table(entries: Sequence[InventoryEntry]) -> tuple[list[str], list[list[str]
     """Return the headers and rows of the `rpcfw services` table, with as many columns as fit in the terminal."""
     columns = [list(column) for column in zip(HEADERS, *(_row(entry) for entry in entries), strict=True)]
     room = shutil.get_terminal_size().columns if sys.stdout.isatty() else math.inf
-    note = min(_NOTE_WIDTH, max(map(len, columns[-1])))
+    note_width = min(_NOTE_WIDTH, max(map(len, columns[-1])))  # NOTE is the last column, and can wrap
     for name in _OPTIONAL_COLUMNS:
-        if sum(max(map(len, column)) + _GAP for column in columns[:-1]) + note <= room:
+        if sum(max(map(len, column)) + _GAP for column in columns[:-1]) + note_width <= room:
             break
         columns = [column for column in columns if column[0] != name]
     headers, *rows = map(list, zip(*columns, strict=True))

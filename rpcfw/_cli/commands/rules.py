@@ -125,11 +125,9 @@ def set_(  # noqa: PLR0913  # one per option
     from rpcfw.config.rules.history import peek
     from rpcfw.config.rules.model import METHOD_RULES
 
-    async def write(opened: Source) -> tuple[dict[str, Any], RuleKey]:
-        # `value` and `is_file` are set below, before the write can create the file. `document` is empty if the source
-        # is missing or has no entries, whereas `was_empty` only applies to an existing source on disk.
-        document = await peek(opened)
-        was_empty = isinstance(opened, DiskSource) and opened._absence() == "empty"
+    async def write(opened: Source, value: Any, file_existed: bool) -> tuple[dict[str, Any], RuleKey]:
+        document = await peek(opened)  # empty if the source is missing or has no entries
+        was_blank_file = isinstance(opened, DiskSource) and opened._absence() == "empty"
         if no_create and not document:
             raise CommandError(f"{opened.name} is missing or empty; restore it, or omit --no-create")
         if not document and "://" in source:
@@ -137,9 +135,9 @@ def set_(  # noqa: PLR0913  # one per option
             await asyncio.sleep(min(_NOTICE_S, timeout / 4) if timeout else _NOTICE_S)
         rule = await set_rule(opened, target, kind, value, key, author=author)
         _warn_of_ignored_tables(document, opened.name)
-        if was_empty and not document:
+        if was_blank_file and not document:
             say(f"{opened.name} was empty; processes that kept its earlier contents now discard them")
-        if not (document or is_file):
+        if not document and not file_existed:
             say(f"created {opened.name}; only processes that read this source follow its rules")
             if "://" in source:
                 say(
@@ -149,8 +147,8 @@ def set_(  # noqa: PLR0913  # one per option
 
     with reporting():
         value = _value_of(values)
-        is_file = os.path.exists(os.path.expanduser(source))
-        document, rule = _with_source(source, timeout, write)
+        file_existed = os.path.exists(os.path.expanduser(source))
+        document, rule = _with_source(source, timeout, lambda opened: write(opened, value, file_existed))
         put(f"set {kind} of {target}")
         # A target such as shop.Orders.place looks like a method of shop.Orders, but it could be a service's name.
         if kind not in METHOD_RULES and (method := re.fullmatch(r"((?:.*\.)?[A-Z]\w*)\.([a-z]\w*)", target)):
@@ -310,14 +308,14 @@ def _value_of(words: list[str]) -> Any:
     table: dict[str, Any] = {}
     for word in words:
         name, has_value, text = word.partition("=")
-        field, _, inner = name.partition(".")
-        # `labels` and `metadata` require a name after a dot, and no other field may have one.
-        if not has_value or bool(inner) != (field in ("labels", "metadata")):
+        field, _, subkey = name.partition(".")
+        requires_subkey = field in ("labels", "metadata")  # as in labels.tag=canary
+        if not has_value or bool(subkey) != requires_subkey:
             raise CommandError(
                 f"expected a field such as percent=10 or labels.tag=canary, got {word!r}", Exit.USAGE
             )
-        if inner:
-            table.setdefault(field, {})[inner] = text
+        if subkey:
+            table.setdefault(field, {})[subkey] = text
         elif field in ("addresses", "methods"):
             # `as_url` adds tcp:// to host:port, and leaves method names unchanged.
             table.setdefault(field, []).extend(map(as_url, text.split(",")))

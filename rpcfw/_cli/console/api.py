@@ -36,6 +36,7 @@ _UPDATE_S = 0.3
 """The minimum interval between updates of the page."""
 _TIMEOUT_S = 10.0
 _MAX_SHOWN_CHARS = 100_000
+_MAX_NAME_CHARS = 1000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -104,23 +105,20 @@ class Console:
     async def preview(self, target: str, kind: str, key: str | None, value: str) -> dict[str, Any]:
         """Validate a rule without saving it, and return the instances that it selects and a warning."""
         with _rejecting_input():
-            # This method requires no token, so it limits the input that it parses. The limit of 1,000 characters is
-            # arbitrary, and far above the length of real names.
-            if len(target) + len(kind) + len(key or "") > 1000 or len(value) > _MAX_SHOWN_CHARS:
+            # This method requires no token, so it limits the input that it parses.
+            if len(target) + len(kind) + len(key or "") > _MAX_NAME_CHARS or len(value) > _MAX_SHOWN_CHARS:
                 raise ValueError("the rule is too large to preview")
             written = parse_json(value) if key is None else {_rule_key(kind, key): parse_json(value)}
             document = {"rpcfw": {"rules": {"services": {target: {kind: written}}}}}
             # `validated` only uses the source's name, as a label for the document.
-            rules = validated(document, [*self._sources().sources.values()][-1])
+            rules = validated(document, self._require_sources().last_source)
         table = rules.services[target]
         service = target.removeprefix("/").partition("/")[0]
         selector = table.canary or table.route.get(key or "")
         addresses = {*table.weight, *table.disabled}
         listed = [entry.registration for entry in self._entries if entry.registration.service == service]
         found = [each.endpoint.address for each in listed if not selector or selects(selector, each)]
-        # `freed` is a warning about instances that the new canary rule no longer selects. The canary's percentage would
-        # stop limiting their traffic.
-        freed = (
+        canary_warning = (
             uncapped_canary_warning(target, self._rules.combined.rules, rules, self._entries)
             if table.canary
             else ""
@@ -129,7 +127,9 @@ class Console:
             "rule": self._rules.spelled(target, kind, key),
             "selected": [address for address in found if not addresses or address in addresses],
             "total": len(listed),
-            "warning": "; ".join(filter(None, [freed, *self._fleet.warnings(rules, self._entries).values()])),
+            "warning": "; ".join(
+                filter(None, [canary_warning, *self._fleet.warnings(rules, self._entries).values()])
+            ),
         }
 
     async def unlock(self) -> None:
@@ -167,7 +167,7 @@ class Console:
             # Wait for an edit in progress. If that edit disables one of two instances, disabling the other one
             # becomes dangerous.
             async with self._editing:
-                after = self._sources().after(rule, _new_value(value))
+                after = self._require_sources().after(rule, _new_value(value))
         return new_dangers(rule[0], self._rules.combined.rules, after, self._entries)
 
     async def edit(
@@ -184,7 +184,7 @@ class Console:
             old = parse_json(expected) if expected else ...  # `...` accepts any current value
             async with self._editing:
                 before = self._rules.combined.rules
-                warning = await self._sources().edit(rule, new, old, author)
+                warning = await self._require_sources().edit(rule, new, old, author)
         return self._edited(
             rule, before, f"{author}: {'removed' if value is None else f'set to {value:.500}'}", warning
         )
@@ -195,10 +195,10 @@ class Console:
         with _rejecting_input():
             async with self._editing:
                 before = self._rules.combined.rules
-                rule = await self._sources().undo(source, id, _signed(author))
+                rule = await self._require_sources().undo(source, id, _signed(author))
         return self._edited(rule, before, f"{_signed(author)}: undid change {id}")
 
-    def _sources(self) -> RuleSources:
+    def _require_sources(self) -> RuleSources:
         if not self._rules.sources:
             raise RpcError(
                 Code.FAILED_PRECONDITION, "there are no rules; start the console with --rules SOURCE"
@@ -210,10 +210,10 @@ class Console:
         self._publish()
         rules = self._rules.combined.rules
         # After a canary is rolled back to 0%, a route may still send it calls that have certain metadata.
-        # `previews=True` adds a warning about these calls, which the page's permanent warnings omit.
-        effect = self._fleet.warnings(rules, self._entries, previews=True).get(rule)
-        freed = uncapped_canary_warning(rule[0], before, rules, self._entries)
-        return "; ".join(filter(None, [warning, effect, freed])) or None
+        # Warn of these calls once, after the edit. The page's permanent warnings omit them.
+        effect = self._fleet.warnings(rules, self._entries, include_tagged_calls=True).get(rule)
+        canary_warning = uncapped_canary_warning(rule[0], before, rules, self._entries)
+        return "; ".join(filter(None, [warning, effect, canary_warning])) or None
 
     def _connect(self, service: str, address: str) -> rpcfw.Client:
         """Return a client for an instance that the registry lists. Without an address, prefer a healthy one."""

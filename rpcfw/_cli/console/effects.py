@@ -2,6 +2,9 @@
 
 There are three kinds of warning. `new_dangers` asks for confirmation before an edit. `uncapped_canary_warning`
 accompanies an edit of a canary. `routing_warnings` describes a set of rules, regardless of any edit.
+
+An instance is *drained* if it is disabled or has weight 0. A canary is *rolled back* if its percentage is 0. Routing
+turns the rules into filters. A filter that would leave no instance is *ignored*, and if it is *forced*, the call fails.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ _DRAWS = (0, 100 - 1e-9)
 
 
 class _DryRun:
-    """Routes sample calls to the registrations of a service, which stand in for a client's nodes."""
+    """Routes sample calls with the registrations of a service in place of a client's nodes."""
 
     def __init__(self, service: str, table: TargetRules, entries: Sequence[InventoryEntry]) -> None:
         self._service = service
@@ -75,12 +78,11 @@ def new_dangers(service: str, before: Rules, after: Rules, entries: Sequence[Inv
     own = [entry for entry in entries if entry.registration.service == service]
     # The change could exclude any instance, so sample the tags of all instances.
     calls = list(_samples(service, old, [entry.registration for entry in own]))
-    today = _dangers(service, old, old.canary, own, calls)
+    dangers_before = _dangers(service, old, old.canary, own, calls)
     # Compare with the old canary here too, so that raising its share or removing its rule counts as a danger.
-    afterwards = _dangers(service, new, old.canary, own, calls)
-    return sorted(
-        {danger for known, danger in zip(today, afterwards, strict=True) if danger not in ("", known)}
-    )
+    dangers_after = _dangers(service, new, old.canary, own, calls)
+    by_call = zip(dangers_before, dangers_after, strict=True)
+    return sorted({danger for previous, danger in by_call if danger and danger != previous})
 
 
 def _dangers(
@@ -112,11 +114,11 @@ def _beyond_share(canary: Canary) -> str:
 
 
 def routing_warnings(
-    name: str, table: TargetRules, entries: Sequence[InventoryEntry], previews: bool
+    name: str, table: TargetRules, entries: Sequence[InventoryEntry], include_tagged_calls: bool
 ) -> Iterator[tuple[RuleKey, str]]:
     """Yield a warning for each rule that leaves no instance, and for a rolled-back canary that still gets calls.
 
-    Calls that only reach that canary because of their metadata are previews. They only count if `previews` is true.
+    Calls that only reach that canary because of their metadata are reported only with `include_tagged_calls`.
     """
     dry_run = _DryRun(name, table, entries)
     if not dry_run.live:
@@ -134,7 +136,7 @@ def routing_warnings(
             for cause in failed + [each for each in applied if each in routing._exclusions]:
                 for rule in dry_run.rules_behind(cause.name):
                     yield rule, f"the rules leave no serving instance, so calls {effect}"
-        elif (previews or not call.metadata) and any(map(routing.excludes, plan.nodes)):
+        elif (include_tagged_calls or not call.metadata) and any(map(routing.excludes, plan.nodes)):
             yield (name, "canary", None), f"{applied[-1].name} still sends calls to the canary"
 
 
@@ -155,14 +157,17 @@ def uncapped_canary_warning(
 ) -> str:
     """Return a warning if a change lifts the limit on the instances of a canary."""
     old, new = (each.services.get(service, TargetRules()) for each in (before, after))
-    freed = [
-        each.endpoint.address
-        for each in (entry.registration for entry in entries if entry.registration.service == service)
-        if old.canary and old.canary.percent < 100 and selects(old.canary, each)
-        if not (new.canary and selects(new.canary, each)) and not old.disabled.get(each.endpoint.address)
-    ]
-    if not freed:
+    if not old.canary or old.canary.percent >= 100:
         return ""
-    if len(freed) > 5:
-        freed[5:] = ["..."]
-    return f"the previous canary gets a full share of the stable calls unless you drain {', '.join(freed)}"
+    instances = [entry.registration for entry in entries if entry.registration.service == service]
+    left_canary = [
+        each.endpoint.address
+        for each in instances
+        if selects(old.canary, each) and not (new.canary and selects(new.canary, each))
+    ]
+    uncapped = [address for address in left_canary if not old.disabled.get(address)]
+    if not uncapped:
+        return ""
+    if len(uncapped) > 5:
+        uncapped[5:] = ["..."]
+    return f"the previous canary gets a full share of the stable calls unless you drain {', '.join(uncapped)}"

@@ -41,13 +41,19 @@ class Occurrences:
         self.trace_id = later.trace_id or self.trace_id
 
 
+class _Seen(NamedTuple):
+    """The time of the last report from a server or a calling process, and its highest totals so far."""
+
+    at: float
+    counts: Counter[ErrorKind]
+
+
 class ErrorCounts:
     """Counts each error once, even if a server misses polls, registers again or has several addresses."""
 
     def __init__(self, now: float) -> None:
         self._began = now
-        # The time of the last report and the highest totals so far, for each server and each calling process.
-        self._seen: dict[str, tuple[float, Counter[ErrorKind]]] = {}
+        self._seen: dict[str, _Seen] = {}
         self._new: dict[ErrorKind, Occurrences] = defaultdict(Occurrences)
 
     def add(self, now: float, report: Report) -> None:
@@ -57,17 +63,21 @@ class ErrorCounts:
         is_new = report.uptime_s is not None and report.uptime_s < min(now - self._began, SPAN_S)
         for server, methods in ((report.server, report.incoming), ("", report.outgoing)):
             counts, traces = _errors_of(server, methods)
-            # For a process that was already running, the first report is only the baseline.
-            baseline = Counter[ErrorKind]() if is_new else counts
-            _, seen = self._seen.get(server or report.process, (now, baseline))
+            reporter = server or report.process  # outgoing calls belong to the process, not to a server
+            if reporter in self._seen:
+                seen = self._seen[reporter].counts
+            elif is_new:
+                seen = Counter[ErrorKind]()
+            else:
+                seen = counts  # for a process that was already running, the first report is only the baseline
             for kind, count in (counts - seen).items():
                 self._new[kind].add(Occurrences(count, now, traces.get(kind, "")))
             # `|` keeps the higher total of each kind, so a report that arrives out of order cannot lower the baseline.
-            self._seen[server or report.process] = now, seen | counts
+            self._seen[reporter] = _Seen(now, seen | counts)
 
     def take(self, now: float) -> dict[ErrorKind, Occurrences]:
         """Return and clear the new errors."""
-        self._seen = {key: seen for key, seen in self._seen.items() if now - seen[0] <= SPAN_S}
+        self._seen = {key: seen for key, seen in self._seen.items() if now - seen.at <= SPAN_S}
         found, self._new = self._new, defaultdict(Occurrences)
         return found
 

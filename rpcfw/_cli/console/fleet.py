@@ -33,7 +33,7 @@ _UNIDENTIFIED_SHARE = 0.2
 """Callers and servers are polled at different times, so a smaller difference between their rates is ignored."""
 
 
-class _Pollers(StatusClients):
+class _StatisticsClients(StatusClients):
     """Status clients that also read statistics."""
 
     def __init__(self, transports: Mapping[str, Transport] | None, token: Callable[[], str]) -> None:
@@ -43,7 +43,7 @@ class _Pollers(StatusClients):
         self.windows: dict[str, dict[str, Window]] = {}
         self.errors = ErrorCounts(asyncio.get_running_loop().time())
         self.hints: dict[str, str] = {}
-        self._probe_at: dict[str, float] = {}
+        self._next_probe_at: dict[str, float] = {}
 
     async def _query(self, endpoint: Endpoint, listed: Iterable[Registration]) -> ServerState:
         """Query a server's status, and update its statistics or the hint that explains why they are missing."""
@@ -52,7 +52,7 @@ class _Pollers(StatusClients):
         windows: dict[str, Window] = {}
         if state.reason:
             hint = ""
-            self._probe_at.pop(address, None)
+            self._next_probe_at.pop(address, None)
         elif endpoint.is_grpc and self._token() and not await self._has_statistics(address):
             hint = (
                 "Statistics over gRPC require a current rpcfw server with statistics on and no expose list."
@@ -70,18 +70,19 @@ class _Pollers(StatusClients):
         """Probe a gRPC server without the token, which servers without statistics must not receive."""
         if self.windows.get(address):
             return True
-        if (now := asyncio.get_running_loop().time()) >= self._probe_at.get(address, now):
-            try:
-                await with_options(
-                    make_stub(StatisticsService, self._clients[address]), timeout_s=TIMEOUT_S
-                ).read_packed()
-            except rpcfw.RpcError as error:
-                # Only a server that has statistics rejects the missing token with this message.
-                if WRONG_TOKEN in error.message:
-                    return True
-                # These two errors do not show whether the server has statistics, so the next poll probes again.
-                if error.code not in (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED):
-                    self._probe_at[address] = now + _PROBE_S
+        now = asyncio.get_running_loop().time()
+        if address in self._next_probe_at and now < self._next_probe_at[address]:
+            return False
+        try:
+            stub = make_stub(StatisticsService, self._clients[address])
+            await with_options(stub, timeout_s=TIMEOUT_S).read_packed()
+        except rpcfw.RpcError as error:
+            # Only a server that has statistics rejects the missing token with this message.
+            if WRONG_TOKEN in error.message:
+                return True
+            # These two errors do not show whether the server has statistics, so the next poll probes again.
+            if error.code not in (rpcfw.Code.UNAVAILABLE, rpcfw.Code.DEADLINE_EXCEEDED):
+                self._next_probe_at[address] = now + _PROBE_S
         return False
 
     async def _read(self, address: str, windows: dict[str, Window], is_grpc: bool) -> str:
@@ -108,7 +109,7 @@ class _Pollers(StatusClients):
         """Close the connection to a server and discard its statistics."""
         self.windows.pop(address, None)
         self.hints.pop(address, None)
-        self._probe_at.pop(address, None)
+        self._next_probe_at.pop(address, None)
         await super().forget(address)
 
 
@@ -126,12 +127,12 @@ class _ServiceRates:
         own = Rate()
         for server, window in windows.items():
             of_version = self.versions[version]  # an idle version is listed too
+            is_first_address = server not in self.server_versions
             for path, rate in window.incoming.items():
                 if not path.startswith(self._prefix):
                     continue
                 own.add(rate)
-                # A server that is in `server_versions` has already been counted under another address.
-                if server not in self.server_versions:
+                if is_first_address:
                     self.methods[path.removeprefix(self._prefix)].add(rate)
                     of_version.add(rate)
             self.server_versions[server] = version
@@ -152,13 +153,13 @@ class Fleet(LiveInventory):
         token: Callable[[], str],
     ) -> None:
         super().__init__(registry, names, TIMEOUT_S, where, transports)
-        # Replace the base class's clients. `_polled` is the same object with its more specific type.
-        self._clients = self._polled = _Pollers(transports, token)
+        # Replace the base class's clients. `_statistics` is the same object with its more specific type.
+        self._clients = self._statistics = _StatisticsClients(transports, token)
         self.timelines: dict[str, Timeline] = defaultdict(Timeline)
         self._departures: dict[str, Departures] = defaultdict(Departures)
 
     def warnings(
-        self, rules: Rules, entries: Sequence[InventoryEntry], previews: bool = False
+        self, rules: Rules, entries: Sequence[InventoryEntry], include_tagged_calls: bool = False
     ) -> dict[RuleKey, str]:
         """Return the reason for each rule that matches nothing or leaves no instance."""
         by_service = grouped((entry.registration.service, entry) for entry in entries)
@@ -171,7 +172,7 @@ class Fleet(LiveInventory):
         found = unmatched(rules, instances, methods, is_complete=not (self._names or self.problem))
         warnings: dict[RuleKey, str] = {}
         for name, table in rules.services.items():
-            warnings.update(routing_warnings(name, table, by_service.get(name, ()), previews))
+            warnings.update(routing_warnings(name, table, by_service.get(name, ()), include_tagged_calls))
         return warnings | {rule: f"it matches nothing: {why}" for rule, why in found.items()}
 
     def summary(self, entries: Sequence[InventoryEntry]) -> dict[str, Any]:
@@ -188,7 +189,7 @@ class Fleet(LiveInventory):
         return {
             "registry": self._where,
             "problem": "; ".join(filter(None, [self.problem, self.omitted])),
-            "poll_s": round(POLL_S + self._polled.queued_s, 1),
+            "poll_s": round(POLL_S + self._statistics.queued_s, 1),
             "services": services,
             "calls": _calls(self._processes(entries), totals),
         }
@@ -224,18 +225,18 @@ class Fleet(LiveInventory):
     def _instance(self, entry: InventoryEntry, rates: _ServiceRates) -> dict[str, Any]:
         """Describe an instance, and add its calls to `rates`."""
         shown = _described(entry)
-        windows = self._polled.windows.get(shown["address"], {})
+        windows = self._statistics.windows.get(shown["address"], {})
         for window in windows.values():
             shown["version"] = shown["version"] or window.versions.get(entry.registration.service, "")
         shown["rate"] = rates.add(shown["version"], windows).document() if windows else None
-        shown["hint"] = self._polled.hints.get(shown["address"], "")
+        shown["hint"] = self._statistics.hints.get(shown["address"], "")
         return shown
 
     def _update_timelines(self, now: float, rates: Mapping[str, _ServiceRates]) -> None:
         for service, each in rates.items():
             if each.versions:
                 self.timelines[service].add(now, each.versions)
-        for kind, errors in self._polled.errors.take(now).items():
+        for kind, errors in self._statistics.errors.take(now).items():
             service, _, method = kind.path.partition("/")
             if service in rates:
                 # `kind.server` is empty if a client reported the errors. The timeline lists client errors under the
@@ -247,7 +248,7 @@ class Fleet(LiveInventory):
         """Return the reports and the services of each process."""
         found: dict[str, tuple[Window, set[str]]] = {}
         for entry in entries:
-            for window in self._polled.windows.get(entry.registration.endpoint.address, {}).values():
+            for window in self._statistics.windows.get(entry.registration.endpoint.address, {}).values():
                 _, services = found.setdefault(window.process, (window, set()))
                 services.add(entry.registration.service)
         return found.values()

@@ -41,12 +41,17 @@ class RuleSources:
         self._values: dict[RuleKey, Any] = {}
         # The valid rules of each source, including those that a later source overrides.
         self._written: dict[str, dict[RuleKey, Any]] = {}
-        # The time, rule and new value of each recent change. These markers are unrelated to the `Marker` class.
-        self._markers: deque[tuple[float, RuleKey, Any]] = deque(maxlen=_MAX_MARKERS)
-        self._followed: set[str] = set()  # the first read of a source is not a change
+        # The time, rule and new value of each recent change.
+        self._recent_changes: deque[tuple[float, RuleKey, Any]] = deque(maxlen=_MAX_MARKERS)
+        self._past_first_read: set[str] = set()  # the first read of a source is not a change
         self._copies = {name: Copy(source, "console") for name, source in self.sources.items()}
         for name, copy in self._copies.items():
             self._apply(name, copy.restore(self.sources[name]) or {})
+
+    @property
+    def last_source(self) -> Source:
+        """The source that overrides all others, and therefore receives new rules."""
+        return [*self.sources.values()][-1]
 
     def spelled(self, target: str, kind: str, key: str | None) -> RuleKey:
         """Return a rule's name as it is listed, because methods and addresses have several spellings."""
@@ -93,13 +98,13 @@ class RuleSources:
         now = time.monotonic()
         return [
             {"age": round(now - at, 1), "target": target, "kind": kind, "key": key, "value": value}
-            for at, (target, kind, key), value in self._markers
+            for at, (target, kind, key), value in self._recent_changes
         ]
 
     def after(self, rule: RuleKey, value: Any) -> Rules:
         """Return the rules that `edit` would put into effect. A `value` of `...` removes the rule."""
         written = {name: dict(self._written.get(name, {})) for name in self.sources}
-        last = [*self.sources][-1]
+        last = self.last_source.name
         if value is ...:
             written[self.combined.origins.get(rule, last)].pop(rule, None)
         else:
@@ -113,7 +118,7 @@ class RuleSources:
         user saw, and StaleRule is raised if the rule has changed since. Pass `expected=...` to skip that check.
         """
         target, kind, key = rule
-        name = [*self.sources][-1]
+        name = self.last_source.name
         # Refresh the last source, and every other source whose latest read succeeded. Waiting for a source that is down
         # would delay an urgent edit, such as one from the "Roll back" button.
         await asyncio.gather(*map(self._read, {name, *self.sources.keys() - self._problems.keys()}))
@@ -159,22 +164,26 @@ class RuleSources:
     def _is_missing(self, name: str) -> bool:
         """Return whether a store's key has been lost, or did not exist when it was last read."""
         source = self.sources[name]
-        # If the source has a value (`_last`), `_was_lost` says whether the store has lost the key since. If the source
-        # has no value, the key is only known to be missing once the store has been read (`_was_read`).
-        return isinstance(source, StoreSource) and (source._was_lost if source._last else source._was_read)
+        if not isinstance(source, StoreSource):
+            return False
+        if source._last:  # a source keeps its last value when the store loses the key
+            return source._was_lost
+        return source._was_read  # before the first read, there is no value even if the key exists
 
     def _apply(self, name: str, document: dict[str, Any]) -> None:
         if document != self._documents[name]:
             self._documents[name] = document
             # Pass the previously accepted documents, so that an invalid rule keeps its last valid version.
             self.combined = combine([*self._documents.items()], self.combined.documents)
-            values = {rule[:3]: rule.value for rule in list_rules(self.combined.rules)}
+            values = {
+                (target, kind, key): value for target, kind, key, value in list_rules(self.combined.rules)
+            }
             for rule in self._values | values:
-                if name in self._followed and self._values.get(rule) != values.get(rule):
-                    self._markers.append((time.monotonic(), rule, values.get(rule)))
+                if name in self._past_first_read and self._values.get(rule) != values.get(rule):
+                    self._recent_changes.append((time.monotonic(), rule, values.get(rule)))
             self._values = values
             accepted = zip(self.sources, self.combined.documents, strict=True)
-            self._written = {layer[0]: split(*layer) for layer in accepted}
+            self._written = {source: split(source, valid) for source, valid in accepted}
 
     async def _read(self, name: str) -> None:
         try:
@@ -189,4 +198,4 @@ class RuleSources:
             self._problems.pop(name, None)
         except (ConfigError, TimeoutError) as error:
             self._problems[name] = str(error) or f"{name}: no response within {_TIMEOUT_S:g} s"
-        self._followed.add(name)
+        self._past_first_read.add(name)

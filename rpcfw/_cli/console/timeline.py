@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._cli.console.error_counts import SPAN_S, Occurrences
 from rpcfw._cli.console.rates import Rate, total
@@ -16,34 +16,48 @@ _MAX_LINES = 6
 _OTHER = "(other)"
 _MAX_ERROR_KINDS = 50
 """The kinds of error that a service records per minute. The rest are counted together."""
+_MAX_NAME_CHARS = 100
+"""Names come from the servers, and are truncated to limit the size of a timeline."""
+
+
+class _Point(NamedTuple):
+    """The figures from `Rate.document` at one time, for the whole service and for each version."""
+
+    at: float
+    overall: tuple[float | None, ...]  # calls, errors, p50 and p99
+    by_version: dict[str, dict[str, Any]]
+
+
+class _Minute(NamedTuple):
+    began_at: float
+    errors: dict[tuple[str, ...], Occurrences]
 
 
 class Timeline:
     """The rates and errors of one service in the last 15 minutes. Its size is bounded."""
 
     def __init__(self) -> None:
-        # Both queues hold tuples that start with a time. Errors are grouped by minute.
-        self._points: deque[tuple[Any, ...]] = deque(maxlen=SPAN_S // _STEP_S)
-        self._errors: deque[tuple[float, dict[tuple[str, ...], Occurrences]]] = deque(maxlen=SPAN_S // 60)
+        self._points: deque[_Point] = deque(maxlen=SPAN_S // _STEP_S)
+        self._errors: deque[_Minute] = deque(maxlen=SPAN_S // 60)
 
     def add(self, now: float, versions: Mapping[str, Rate]) -> None:
         """Record the current rate of each version, replacing earlier ones in the same step."""
-        if self._points and self._points[-1][0] // _STEP_S == now // _STEP_S:
+        if self._points and self._points[-1].at // _STEP_S == now // _STEP_S:
             self._points.pop()
         lines = sorted(versions.items(), key=lambda line: -line[1].calls)
         if len(lines) > _MAX_LINES:
             rest = total(rate for _, rate in lines[_MAX_LINES - 1 :])
             lines[_MAX_LINES - 1 :] = [(_OTHER, rest)]
-        by_version = {version[:100]: rate.document() for version, rate in lines}
-        # A point is (time, calls, errors, p50, p99, rates by version). `Rate.document` has the middle four in order.
-        self._points.append((now, *total(versions.values()).document().values(), by_version))
+        by_version = {version[:_MAX_NAME_CHARS]: rate.document() for version, rate in lines}
+        overall = total(versions.values()).document()
+        self._points.append(_Point(now, tuple(overall.values()), by_version))
 
     def add_errors(self, kind: tuple[str, ...], errors: Occurrences) -> None:
         """Count errors of one version, method, code and exception type."""
-        if not self._errors or errors.at - self._errors[-1][0] >= 60:
-            self._errors.append((errors.at, defaultdict(Occurrences)))
-        _, minute = self._errors[-1]
-        kind = tuple(text[:100] for text in kind)
+        if not self._errors or errors.at - self._errors[-1].began_at >= 60:
+            self._errors.append(_Minute(errors.at, defaultdict(Occurrences)))
+        minute = self._errors[-1].errors
+        kind = tuple(text[:_MAX_NAME_CHARS] for text in kind)
         if kind not in minute and len(minute) >= _MAX_ERROR_KINDS:
             kind = (_OTHER,) * len(kind)
         minute[kind].add(errors)
@@ -63,5 +77,9 @@ class Timeline:
             [version, method, code, each.count, round(now - each.at), exception, each.trace_id]
             for (version, method, code, exception), each in errors.items()
         ]
-        points = [[round(now - at, 1), *rest] for at, *rest in self._points if now - at <= SPAN_S]
+        points = [
+            [round(now - at, 1), *overall, by_version]
+            for at, overall, by_version in self._points
+            if now - at <= SPAN_S
+        ]
         return {"points": points, "errors": rows}

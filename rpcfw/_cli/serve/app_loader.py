@@ -73,7 +73,7 @@ def load_to_serve(target: str, patience_s: Callable[[], float]) -> AbstractAsync
             server = found.served
             if isinstance(server, Server):
                 # A server without an address would listen on an ephemeral port. `rpcfw run app.py` uses the fixed
-                # `DEFAULT_ENDPOINT` instead, but `rpcfw run app.py:server` leaves the server unchanged.
+                # `DEFAULT_ENDPOINT` instead. A named server (`app.py:server`) behaves as if started from code.
                 if not named and server._has_default_address:
                     server.reconfigure(listen=[DEFAULT_ENDPOINT])
             # A target such as `app.py:Shop` is served without the server settings in app.py. Warn if the settings have
@@ -119,7 +119,10 @@ async def opened(thing: Any, patience_s: Callable[[], float] = lambda: PATIENCE_
     async with contextlib.AsyncExitStack() as stack:
         must_enter, has_entered_factory = True, False
         if callable(thing) and not isinstance(thing, type) and not _is_service(thing):
-            thing, must_enter = await _call_factory(thing)
+            thing = _call_factory(thing)
+            if isinstance(thing, Awaitable):
+                thing = await thing
+                must_enter = False
             if is_manager(thing) and not isinstance(thing, Server) and not _is_service(thing):
                 thing = await stack.enter_async_context(entered(thing, patience_s))
                 must_enter, has_entered_factory = False, True
@@ -178,7 +181,8 @@ def _import(target: str) -> ModuleType:
         raise CommandError(f"failed to import {where}: {origin_of(error)}") from error
     found = Path(module.__file__ or "").resolve()
     # For a file path, check that the import returned that file, and not another module with the same name.
-    if name != where and found not in (Path(where).resolve(), Path(where).resolve() / "__init__.py"):
+    is_file_target = name != where  # `make_importable` returns a module name unchanged
+    if is_file_target and found not in (Path(where).resolve(), Path(where).resolve() / "__init__.py"):
         raise CommandError(
             f"cannot import {where} because the module name {name} is already used by {found}; rename the file"
         )
@@ -270,11 +274,8 @@ def _is_service(value: Any) -> bool:
     return True
 
 
-async def _call_factory(factory: Any) -> tuple[Any, bool]:
-    """Call a factory function, await the result if necessary, and return ``(result, is_synchronous)``.
-
-    If the factory is synchronous, the caller is responsible for entering any async context manager that it returns.
-    """
+def _call_factory(factory: Any) -> Any:
+    """Call a factory and return its result without awaiting it. Raises CommandError if it is not a valid factory."""
     try:
         signature_of(factory).bind()
     except TypeError as error:
@@ -293,7 +294,7 @@ async def _call_factory(factory: Any) -> tuple[Any, bool]:
     if isinstance(made, AbstractContextManager) and not _is_service(made):
         fix = "define it with async def and decorate it with @contextlib.asynccontextmanager"
         raise CommandError(f"{_name(factory)} is not an async context manager: {fix}", Exit.USAGE)
-    return (await made, False) if isinstance(made, Awaitable) else (made, True)
+    return made
 
 
 def _instance(thing: Any) -> Any:
