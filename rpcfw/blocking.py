@@ -145,7 +145,7 @@ class BlockingClient:
         try:
             return self._wait(future)
         finally:
-            del future  # as in `_wait`
+            del future  # break the reference cycle, as in `_wait`
 
     def _wait(self, future: Future[T] | ThreadCall[T]) -> T:
         """Return the result of a call, or cancel the call if the wait is interrupted."""
@@ -327,7 +327,7 @@ class BlockingStub:
         try:
             return self._client.result(calling)
         finally:
-            del calling  # as in `BlockingClient._wait`
+            del calling  # break the reference cycle, as in `BlockingClient._wait`
 
     def _stream(self, method: MethodSpec, arguments: tuple[Any, ...]) -> Iterator[T]:  # pyright: ignore[reportInvalidTypeVarUse]
         """Make a call that returns a stream, and prefetch a few of its items.
@@ -356,7 +356,7 @@ class BlockingStub:
             self._client._cancel(filling)
             raise
         finally:
-            del filling  # as in `BlockingClient._wait`
+            del filling  # break the reference cycle, as in `BlockingClient._wait`
 
 
 class _BlockingProxy(BlockingStub):
@@ -426,9 +426,9 @@ class _BlockingProxy(BlockingStub):
         return await _run_on(handle.holder.loop, lambda: self._stub._call(method, arguments))
 
 
-def _blocking_proxy(known: weakref.ref[BlockingClient], proxy: Proxy) -> object:
+def _blocking_proxy(client_ref: weakref.ref[BlockingClient], proxy: Proxy) -> object:
     """Wrap a new proxy. The client is referenced weakly, so that an unclosed client can be garbage collected."""
-    client = known()
+    client = client_ref()
     return proxy if client is None else _proxy_class(proxy.service.interface)(client, proxy)
 
 

@@ -145,7 +145,7 @@ class Server:
         self._transports = dict(transports or default_transports())
         self._listen = listenable(listen, self._transports)
         # `rpcfw run` may replace the default address, "tcp://127.0.0.1:0", with a fixed port (`app_loader`). A user who
-        # passes the same URL explicitly wants a free port, so compare by identity.
+        # passes the same URL explicitly expects a free port, so compare by identity.
         self._has_default_address = any(url is DEFAULT_LISTEN for url in listen)
         self._own_lifespans = sources_of(lifespan)
         # `rpcfw run` only enters services that are context managers if the user has passed no lifespan.
@@ -170,23 +170,24 @@ class Server:
         self.specs = [spec for _, spec in served]
         check_handled((method for spec in self.specs for method in spec.methods.values()), middleware)
         # `scoped` lists the middleware inside an `only_for` wrapper.
-        for one in (one for wrap in middleware for one in getattr(wrap, "scoped", [wrap])):
+        unwrapped = (inner for wrap in middleware for inner in getattr(wrap, "scoped", [wrap]))
+        for wrap in unwrapped:
             # `TrafficRules` needs to know the services. It is in a higher layer, so it cannot be imported here.
-            if hasattr(type(one), "_add_services"):
-                cast(Any, one)._add_services(self.specs)
+            if hasattr(type(wrap), "_add_services"):
+                cast(Any, wrap)._add_services(self.specs)
         self.health = Health(spec.name for spec in self.specs)
         # Middleware can have a lifespan too, as `IdempotencyCache` and `TrafficRules` do.
-        sources = [
+        lifespans = [
             cast(Any, wrap).server_lifespan for wrap in middleware if hasattr(type(wrap), "server_lifespan")
         ]
-        sources += self._own_lifespans
+        lifespans += self._own_lifespans
         if readiness:
-            sources.append(functools.partial(polling, tuple(readiness), self.health))
+            lifespans.append(functools.partial(polling, tuple(readiness), self.health))
         # If a lifespan exits early, it calls `_begin_drain` to shut the server down.
-        self._lifespan = Lifespan(sources, self._begin_drain) if sources else None
+        self._lifespan = Lifespan(lifespans, self._begin_drain) if lifespans else None
         self.instance = f"{new_rng().getrandbits(64):016x}"
-        own = services_of([Reflection(self.specs), self.health])
-        methods = serve_methods([*served, *own], middleware, self._executors, self.limits.connection)
+        builtin = services_of([Reflection(self.specs), self.health])
+        methods = serve_methods([*served, *builtin], middleware, self._executors, self.limits.connection)
         self._methods = methods
         self._dispatcher.methods = methods.by_name
         self._dispatcher.gate = Gate(middleware)
@@ -239,7 +240,7 @@ class Server:
         self._is_started = False
         self._started_at = 0.0
         self._watchdog: Watchdog | None = None
-        self._drained: asyncio.Task[None] | None = None
+        self._shutdown_task: asyncio.Task[None] | None = None
         self._closed = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -383,7 +384,7 @@ class Server:
         if self._lifespan is None:
             await self._open()
             return
-        if self.has_lifespan:
+        if self.has_lifespan:  # False if `_lifespan` only covers middleware and readiness checks
             # A snapshot is the state of a service that is sent to the process pool. Record each service's state now, so
             # that `snapshot.take()` in `_open` can find what the lifespan has changed.
             for snapshot in self._executors.snapshots.values():
@@ -412,7 +413,7 @@ class Server:
         return [monitor for each in services if (monitor := each._raft_monitor) is not None]
 
     def _check_not_ended(self) -> None:
-        if self._drained is not None:
+        if self._shutdown_task is not None:
             raise RuntimeError("this server has been shut down and cannot be restarted; create a new server")
 
     async def _open(self) -> None:
@@ -489,11 +490,11 @@ class Server:
 
     def _begin_drain(self, grace_s: float | None = None) -> asyncio.Task[None]:
         """Start the shutdown unless it has begun, and return its task. Only the first `grace_s` applies."""
-        if self._drained is None:
-            self._drained = asyncio.get_running_loop().create_task(
+        if self._shutdown_task is None:
+            self._shutdown_task = asyncio.get_running_loop().create_task(
                 self._end(self.grace_s if grace_s is None else grace_s)
             )
-        return self._drained
+        return self._shutdown_task
 
     async def close(self) -> None:
         """Stop the server immediately, even during a graceful shutdown.
@@ -560,8 +561,10 @@ class Server:
             self._watchdog.stop()
         try:
             if self._lifespan is not None:
-                rest_s = 0.0 if self._drain.cut.is_set() else ends_at - asyncio.get_running_loop().time()
-                await self._lifespan.leave(max(rest_s, PATIENCE_S))
+                grace_left_s = (
+                    0.0 if self._drain.cut.is_set() else ends_at - asyncio.get_running_loop().time()
+                )
+                await self._lifespan.leave(max(grace_left_s, PATIENCE_S))
         finally:
             self._closed.set()
 

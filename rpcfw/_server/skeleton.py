@@ -95,6 +95,7 @@ def handler_of(implementation: Any, method: MethodSpec, executors: Executors) ->
     # Add the dependencies that only the interface or a base class declares. A dependency with an empty key fills no
     # parameter, so it is omitted here. `dependency_handler` still runs it, from `method.inherited`.
     dependencies = {**dependencies, **{key: each for key, each in method.inherited.dependencies if key}}
+    # Middleware enforces the access rules, so skip the wrappers that check them.
     function = unguarded(function)
     problem = misfit(function, method, dependencies)
     if problem:

@@ -23,7 +23,8 @@ class Job:
     """A function that runs in a thread. Only `call` and `run` may be called outside the event loop.
 
     Attributes:
-        waiter: Completes when the job has finished. If it is cancelled before that, it may be replaced.
+        waiter: Completes when the job has finished. If the call is cancelled first, `offload.py` replaces this
+            future, so that it can still wait for the thread.
         is_skipped: Set this to skip the function unless it has started.
         error: The exception that the function has raised.
     """
@@ -81,15 +82,15 @@ class ThreadPool(ThreadPoolExecutor):
         # The lengths of these two lists are thread-safe counters of the runners that are waiting and running.
         self._spares: list[None] = []
         self._runners: list[None] = []
-        self._others = set[Future[Any]]()  # the unfinished work from `submit`
-        self._is_notified = self._is_shut_down = False
+        self._submitted = set[Future[Any]]()  # unfinished work from `submit`, as opposed to jobs
+        self._is_collect_scheduled = self._is_shut_down = False
 
     def start(self, job: Job) -> None:
         """Queue a job. Raises RuntimeError if the pool has shut down or cannot start a thread."""
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
         self._queued.append(job)
-        # This is only a quick test before `_add_spares`. Unlike `_run`, it uses <= because both counts may be 0.
+        # Skip the call if there are certainly enough spares. In an idle pool, both counts are 0 and one is needed.
         if len(self._spares) <= len(self._runners):
             try:
                 self._add_spares()
@@ -101,20 +102,26 @@ class ThreadPool(ThreadPoolExecutor):
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Submit work that is not a job. Until it has finished, runners give way to it after each job."""
         future = super().submit(fn, *args, **kwargs)
-        self._others.add(future)
-        future.add_done_callback(self._others.discard)
+        self._submitted.add(future)
+        future.add_done_callback(self._submitted.discard)
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Stop accepting work. With `cancel_futures`, cancel the waiters of the jobs that have not begun."""
         self._is_shut_down = True
-        with contextlib.suppress(IndexError):
-            while cancel_futures:  # ends with IndexError when the queue is empty
-                job = self._queued.popleft()
-                job.is_finished = True
-                with contextlib.suppress(RuntimeError):  # the loop is closed
-                    job.waiter.get_loop().call_soon_threadsafe(job.waiter.cancel)
+        if cancel_futures:
+            self._cancel_queued()
         super().shutdown(wait, cancel_futures=cancel_futures)
+
+    def _cancel_queued(self) -> None:
+        while True:
+            try:
+                job = self._queued.popleft()
+            except IndexError:  # checking the length first would race with the runners
+                return
+            job.is_finished = True
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                job.waiter.get_loop().call_soon_threadsafe(job.waiter.cancel)
 
     def _add_spares(self) -> None:
         """Submit a spare for each runner, so that the number of threads doubles quickly if jobs block."""
@@ -146,21 +153,21 @@ class ThreadPool(ThreadPoolExecutor):
                 self._finished.append(job)
                 # Do not keep the job's result or exception alive after the loop has collected it.
                 del job
-                if not self._is_notified:
-                    self._notify()
+                if not self._is_collect_scheduled:
+                    self._schedule_collect()
                 # Free this thread for the work from `submit`. A spare runner takes over the remaining jobs.
-                if self._others and spares:
+                if self._submitted and spares:
                     return
         finally:
             runners.pop()
 
-    def _notify(self) -> None:
+    def _schedule_collect(self) -> None:
         assert self.loop is not None
-        self._is_notified = True
+        self._is_collect_scheduled = True
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(self._collect)
 
     def _collect(self) -> None:
-        self._is_notified = False
+        self._is_collect_scheduled = False
         while self._finished:
             self._finished.popleft().finish()

@@ -34,7 +34,7 @@ class Watchdog:
     def __init__(self, threshold_s: float, methods: Mapping[CodeType, str]) -> None:
         self.threshold_s = threshold_s
         self._methods = methods
-        self._turns = 0
+        self._ticks = 0
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -45,10 +45,10 @@ class Watchdog:
         self._loop = asyncio.get_running_loop()
         if getattr(self._loop, "is_simulated", False):
             return  # its time is virtual, and it raises an error for blocking calls
-        self._turn()
-        watched = threading.get_ident()
+        self._tick()
+        loop_thread_id = threading.get_ident()
         self._thread = threading.Thread(
-            target=self._watch, args=(watched,), name="rpcfw-watchdog", daemon=True
+            target=self._watch, args=(loop_thread_id,), name="rpcfw-watchdog", daemon=True
         )
         self._thread.start()
 
@@ -60,20 +60,20 @@ class Watchdog:
         if self._thread is not None:
             self._thread.join()
 
-    def _turn(self) -> None:
-        self._turns += 1
-        self._timer = self._loop.call_later(self.threshold_s / _CHECKS_PER_THRESHOLD, self._turn)
+    def _tick(self) -> None:
+        self._ticks += 1
+        self._timer = self._loop.call_later(self.threshold_s / _CHECKS_PER_THRESHOLD, self._tick)
 
-    def _watch(self, watched: int) -> None:
-        seen, stuck = -1, 0
+    def _watch(self, loop_thread_id: int) -> None:
+        last_ticks, checks_without_tick = -1, 0
         while not self._stopped.wait(self.threshold_s / _CHECKS_PER_THRESHOLD):
-            if self._turns != seen:
-                seen, stuck = self._turns, 0
+            if self._ticks != last_ticks:
+                last_ticks, checks_without_tick = self._ticks, 0
                 continue
-            stuck += 1
+            checks_without_tick += 1
             # `==` reports each blocked iteration only once.
-            if stuck == _CHECKS_PER_THRESHOLD:
-                self._report(sys._current_frames().get(watched))
+            if checks_without_tick == _CHECKS_PER_THRESHOLD:
+                self._report(sys._current_frames().get(loop_thread_id))
 
     def _report(self, frame: FrameType | None) -> None:
         self.reports += 1

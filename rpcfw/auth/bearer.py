@@ -29,7 +29,7 @@ from rpcfw.errors import Code, RpcError
 logger = get_logger("rpcfw.auth")
 
 _REPLACE_INTERVAL_S: Final = 10.0
-"""Minimum interval between two attempts to replace a rejected token."""
+"""Minimum interval between two attempts to replace a token that was rejected or will expire soon."""
 _UNARY = CallKind.UNARY
 
 
@@ -82,9 +82,9 @@ class BearerToken:
     def __init__(self, token: TokenSource, *, margin_s: float = 60.0) -> None:
         check_number(margin_s, "margin_s")
         self._margin_s = margin_s
-        self._sent = b""  # the token as encoded metadata
-        self._value = ""
-        self._renew_at = self._ends_at = -math.inf
+        self._token_metadata = b""
+        self._token_text = ""
+        self._renew_at = self._expires_at = -math.inf
         self._replaced_at = -math.inf
         self._source: Refreshed[str | Token] | None = None
         self._file: FollowedFile[str] | None = None
@@ -93,7 +93,7 @@ class BearerToken:
         elif isinstance(token, str):
             self._use(token)
         elif callable(token):
-            self._source = Refreshed(token, self._take, "the bearer token")
+            self._source = Refreshed(token, self._use_fetched, "the bearer token")
         else:
             raise TypeError(
                 f"token must be a string, a pathlib.Path or a function, got {type(token).__name__}"
@@ -110,7 +110,9 @@ class BearerToken:
                 return handler(self._with_token(call))
 
             # `calls` is the C extension, if it is available. It can add a fixed token itself, without calling `send`.
-            fixed: Handler = send if calls is None else calls.bypassable(send, handler, metadata=self._sent)
+            fixed: Handler = (
+                send if calls is None else calls.bypassable(send, handler, metadata=self._token_metadata)
+            )
             return fixed
 
         async def send_current(call: Call) -> Any:
@@ -119,7 +121,7 @@ class BearerToken:
                 return await handler(call)
             await self._ensure_token(call)
             # Remember the text of this call's token, because another call may replace the token in the meantime.
-            sent = self._value
+            sent = self._token_text
             try:
                 result = await handler(self._with_token(call))
                 if call.method.kind.streams_out:
@@ -128,10 +130,10 @@ class BearerToken:
                     )
                 return result
             except RpcError as error:
-                if not _is_refused(error):
+                if not _is_token_rejection(error):
                     raise
-                # The token is replaced after any kind of call, but only a unary call is retried.
-                if not await self._replace(call, sent) or call.method.kind is not _UNARY:
+                has_new_token = await self._replace(call, sent)
+                if not has_new_token or call.method.kind is not _UNARY:
                     raise
             return await handler(self._with_token(call))
 
@@ -139,10 +141,12 @@ class BearerToken:
 
     def _with_token(self, call: Call) -> Call:
         if not call.metadata_bytes:
-            return msgspec.structs.replace(call, metadata_bytes=self._sent)
+            return msgspec.structs.replace(call, metadata_bytes=self._token_metadata)
         if _has_authorization(call):
             return call
-        return msgspec.structs.replace(call, metadata_bytes=append_entry(call.metadata_bytes, self._sent))
+        return msgspec.structs.replace(
+            call, metadata_bytes=append_entry(call.metadata_bytes, self._token_metadata)
+        )
 
     async def _ensure_token(self, call: Call) -> None:
         """Load or refresh the token if necessary. Raises RpcError if no token is available."""
@@ -151,43 +155,45 @@ class BearerToken:
             return
         assert self._source is not None
         now = wall_clock()
-        if now >= self._ends_at:
+        if now >= self._expires_at:
             await self._source.wait(call)
         elif now >= self._renew_at:
             self._renew_at = now + _REPLACE_INTERVAL_S  # delay the next attempt in case this one fails
             self._source.begin()
 
-    async def _replace(self, call: Call, refused: str) -> bool:
+    async def _replace(self, call: Call, rejected: str) -> bool:
         """Try to replace a bearer token that the server rejected.
 
         Returns True if a new token is available.
         """
         now = asyncio.get_running_loop().time()
-        if self._value == refused and now - self._replaced_at >= _REPLACE_INTERVAL_S:
+        if self._token_text != rejected:  # another call has already replaced it
+            return True
+        if now - self._replaced_at >= _REPLACE_INTERVAL_S:
             self._replaced_at = now
             if self._file is not None:
                 self._file.force_check()
                 self._read(self._file)
             elif self._source is not None:
                 await self._source.wait(call)
-        elif self._value == refused and self._source is not None and self._source.is_fetching:
+        elif self._source is not None and self._source.is_fetching:
             await self._source.wait(call)  # another rejected call is already fetching a token
-        return self._value != refused
+        return self._token_text != rejected
 
     def _stream_ended(self, sent: str, error: BaseException | None) -> None:
         """Handle the end of a streaming call. If the server rejected the token, the next call fetches a new one."""
-        if not _is_refused(error):
+        if not _is_token_rejection(error):
             return
         now = asyncio.get_running_loop().time()
-        if self._value == sent and now - self._replaced_at >= _REPLACE_INTERVAL_S:
+        if self._token_text == sent and now - self._replaced_at >= _REPLACE_INTERVAL_S:
             self._replaced_at = now
             # Mark the token as expired for `_ensure_token`.
-            self._ends_at = -math.inf
+            self._expires_at = -math.inf
             if self._file is not None:
                 self._file.force_check()
 
     def _read(self, file: FollowedFile[str]) -> None:
-        if self._value:
+        if self._token_text:  # after the first read, an invalid file leaves the previous token in use
             if (changed := file.changed()) is not None:
                 self._use(changed)
             return
@@ -197,7 +203,7 @@ class BearerToken:
             message = f"no bearer token is available: {error}"
             raise RpcError(Code.FAILED_PRECONDITION, message, executed=False) from None
 
-    def _take(self, given: Any) -> None:
+    def _use_fetched(self, given: Any) -> None:
         """Validate and use a result of the token function."""
         token = given if isinstance(given, Token) else Token(given)
         if not isinstance(token.value, str):
@@ -206,16 +212,16 @@ class BearerToken:
         now = wall_clock()
         self._use(token.value, now + _lifetime_s(token, now), now)
 
-    def _use(self, value: str, ends_at: float = math.inf, now: float = 0.0) -> None:
+    def _use(self, value: str, expires_at: float = math.inf, now: float = 0.0) -> None:
         """Send this token from now on. If it expires, pass the wall-clock time of its expiry and the current one."""
         value = value.removeprefix("\N{BYTE ORDER MARK}").strip()
         if not value or not value.isprintable():
             raise ValueError("the token must be a single, non-empty line of text")
-        self._value = value
-        self._sent = pack_metadata({"authorization": f"Bearer {self._value}"})
-        self._ends_at = ends_at
+        self._token_text = value
+        self._token_metadata = pack_metadata({"authorization": f"Bearer {self._token_text}"})
+        self._expires_at = expires_at
         self._renew_at = (
-            ends_at - min(self._margin_s, (ends_at - now) / 2) if ends_at < math.inf else math.inf
+            expires_at - min(self._margin_s, (expires_at - now) / 2) if expires_at < math.inf else math.inf
         )
 
 
@@ -255,6 +261,6 @@ def _lifetime_s(token: Token, now: float) -> float:
     return lifetime_s
 
 
-def _is_refused(error: BaseException | None) -> bool:
+def _is_token_rejection(error: BaseException | None) -> bool:
     """Return whether the server has rejected the credentials before running the method, so that a retry is safe."""
     return isinstance(error, RpcError) and error.code is Code.UNAUTHENTICATED and error.executed is False

@@ -15,7 +15,7 @@ from rpcfw._core.metadata import unpack_metadata
 from rpcfw._core.principal import ON_BEHALF_OF
 from rpcfw.errors import Code, RpcError
 
-_MAX_CACHED: Final = 4096
+_MAX_CACHED_LENGTH: Final = 4096
 """Metadata and tokens longer than this are not cached, because unauthenticated clients can send any number of them."""
 _SALT: Final = secrets.token_bytes(32)
 
@@ -57,7 +57,7 @@ def credentials_in(data: bytes, scheme: str = "Bearer") -> Credentials:
     """Return the credentials in encoded metadata, which are cached. `scheme` is accepted in addition to Bearer."""
     if not data:
         return _NONE
-    return _read(data, scheme) if len(data) <= _MAX_CACHED else _read.__wrapped__(data, scheme)
+    return _read(data, scheme) if len(data) <= _MAX_CACHED_LENGTH else _read.__wrapped__(data, scheme)
 
 
 def unverified_claims(token: str) -> Mapping[str, Any]:
@@ -81,7 +81,7 @@ def is_date(value: Any) -> TypeGuard[float]:
 
 def token_hash(token: str) -> bytes:
     """Return a keyed hash of the token, which can be used for lookups without risking a timing attack."""
-    return _hash(token) if len(token) <= _MAX_CACHED else _hash.__wrapped__(token)
+    return _hash(token) if len(token) <= _MAX_CACHED_LENGTH else _hash.__wrapped__(token)
 
 
 def keyed(digest: bytes) -> bytes:

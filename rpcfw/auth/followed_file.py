@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import math
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -65,12 +66,11 @@ class FollowedFile(Generic[T]):
         self.path = path
         self._parse = parse
         self._stamp: tuple[int, ...] | None = None
-        # One interval before time 0, so that a check is due even on a clock that starts at 0.
-        self._checked_at = -1.0
+        self._checked_at = -math.inf
 
     def read(self) -> T:
         """Read and parse the file. Raises ValueError, with the path in the message, if that fails."""
-        self._stamp = self._stamped()
+        self._stamp = self._current_stamp()
         try:
             return self._parse(self.path.read_bytes())
         except OSError as error:
@@ -85,7 +85,7 @@ class FollowedFile(Generic[T]):
         if 0 <= now - self._checked_at < _CHECK_INTERVAL_S:
             return None
         self._checked_at = now
-        if self._stamped() == self._stamp:
+        if self._current_stamp() == self._stamp:
             return None
         try:
             return self.read()
@@ -95,9 +95,9 @@ class FollowedFile(Generic[T]):
 
     def force_check(self) -> None:
         """Make the next call to `changed` check the file regardless of the polling interval."""
-        self._checked_at = -1.0
+        self._checked_at = -math.inf
 
-    def _stamped(self) -> tuple[int, ...] | None:
+    def _current_stamp(self) -> tuple[int, ...] | None:
         try:
             found = os.stat(self.path)
         except OSError:

@@ -37,7 +37,7 @@ _RECOVERY_S: Final = 0.5
 _REFRESH_INTERVAL_S: Final = 300.0
 """The number of seconds after which verification keys are fetched again from the key function."""
 _MIN_FETCH_INTERVAL_S: Final = 10.0
-"""Minimum interval between key fetches triggered by tokens with an unknown signing key."""
+"""Minimum interval between key fetches, which any caller can trigger by sending a token with an unknown key."""
 _SCOPES: Final = ("scope", "scp")
 """The claims whose value is a space-separated list (RFC 8693, section 4.2)."""
 
@@ -93,15 +93,14 @@ class JwtTokens(TokenVerifier):
         if not isinstance(scheme, str) or not re.fullmatch(r"[A-Za-z0-9._-]+", scheme):
             raise ValueError(f"scheme must be a single word, such as 'Token', got {scheme!r}")
         self.scheme = scheme
-        # How long downloaded keys stay valid without a refresh. `of_jwks` and `of_issuer` set it to a positive number.
-        # It stays None for fixed keys, a file or the user's own function, whose keys never expire. Throughout this
-        # class, `if self._keep_s` therefore means "if the keys are downloaded from an identity provider".
-        self._keep_s: float | None = None
+        # `of_jwks` and `of_issuer` set these two. Keys from any other source, even a function, never expire.
+        self._downloads_keys = False
+        self._keep_s = math.inf  # how long downloaded keys stay valid without a refresh
         self._algorithms = check_algorithms(algorithms)
         self._issuers = [issuer] if isinstance(issuer, str) else issuer
         self._audience = audience
         self._leeway_s = leeway_s
-        self._name = name
+        self._name_claim = name
         self._roles = roles
         self._required = {} if claims is None else _accepted_values(claims)
         self._keys: Sequence[VerifyingKey] = ()
@@ -113,7 +112,7 @@ class JwtTokens(TokenVerifier):
             self._file = FollowedFile(keys, lambda data: read_key_file(data, self._algorithms))
             self._keys = self._file.read()
         elif callable(keys):
-            self._source = Refreshed(keys, self._take, "the token verification keys")
+            self._source = Refreshed(keys, self._use_fetched, "the token verification keys")
         else:
             self._keys = read_keys(keys, self._algorithms)
 
@@ -180,6 +179,7 @@ class JwtTokens(TokenVerifier):
                 f"keys from a URL are public, so use algorithms such as RS256, not {options['algorithms']}"
             )
         tokens = cls(fetch, **options)
+        tokens._downloads_keys = True
         tokens._keep_s = keep_s
         return tokens
 
@@ -199,24 +199,23 @@ class JwtTokens(TokenVerifier):
             return None
         if self._file is not None and (changed := self._file.changed()) is not None:
             self._use(changed)
-        if self._keep_s and asyncio.get_running_loop().time() - self._fetched_at > self._keep_s:
+        if self._downloads_keys and asyncio.get_running_loop().time() - self._fetched_at > self._keep_s:
             self._use(())  # the downloaded keys have expired
         known = self._known.get(digest)
         if known is None:
             self._check_issuer(token)
         # There are no keys before the first successful fetch, or after downloaded keys have expired or been withdrawn.
         if self._source is not None and not self._keys:
-            # After a failed download, calls fail at once until the next attempt is due. `_should_fetch(age_s=0)`
-            # returns True if `_MIN_FETCH_INTERVAL_S` has passed since the last attempt. It then records the time of the
-            # new attempt, which `_check_with_new_keys` starts below.
-            if self._keep_s and not self._should_fetch(age_s=0) and self._source.has_failed:
-                raise self._unknown_key(token)
+            if self._downloads_keys:
+                may_fetch = self._reserve_fetch()
+                if self._source.has_failed and not may_fetch:  # fail at once until the next attempt is due
+                    raise self._unknown_key_error(token)
             return self._check_with_new_keys(call, token)
-        if self._source is not None and self._should_fetch(_REFRESH_INTERVAL_S):
+        if self._source is not None and self._reserve_fetch(min_key_age_s=_REFRESH_INTERVAL_S):
             self._source.begin()
-        if self._is_stale and known is None:
-            return self._check_with_new_keys(call, token)
         if known is None:
+            if self._is_refreshing_stale_keys:
+                return self._check_with_new_keys(call, token)
             return self._check_new_token(call, token)
         if wall_clock() >= known.expires_at:
             raise _expired()
@@ -227,10 +226,10 @@ class JwtTokens(TokenVerifier):
         if (principal := self._verify(token)) is not None:
             return principal
         if self._source is not None and (
-            self._source.is_fetching or self._should_fetch(_MIN_FETCH_INTERVAL_S)
+            self._source.is_fetching or self._reserve_fetch(min_key_age_s=_MIN_FETCH_INTERVAL_S)
         ):
             return self._check_with_new_keys(call, token)
-        raise self._unknown_key(token)
+        raise self._unknown_key_error(token)
 
     def _recall(self, call: Call) -> Principal | None:
         """Return the caller of a cached token, as a shortcut for `Login`. None means that the full check must run."""
@@ -243,12 +242,12 @@ class JwtTokens(TokenVerifier):
             return None
         if self._file is not None and (changed := self._file.changed()) is not None:
             self._use(changed)
-            return None
+            return None  # the token's key may have been removed
         if (
             self._source is not None
             and asyncio.get_running_loop().time() - self._fetched_at >= _REFRESH_INTERVAL_S
         ):
-            return None
+            return None  # the full check starts the refresh
         return known
 
     def _token_owner(self, metadata: bytes) -> Principal | None:
@@ -260,7 +259,7 @@ class JwtTokens(TokenVerifier):
         return known if known is not None and wall_clock() < known.expires_at else None
 
     @property
-    def _is_stale(self) -> bool:
+    def _is_refreshing_stale_keys(self) -> bool:
         """Whether the downloaded keys are so old that a new token should wait for the refresh in progress.
 
         Only calls trigger a refresh, so an idle server may still hold a key that the provider withdrew long ago. A busy
@@ -268,7 +267,7 @@ class JwtTokens(TokenVerifier):
         is False, so that the old keys keep working during an outage.
         """
         source = self._source
-        if not (self._keep_s and self._keys and source and source.is_fetching) or source.has_failed:
+        if not (self._downloads_keys and self._keys and source and source.is_fetching) or source.has_failed:
             return False
         return asyncio.get_running_loop().time() - self._fetched_at > 2 * _REFRESH_INTERVAL_S
 
@@ -280,11 +279,16 @@ class JwtTokens(TokenVerifier):
         idempotency keys. With `issuer=None`, a downloaded key set may serve any number of issuers. "*" and "**" are
         arbitrary names that make it count as more than one.
         """
-        return self._issuers or (("*", "**") if self._keep_s else ())
+        return self._issuers or (("*", "**") if self._downloads_keys else ())
 
-    def _unknown_key(self, token: str) -> RpcError:
+    def _unknown_key_error(self, token: str) -> RpcError:
         """Return the error for a token that no key verifies. During an outage, its key may be a new one."""
-        if self._keep_s and self._source and self._source.has_failed and not self._candidates(token):
+        if (
+            self._downloads_keys
+            and self._source
+            and self._source.has_failed
+            and not self._candidate_keys(token)
+        ):
             message = (
                 "the token cannot be verified, because the keys of the identity provider are unavailable"
             )
@@ -305,36 +309,36 @@ class JwtTokens(TokenVerifier):
             if isinstance(issuer, str) and issuer not in self._issuers:
                 # If only a trailing slash differs, the configured issuer is probably misspelled. Let the download run,
                 # because its warning shows the correct spelling. `_verify` still rejects the token.
-                if self._keep_s and issuer.rstrip("/") in (each.rstrip("/") for each in self._issuers):
+                without_slashes = (each.rstrip("/") for each in self._issuers)
+                if self._downloads_keys and issuer.rstrip("/") in without_slashes:
                     return
                 raise refused(UNKNOWN_ISSUER)
 
     async def _check_with_new_keys(self, call: Call, token: str) -> Principal:
         """Wait for the keys to be fetched, then verify a token and return its caller. Raises RpcError."""
         assert self._source is not None
-        if (self._keep_s and self._source.has_failed) or (self._is_stale and self._candidates(token)):
-            # Either the last download failed, so the provider may still be down, or an old key may be able to verify
-            # the token. In both cases, wait only briefly and then use the available keys, so that an outage does not
-            # stall calls.
+        provider_may_be_down = self._downloads_keys and self._source.has_failed
+        if provider_may_be_down or (self._is_refreshing_stale_keys and self._candidate_keys(token)):
+            # Wait only briefly and then try the keys that are available, so that an outage does not stall calls.
             await asyncio.wait([self._source.begin()], timeout=_RECOVERY_S)
             if principal := self._verify(token):
                 return principal
-            raise self._unknown_key(token)
+            raise self._unknown_key_error(token)
         try:
             await self._source.wait(call)
         except RpcError:
             # The fetch failed, so fall back to the old keys if there are any. If no downloaded key has the token's key
             # ID, the token may be valid with a new key, so report the outage instead of rejecting it.
-            if not self._keys or (self._keep_s and not self._candidates(token)):
+            if not self._keys or (self._downloads_keys and not self._candidate_keys(token)):
                 raise
         principal = self._verify(token)
         if principal is None:
             raise refused(UNKNOWN_KEY)
         return principal
 
-    def _take(self, given: Key) -> None:
+    def _use_fetched(self, given: Key) -> None:
         """Use the keys that `Refreshed` has fetched. Raises ValueError if none is usable."""
-        if self._keep_s:  # the old keys are withdrawn even if none of the new ones is usable
+        if self._downloads_keys:  # the old keys are withdrawn even if none of the new ones is usable
             self._use(())
         self._use(read_keys(given, self._algorithms))
         self._fetched_at = asyncio.get_running_loop().time()
@@ -343,19 +347,18 @@ class JwtTokens(TokenVerifier):
         self._keys = keys
         self._known.clear()  # tokens of a removed key are no longer valid
 
-    def _should_fetch(self, age_s: float) -> bool:
-        """Return whether the verification keys should be fetched again.
+    def _reserve_fetch(self, min_key_age_s: float = 0.0) -> bool:
+        """Record an attempt to fetch the keys and return True, unless the keys or the last attempt are too recent.
 
-        They should be if they are at least `age_s` seconds old and no fetch was started recently. If this method
-        returns True, the caller must start the fetch.
+        If the result is True, the caller must start the fetch.
         """
         now = asyncio.get_running_loop().time()
-        may = now - self._fetched_at >= age_s and now - self._requested_at >= _MIN_FETCH_INTERVAL_S
-        if may:
+        is_due = now - self._fetched_at >= min_key_age_s and now - self._requested_at >= _MIN_FETCH_INTERVAL_S
+        if is_due:
             self._requested_at = now
-        return may
+        return is_due
 
-    def _candidates(self, token: str) -> list[VerifyingKey]:
+    def _candidate_keys(self, token: str) -> list[VerifyingKey]:
         """Return the keys that may have signed the token: those with a matching key ID or without an ID."""
         try:
             header = jwt.get_unverified_header(token)
@@ -369,7 +372,7 @@ class JwtTokens(TokenVerifier):
 
         Raises RpcError if the token is invalid for any other reason.
         """
-        for key in self._candidates(token):
+        for key in self._candidate_keys(token):
             try:
                 claims = jwt.decode(
                     token,
@@ -379,8 +382,8 @@ class JwtTokens(TokenVerifier):
                     issuer=self._issuers,
                     options={
                         "require": ["exp"],
-                        # `_remember` checks "exp" and "nbf" against `wall_clock`. The time of issue ("iat") and the
-                        # token's ID ("jti") do not affect whether a token is accepted.
+                        # `_accept_claims` checks "exp" and "nbf" against `wall_clock`. The time of issue ("iat") and
+                        # the token's ID ("jti") do not affect whether a token is accepted.
                         "verify_exp": False,
                         "verify_nbf": False,
                         "verify_iat": False,
@@ -392,10 +395,10 @@ class JwtTokens(TokenVerifier):
                 continue
             except jwt.PyJWTError as error:
                 raise refused(_rejection_message(error)) from None
-            return self._remember(token, claims)
+            return self._accept_claims(token, claims)
         return None
 
-    def _remember(self, token: str, claims: Mapping[str, Any]) -> Principal:
+    def _accept_claims(self, token: str, claims: Mapping[str, Any]) -> Principal:
         """Check the claims of a token whose signature is valid, then cache and return its caller."""
         now = wall_clock()
         begins, ends = claims.get("nbf", 0), claims["exp"]
@@ -407,12 +410,12 @@ class JwtTokens(TokenVerifier):
             raise refused("the token is not valid yet")
         for path, accepted in self._required.items():
             _check_claim(claims, path, accepted)
-        name = _claim(claims, self._name)
+        name = _claim(claims, self._name_claim)
         if type(name) is int:
             name = str(name)
         if not isinstance(name, str) or not name:
             raise refused(
-                f"the token does not identify a caller: the {self._name!r} claim is missing or invalid"
+                f"the token does not identify a caller: the {self._name_claim!r} claim is missing or invalid"
             )
         principal = Principal(name, self._roles_in(claims), claims, ends + self._leeway_s)
         if len(self._known) >= _MAX_KNOWN:

@@ -74,17 +74,17 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
     """
     entries = _entries(given)
     found: list[VerifyingKey] = []
-    problems: list[str] = []
+    length_errors: list[str] = []
     for name, entry in entries:
-        key, problem = _load_key(name if isinstance(name, str) else None, entry, algorithms)
+        key, length_error = _load_key(name if isinstance(name, str) else None, entry, algorithms)
         if key:
             found.append(key)
-        if problem:
-            problems.append(problem if name is None else f"key {name!r}: {problem}")
-    # A problem means that a key is too short. One such key must not disable the others in a set. A single key is
-    # rejected even if it is only too short for some algorithms, such as 32 bytes for HS256 and HS512.
-    if problems and (not found or len(entries) == 1):
-        raise ValueError(problems[0])
+        if length_error:
+            length_errors.append(length_error if name is None else f"key {name!r}: {length_error}")
+    # One short key must not disable the others in a set. A single key is rejected even if it is only too short for
+    # some of the algorithms. For example, 32 bytes are enough for HS256, but not for HS512.
+    if length_errors and (not found or len(entries) == 1):
+        raise ValueError(length_errors[0])
     if not found and any(isinstance(entry, Mapping) for _, entry in entries):
         raise ValueError(
             f"no usable key for {' or '.join(algorithms)}: every JSON Web Key in the set is malformed or uses "
@@ -95,8 +95,8 @@ def read_keys(given: Key, algorithms: Sequence[str]) -> list[VerifyingKey]:
             f"no usable key for {' or '.join(algorithms)}; expected a PEM public key, a PEM certificate, a JSON Web "
             "Key Set or an HS256 secret of at least 32 bytes. To read keys from a file, pass a pathlib.Path"
         )
-    for problem in problems:
-        logger.warning("ignoring a key that is too short: %s", problem)
+    for length_error in length_errors:
+        logger.warning("ignoring a key that is too short: %s", length_error)
     return found
 
 
@@ -111,7 +111,8 @@ def read_key_file(data: bytes, algorithms: Sequence[str]) -> list[VerifyingKey]:
         raise ValueError("the file is empty")
     keys = read_keys(text, algorithms)
     if algorithms[0] in SYMMETRIC and text.encode() != raw and not text.startswith("{"):
-        # The issuer may use the file's bytes, and a binary secret may look like encoded text by accident.
+        # Decoding or stripping has changed the secret, but the issuer may sign with the file's exact bytes, so accept
+        # both forms. Text that starts with a brace is a JSON key set, not a secret.
         with contextlib.suppress(ValueError):
             keys += read_keys(raw, algorithms)
     return keys
@@ -192,7 +193,7 @@ def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[
     """
     loaded: Any = None
     fitting: list[str] = []
-    problem = ""
+    length_error = ""
     material = _certified_key(given)
     for algorithm in algorithms:
         if isinstance(given, Mapping) and given.get("alg", algorithm) != algorithm:
@@ -205,10 +206,10 @@ def _load_key(name: str | None, given: Any, algorithms: Sequence[str]) -> tuple[
         except _UNUSABLE:
             continue
         if too_short := kind.check_key_length(key):
-            problem = too_short
+            length_error = too_short
             continue
         # If this is a private key, keep only its public part.
         loaded = key.public_key() if hasattr(key, "public_key") else key
         fitting.append(algorithm)
     usable = VerifyingKey(name, loaded, tuple(fitting)) if fitting else None
-    return usable, problem
+    return usable, length_error

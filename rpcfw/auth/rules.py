@@ -36,8 +36,11 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
 
     def _check(self, function: Callable[..., Any], instance: object = None, *_: Any) -> None:
         """Raise RpcError unless the current callers satisfy this rule, or `Login` is responsible for the function."""
+        if self.is_public:
+            return
+        call = serving()
         # If the current call's method has the same rule, `Login` has already checked it.
-        if self.is_public or ((call := serving()) is not None and self in call.method.markers):
+        if call is not None and self in call.method.markers:
             return
         # There can be several callers, because a batch runs for all callers of its items.
         principals = current_principals()
@@ -45,6 +48,7 @@ class AccessRule(Marker, schema_name="access", middleware="rpcfw.auth.Login(...)
         if (machine := replicating.get(None)) is not None and not is_remote(type(instance), function):
             principals = machine.callers(function.__qualname__)
         for principal in principals:
+            # An anonymous principal is falsy.
             is_allowed = principal and not (self.roles and principal.roles.isdisjoint(self.roles))
             if is_allowed:
                 continue

@@ -45,7 +45,7 @@ class ServicerMethod:
     def __init__(
         self,
         spec: MethodSpec,
-        written: Callable[..., Any],
+        function: Callable[..., Any],
         interceptors: Sequence[Any],
         spans: ServerSpans | None,
     ) -> None:
@@ -56,9 +56,8 @@ class ServicerMethod:
         self._spans = spans
         kind = _kind(spec.kind.streams_in, spec.kind.streams_out)
         create = getattr(self._grpc, f"{kind}_rpc_method_handler")
-        # `written` is the servicer's method, as the user has defined it.
-        self._handler = create(written, spec.parameters[0].type.FromString, spec.result.SerializeToString)
-        self._is_blocking = _is_blocking(written)
+        self._handler = create(function, spec.parameters[0].type.FromString, spec.result.SerializeToString)
+        self._is_blocking = _is_blocking(function)
 
     async def stream(self, request: Any) -> AsyncIterator[Any]:
         """Yield the responses of a call. The servicer waits until each one has been taken."""
@@ -95,7 +94,9 @@ class ServicerMethod:
 
     async def run(self, request: Any, send: Send = _refuse_write) -> Any:
         """Return the response, or pass each response of a stream to `send`."""
-        context = ServicerContext(self._grpc, request if self._spec.kind.streams_in else _only(request), send)
+        context = ServicerContext(
+            self._grpc, request if self._spec.kind.streams_in else _as_stream(request), send
+        )
         handling = (
             self._spans.trace(self._path, self._handle, context) if self._spans else self._handle(context)
         )
@@ -109,7 +110,8 @@ class ServicerMethod:
             await _stop_handler(task, context)
         failure = task.exception() if task.done() and not task.cancelled() else None
         status = context._conclude(failure)
-        _report_entry(context)
+        if context._tracks_entry:
+            _report_entry(context)
         if status is None:
             return task.result()
         if failure is not None and not self._is_expected(failure, context):
@@ -144,7 +146,7 @@ class ServicerMethod:
         if context._is_blocking:
             async with _thread_for(context, handler) as thread:
                 if handler.response_streaming:
-                    return await _write_all(thread_items(thread, lambda: _copies(start())), context)
+                    return await _write_all(thread_items(thread, lambda: _copied_stream(start())), context)
                 result = await _in_thread(thread, lambda: _copied(start()))
         else:
             result = start()
@@ -167,15 +169,14 @@ class ServicerMethod:
     async def _intercept(self, context: ServicerContext) -> Any:
         """Run the interceptors, and return the handler that they choose."""
         handler = self._handler
-        has_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
-        is_own = context._call.method.path == self._spec.path  # another method may call this one directly
-        # The idempotency cache and MCP must know if an interceptor rejects the call. Only the context of an MCP call
-        # has `in_guards`. For these calls, `_has_entered` changes from None (not tracked) to False, and to True once
-        # the method starts. `_report_entry` reads the flag afterwards.
-        if is_own and (has_key or hasattr(context_of(context._call), "in_guards")):
+        is_remote = context._call.method.path == self._spec.path  # False if another method calls this one
+        has_idempotency_key = self._spec.kind is CallKind.UNARY and PACKED_KEY in context._call.metadata_bytes
+        # The idempotency cache and MCP must know whether an interceptor rejects the call (see `_report_entry`). Only
+        # the context of an MCP call has `in_guards`.
+        if is_remote and (has_idempotency_key or hasattr(context_of(context._call), "in_guards")):
             kind = _kind(handler.request_streaming, handler.response_streaming)
-            handler = handler._replace(**{kind: _reporting_entry(getattr(handler, kind), context)})
-            context._has_entered = False
+            handler = handler._replace(**{kind: _with_entry_tracking(getattr(handler, kind), context)})
+            context._tracks_entry = True
 
         def find(details: Any) -> Any:
             return handler if details.method == self._path else None
@@ -236,17 +237,19 @@ def _thread_for(context: ServicerContext, handler: Any) -> contextlib.AbstractAs
 
 def _report_entry(context: ServicerContext) -> None:
     """Record whether the interceptors have rejected a call, in the same way as for guards."""
-    if context._has_entered is None:  # `_intercept` does not track this call
-        return
     if not context._has_entered:
         passed_guards.set(False)  # the idempotency cache must not store an interceptor's rejection
-    own = context_of(context._call)
-    if hasattr(own, "in_guards"):  # MCP asks its client to sign in only if the method has not started
-        own.in_guards = not context._has_entered
+    server_context = context_of(context._call)
+    # MCP asks its client to sign in only if the method has not started.
+    if hasattr(server_context, "in_guards"):
+        server_context.in_guards = not context._has_entered
 
 
-def _reporting_entry(written: Any, context: ServicerContext) -> Any:
-    """Wrap a method, so that a call knows whether its interceptors let it pass. Interceptors can still inspect it."""
+def _with_entry_tracking(written: Any, context: ServicerContext) -> Any:
+    """Wrap a servicer's method, so that it sets `context._has_entered` when it starts.
+
+    Interceptors may inspect the method, so the wrapper is the same kind of function, bound to the same object.
+    """
 
     def enter(*arguments: Any, **named: Any) -> Any:
         context._has_entered = True
@@ -300,7 +303,7 @@ def _copied(response: Any) -> Any:
     return copy.deepcopy(response) if hasattr(response, "DESCRIPTOR") else response
 
 
-def _copies(responses: Any) -> Any:
+def _copied_stream(responses: Any) -> Any:
     def generate() -> Iterator[Any]:
         try:
             yield from map(_copied, responses or ())
@@ -312,7 +315,7 @@ def _copies(responses: Any) -> Any:
     return responses if isinstance(responses, AsyncIterable) else generate()
 
 
-async def _only(request: Any) -> AsyncIterator[Any]:
+async def _as_stream(request: Any) -> AsyncIterator[Any]:
     yield request
 
 

@@ -1,7 +1,7 @@
 """`ServicerContext`, the `context` argument of a grpcio servicer's methods.
 
 Existing servicers and interceptors must run unchanged, so the public methods imitate grpcio, including the differences
-between its sync and async servers. `calls` uses the private ones to run the call.
+between its sync and async servers. `calls.py` uses the private ones to run the call.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from rpcfw.errors import Code, RpcError
 
 logger = get_logger("rpcfw")
 
-_DETAILS: Final = "grpc-status-details-bin"
+_DETAILS_TRAILER: Final = "grpc-status-details-bin"
 _HEADERS: Final = {key: header for header, key in RESERVED_METADATA.items()}
 """The header names of the metadata that rpcfw keeps under reserved keys."""
 _UNWIND_S: Final = 1.0
@@ -127,19 +127,19 @@ class ServicerContext:
         self._grpc, self._requests, self._send = grpc, requests, send
         self._call = current_call()
         self._loop = asyncio.get_running_loop()
-        self._thread = threading.get_ident()
+        self._loop_thread_id = threading.get_ident()
         self._code: Any = None
         self._details = ""
         self._trailers: Any = ()
-        self._aborted: tuple[Any, str, Any] | None = None  # the code, details and trailers of the first abort
+        self._first_abort: tuple[Any, str, Any] | None = None  # its code, details and trailers
         self._read_error: RpcError | None = None
         self._callbacks: list[Callable[[], object]] = []
-        self._waiting: set[Any] = set()
-        self._is_done = self._is_cancelled = self._is_blocking = False
-        # Whether the interceptors have let the call reach its method. The idempotency cache must not store an
-        # interceptor's rejection, and MCP only asks its client to sign in if the method has not started. `calls` sets
-        # this for those two cases, and otherwise leaves it None.
-        self._has_entered: bool | None = None
+        self._waiting: set[Any] = set()  # the futures that threads are blocked on in `_wait`
+        self._is_done = self._is_cancelled = False
+        # Whether the handler is sync, and so expects the behavior of grpcio's sync server.
+        self._is_blocking = False
+        # If `calls.py` sets `_tracks_entry`, `_has_entered` records whether the interceptors let the method start.
+        self._tracks_entry = self._has_entered = False
         # Keep this call's context variables, because a servicer may use this object while it handles another call.
         self._variables = contextvars.copy_context()
         self._task: asyncio.Task[Any] | None = None
@@ -244,7 +244,7 @@ class ServicerContext:
         async def send() -> None:
             self._variables.run(self._add_metadata, "headers", _normalized(initial_metadata))
 
-        if threading.get_ident() == self._thread:
+        if threading.get_ident() == self._loop_thread_id:
             # An async method awaits the result. A sync method is in another thread, and blocks below.
             return send()
         self._wait(send())
@@ -284,7 +284,7 @@ class ServicerContext:
         self._code = code
         self.set_trailing_metadata(trailing_metadata or self._trailers)
         self.set_details(details or self._details)
-        self._aborted = self._aborted or (code, self._details, self._trailers)
+        self._first_abort = self._first_abort or (code, self._details, self._trailers)
         if not self._is_in_handler():  # the exception below will not end the handler
             self._loop.call_soon_threadsafe(self._interrupt_later)
         if self._is_blocking:
@@ -292,7 +292,7 @@ class ServicerContext:
         raise self._grpc.aio.AbortError("the servicer aborted the call")
 
     def _is_in_handler(self) -> bool:
-        if threading.get_ident() == self._thread:
+        if threading.get_ident() == self._loop_thread_id:
             return asyncio.current_task() is self._task
         # The handler's thread has a current call, unlike a thread that the servicer has started itself.
         return serving() is not None
@@ -314,11 +314,12 @@ class ServicerContext:
     # The end of the call
 
     def cancel(self) -> None:
-        self._aborted = self._aborted or (Code.CANCELLED, "CANCELLED", ())  # the same text as in grpcio
+        if self._first_abort is None:
+            self._first_abort = (Code.CANCELLED, "CANCELLED", ())  # the same text as in grpcio
         self._loop.call_soon_threadsafe(self._interrupted.cancel)
 
     def is_active(self) -> bool:
-        return not (self._is_done or self._aborted or self._read_error)
+        return not (self._is_done or self._first_abort or self._read_error)
 
     def done(self) -> bool:
         return not self.is_active()
@@ -378,23 +379,23 @@ class ServicerContext:
         """
         if self._read_error is not None:
             return self._read_error
-        given, message, trailers = self._code, self._details, self._trailers
-        # The first abort determines the status, except that grpcio's sync server lets a servicer change it afterwards.
-        if self._aborted and not (self._is_blocking and given):
-            given, message, trailers = self._aborted
+        servicer_code, message, trailers = self._code, self._details, self._trailers
+        # grpcio's sync server lets a servicer change the status after an abort. In its async server, an abort is final.
+        uses_latest_status = self._is_blocking and servicer_code
+        if self._first_abort and not uses_latest_status:
+            servicer_code, message, trailers = self._first_abort
         pairs: list[Any] = _normalized(trailers)
         # rpcfw writes these two trailers itself. A servicer may have copied them from the error of another call.
-        if own := [pair for pair in pairs if pair[0] not in (_DETAILS, EXECUTED)]:
-            self._add_metadata("trailers", own)
-        number = given.value[0] if isinstance(given, self._grpc.StatusCode) else given
+        if custom := [pair for pair in pairs if pair[0] not in (_DETAILS_TRAILER, EXECUTED)]:
+            self._add_metadata("trailers", custom)
+        # The value of a `StatusCode` is a pair, such as (5, "not found"). OK has the number 0.
+        number = servicer_code.value[0] if isinstance(servicer_code, self._grpc.StatusCode) else servicer_code
         # Without a status code, the servicer's details still become the message for an exception other than RpcError.
         explains_failure = message and failure is not None and not isinstance(failure, RpcError)
-        if not (number or self._aborted or explains_failure):
+        if not (number or self._first_abort or explains_failure):
             return None
-        details = status_pb2.Status.FromString(dict(pairs).get(_DETAILS, b"")).details
+        details = status_pb2.Status.FromString(dict(pairs).get(_DETAILS_TRAILER, b"")).details
         code = Code(number or Code.UNKNOWN)
-        return (
-            error_with_details(code, message, *details)
-            if _DETAILS in dict(pairs)
-            else RpcError(code, message)
-        )
+        if _DETAILS_TRAILER in dict(pairs):
+            return error_with_details(code, message, *details)
+        return RpcError(code, message)
