@@ -23,7 +23,7 @@ BOUND = 1.25
 FLOOR = 8
 _CALLS_PER_CLEANUP = 4096
 _MAX_TABLES = 8
-_MAX_SEEDS = 1024
+_SPARE_SEEDS = 1024
 
 
 class ConsistentHash:
@@ -126,7 +126,7 @@ class ConsistentHash:
         if len(self._tables) >= _MAX_TABLES:
             del self._tables[next(iter(self._tables))]
         # Drop the seeds of removed nodes. The limit only needs to be well above the number of nodes in use.
-        if len(self._seeds) > 2 * len(nodes) + _MAX_SEEDS:
+        if len(self._seeds) > 2 * len(nodes) + _SPARE_SEEDS:
             self._seeds.clear()
         table = self._tables[id(nodes)] = _Table(nodes, self._seeds)
         return table
@@ -196,7 +196,7 @@ class _Table:
     a loop.
     """
 
-    __slots__ = ("_inverse", "_mask", "_ones", "_seeds", "_unpack", "nodes", "source")
+    __slots__ = ("_inverse_weights", "_mask", "_ones", "_seeds", "_unpack", "nodes", "source")
 
     def __init__(self, nodes: Sequence[Node], seeds: dict[Node, bytes]) -> None:
         self.source = nodes  # keep a reference so that its id is not reused
@@ -211,7 +211,7 @@ class _Table:
         self._unpack = struct.Struct("<" + "Q8x" * count).unpack
         weights = [node.endpoint.weight for node in self.nodes]
         # With equal weights, the hashes already sort correctly, so the logarithm is not needed.
-        self._inverse = [1.0 / weight for weight in weights] if min(weights) != max(weights) else None
+        self._inverse_weights = [1.0 / weight for weight in weights] if min(weights) != max(weights) else None
 
     def scores(self, key: int) -> Sequence[float]:
         """Return each node's rendezvous hashing score for a key. Calls with that key go to the highest-scoring node.
@@ -225,12 +225,12 @@ class _Table:
         mixed = ((mixed ^ ((mixed >> 27) & mask)) * 0x94D049BB133111EB) & mask
         mixed ^= (mixed >> 31) & mask
         lanes = self._unpack(mixed.to_bytes(16 * len(self.nodes), "little"))
-        inverse = self._inverse
-        if inverse is None:
+        inverses = self._inverse_weights
+        if inverses is None:
             return lanes
         log = math.log
-        # Adding 0.5 avoids log(0). `share` is 1 / weight.
-        return [log((lane + 0.5) / 2**64) * share for lane, share in zip(lanes, inverse, strict=True)]
+        # Adding 0.5 avoids log(0).
+        return [log((lane + 0.5) / 2**64) * inverse for lane, inverse in zip(lanes, inverses, strict=True)]
 
 
 def _seed(node: Node, seeds: dict[Node, bytes]) -> bytes:

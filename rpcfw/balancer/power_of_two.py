@@ -69,9 +69,9 @@ class PowerOfTwo:
         self._force_s = force_s
         self._own_clock = clock is not None
         self._clock = clock or loop_time
-        self._nodes: Sequence[Node] = ()
-        self._pairs: Sequence[_Pair] = ()  # precomputed pairs for `_nodes`
-        self._other: Sequence[Node] = ()  # the most recent sequence other than `_nodes`
+        self._cached_nodes: Sequence[Node] = ()
+        self._pairs: Sequence[_Pair] = ()  # precomputed pairs for `_cached_nodes`
+        self._last_missed: Sequence[Node] = ()
         self._misses = 0
 
     def use_clock(self, clock: Callable[[], float]) -> None:
@@ -81,7 +81,7 @@ class PowerOfTwo:
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
         """Return the less loaded of two random nodes."""
-        pairs = self._pairs if nodes is self._nodes else self._pairs_of(nodes)
+        pairs = self._pairs if nodes is self._cached_nodes else self._pairs_of(nodes)
         bits = self._bits  # calling an instance attribute is faster through a local
         # Multiplying and shifting scales the random bits to an index below `len(pairs)`.
         pair = pairs[bits(_BITS) * len(pairs) >> _BITS] if pairs else pair_of(nodes, bits(_PAIR_BITS))
@@ -97,10 +97,11 @@ class PowerOfTwo:
         """
         self._misses += 1
         # Only cache a sequence that misses twice in a row, because a router may create a new one for each call.
-        if nodes is not self._other:
-            self._other = nodes
+        if nodes is not self._last_missed:
+            self._last_missed = nodes
         elif self._misses >= _MISSES_BEFORE_REBUILD:
-            self._nodes, self._pairs, self._other, self._misses = nodes, (), (), 0
+            self._cached_nodes, self._pairs = nodes, ()
+            self._last_missed, self._misses = (), 0
             if 1 < len(nodes) <= _MAX_PAIRED_NODES:
                 self._pairs = [
                     (one, two, one.statistics, two.statistics)
@@ -109,27 +110,27 @@ class PowerOfTwo:
             return self._pairs
         return ()
 
-    def _compare(self, nodes: Sequence[Node], call: Call, better: Node, worse: Node) -> Node:
+    def _compare(self, nodes: Sequence[Node], call: Call, first: Node, second: Node) -> Node:
         """Return the node with the lower load, unless the other node has been idle for `force_s` seconds.
 
         An idle node is picked so that its latency is measured again.
         """
         now = self._clock()
-        load, other = load_of(better, now, UNKNOWN_S), load_of(worse, now, UNKNOWN_S)
-        # The nodes arrive in random order. After this swap, `load` and `one` are the load and statistics of `better`,
-        # and `other` and `two` are those of `worse`.
-        if other < load:
-            better, worse, load, other = worse, better, other, load
-        one, two = better.statistics, worse.statistics
-        if other == math.inf:  # a node with weight 0 receives no calls
-            if load == math.inf:
-                return self._pick_weighted(nodes, call, better)
-        elif max(two.picked_at, two.seen_at) + self._force_s <= now:
-            # The worse node has been idle for too long, so pick it instead.
-            better, one = worse, two
-        one.picked_at = now
+        first_load, second_load = load_of(first, now, UNKNOWN_S), load_of(second, now, UNKNOWN_S)
+        if first_load == second_load == math.inf:  # a node with weight 0 has an infinite load
+            return self._pick_with_positive_weight(nodes, call, first)
+        if second_load < first_load:
+            better, worse, worse_load = second, first, first_load
+        else:
+            better, worse, worse_load = first, second, second_load
+        worse_statistics = worse.statistics
+        idle_since = max(worse_statistics.picked_at, worse_statistics.seen_at)
+        if worse_load != math.inf and idle_since + self._force_s <= now:
+            worse_statistics.picked_at = now
+            return worse
+        better.statistics.picked_at = now
         return better
 
-    def _pick_weighted(self, nodes: Sequence[Node], call: Call, drawn: Node) -> Node:
+    def _pick_with_positive_weight(self, nodes: Sequence[Node], call: Call, fallback: Node) -> Node:
         weighted = [node for node in nodes if node.weight > 0]
-        return self.pick(weighted, call) if weighted else drawn
+        return self.pick(weighted, call) if weighted else fallback

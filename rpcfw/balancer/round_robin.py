@@ -16,6 +16,8 @@ _STABLE_PICKS = 8
 """Number of consecutive calls with the same node list after which the balancer caches the rotation order."""
 _MAX_MISSED_TURNS = 4
 """Maximum number of extra calls that a node receives to catch up after it was left out of the rotation."""
+_NEW = -1
+"""The count of a node that is not in the rotation yet. It is lower than any real count."""
 
 
 class RoundRobin:
@@ -36,20 +38,20 @@ class RoundRobin:
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
         """Return the next available node."""
-        turns = self._services.get(call.method.service)
-        if turns is None:
+        rotation = self._services.get(call.method.service)
+        if rotation is None:
             if len(self._services) >= _MAX_SERVICES:
                 self._services.clear()
-            turns = self._services[call.method.service] = _Rotation()
-        if nodes is turns.nodes:
-            position = turns.position
-            node = turns.order[position]
+            rotation = self._services[call.method.service] = _Rotation()
+        if nodes is rotation.nodes:
+            position = rotation.position
+            node = rotation.order[position]
             # The position is a negative index, so it reaches 0 at the end of a round.
-            turns.position = position + 1 or turns.begin_round()
+            rotation.position = position + 1 or rotation.begin_round()
             if node.available and node.weight > 0:
                 return node
-            return turns.skip_unavailable()
-        return turns.pick(nodes)
+            return rotation.skip_unavailable()
+        return rotation.pick(nodes)
 
 
 class _Rotation:
@@ -62,15 +64,15 @@ class _Rotation:
         rounds: The number of completed rounds.
     """
 
-    __slots__ = ("_counts", "_offered", "_times", "nodes", "order", "position", "rounds")
+    __slots__ = ("_counts", "_last_nodes", "_streak", "nodes", "order", "position", "rounds")
 
     def __init__(self) -> None:
         self.nodes: Sequence[Node] = ()
         self.order: list[Node] = []
         self.position = self.rounds = 0
         self._counts: dict[Node, int] = {}
-        self._offered: Sequence[Node] = ()
-        self._times = 0  # consecutive picks from `_offered`
+        self._last_nodes: Sequence[Node] = ()
+        self._streak = 0  # consecutive picks from `_last_nodes`
 
     def begin_round(self) -> int:
         """Start another pass through the node list, and return the index of the first node."""
@@ -91,39 +93,42 @@ class _Rotation:
 
     def pick(self, nodes: Sequence[Node]) -> Node:
         """Scan all nodes and return the available node that has been picked least often."""
-        self._settle()
+        self._drop_cached_order()
         counts = self._counts
-        had = [counts.get(node, -1) for node in nodes]  # -1 marks a new node
-        most, fewest = max(had), min(had)
-        if fewest < most - _MAX_MISSED_TURNS or fewest < 0:
+        picks = [counts.get(node, _NEW) for node in nodes]
+        most, fewest = max(picks), min(picks)
+        if fewest < most - _MAX_MISSED_TURNS or fewest == _NEW:
             # Avoid a burst of calls: a new node starts level with the most used one, and others are at most
             # `_MAX_MISSED_TURNS` behind.
-            had = [max(turns, most - _MAX_MISSED_TURNS) if turns >= 0 else max(most, 0) for turns in had]
-            counts.update(zip(nodes, had, strict=True))
-            fewest = min(had)
-        picked = nodes[had.index(fewest)]
+            picks = [
+                max(most, 0) if count == _NEW else max(count, most - _MAX_MISSED_TURNS) for count in picks
+            ]
+            counts.update(zip(nodes, picks, strict=True))
+            fewest = min(picks)
+        picked = nodes[picks.index(fewest)]
         if not picked.available or picked.weight <= 0:
             usable = [node for node in nodes if node.available]
-            others = [node for node in usable if node.weight > 0]
-            picked = min(others or usable or nodes, key=counts.__getitem__)
+            weighted = [node for node in usable if node.weight > 0]
+            picked = min(weighted or usable or nodes, key=counts.__getitem__)
         counts[picked] += 1
-        self._times = self._times + 1 if nodes is self._offered else 1
-        self._offered = nodes
+        self._streak = self._streak + 1 if nodes is self._last_nodes else 1
+        self._last_nodes = nodes
         # Drop the counts of absent nodes once the list is stable, or once too many of them have accumulated.
-        if self._times >= _STABLE_PICKS or len(counts) > 2 * len(nodes) + _STABLE_PICKS:
+        if self._streak >= _STABLE_PICKS or len(counts) > 2 * len(nodes) + _STABLE_PICKS:
             self._counts = {node: counts[node] for node in nodes}
-        if self._times >= _STABLE_PICKS:
+        if self._streak >= _STABLE_PICKS:
             self.nodes, self.order = nodes, sorted(nodes, key=counts.__getitem__)
             self.position = -len(nodes)
         return picked
 
-    def _settle(self) -> None:
+    def _drop_cached_order(self) -> None:
         """Update the number of times each node has been picked, and clear the cached order of the nodes."""
         if self.order:
             # The cached order gives each node one turn per round, even a node that was behind. Discard the old
             # differences by starting from the highest count: the counts 3 and 5 both become 15 after 10 rounds.
             full = max(self._counts.values()) + self.rounds
             for index, node in enumerate(self.order):
-                # The nodes before the current position have had one more turn, in the unfinished round.
+                # The nodes before the current position have received one more turn, in the unfinished round.
                 self._counts[node] = full + (index < self.position + len(self.order))
-            self.nodes, self.order, self.position, self.rounds, self._times = (), [], 0, 0, 0
+            self.nodes, self.order = (), []
+            self.position = self.rounds = self._streak = 0

@@ -63,10 +63,9 @@ class ShortestResponse:
                 mean_s = means[node] = _mean_s(node, now)
             in_flight = node.in_flight
             # A mean of 0 means no data. Such a node ranks first while it is idle, and last while it has a call.
-            if mean_s or not in_flight:
-                expected_s = mean_s * (in_flight + 1)
-            else:
-                expected_s = UNKNOWN_S * (in_flight + 1)
+            if in_flight and not mean_s:
+                mean_s = UNKNOWN_S
+            expected_s = mean_s * (in_flight + 1)
             if expected_s < shortest:
                 shortest, equals = expected_s, [node]
             elif expected_s == shortest:

@@ -35,12 +35,12 @@ class SmoothWeighted:
 
     def pick(self, nodes: Sequence[Node], call: Call) -> Node:
         """Return the next node in the weighted rotation."""
-        turns = self._services.get(call.method.service)
-        if turns is None:
+        rotation = self._services.get(call.method.service)
+        if rotation is None:
             if len(self._services) >= _MAX_SERVICES:
                 self._services.clear()
-            turns = self._services[call.method.service] = _Credits()
-        return turns.pick(nodes)
+            rotation = self._services[call.method.service] = _Credits()
+        return rotation.pick(nodes)
 
 
 class _Credit:
@@ -55,43 +55,43 @@ class _Credit:
 class _Credits:
     """The weighted round-robin state of one service, with a running score for each node."""
 
-    __slots__ = ("_credits", "_left", "_nodes", "_older", "_recent", "_rotation")
+    __slots__ = ("_credits", "_nodes", "_older", "_picks_left", "_recent", "_unweighted_picks")
 
     def __init__(self) -> None:
         self._nodes: Sequence[Node] = ()
         self._credits: list[_Credit] = []  # parallel to `_nodes`
         self._recent: dict[Node, _Credit] = {}
         self._older: dict[Node, _Credit] = {}
-        self._left = GENERATION
-        self._rotation = 0
+        self._picks_left = GENERATION
+        self._unweighted_picks = 0
 
     def pick(self, nodes: Sequence[Node]) -> Node:
-        self._left -= 1
-        if nodes is not self._nodes or self._left <= 0:
+        self._picks_left -= 1
+        if nodes is not self._nodes or self._picks_left <= 0:
             self._load_credits(nodes)
         total = 0.0
         most = -sys.float_info.max
         chosen: Node | None = None
-        payer: _Credit | None = None
+        chosen_credit: _Credit | None = None
         for node, credit in zip(nodes, self._credits, strict=True):
             weight = node.weight
             if weight > 0:
                 total += weight
                 credit.amount = amount = credit.amount + weight
                 if amount > most:
-                    most, chosen, payer = amount, node, credit
-        if chosen is None or payer is None:  # all weights are 0, and are ignored
-            self._rotation += 1
-            return nodes[self._rotation % len(nodes)]
-        payer.amount -= total
+                    most, chosen, chosen_credit = amount, node, credit
+        if chosen is None or chosen_credit is None:  # all weights are 0, and are ignored
+            self._unweighted_picks += 1
+            return nodes[self._unweighted_picks % len(nodes)]
+        chosen_credit.amount -= total
         return chosen
 
     def _load_credits(self, nodes: Sequence[Node]) -> None:
         recent, older = self._recent, self._older
         # Start a new generation when it is due, or earlier if many absent nodes have accumulated. This drops the
         # credits that are only in `older`, whose nodes have not appeared for a whole generation.
-        if self._left <= 0 or len(recent) > 2 * len(nodes) + GENERATION:
-            self._left = GENERATION
+        if self._picks_left <= 0 or len(recent) > 2 * len(nodes) + GENERATION:
+            self._picks_left = GENERATION
             self._older = older = recent
             self._recent = recent = {}
         self._nodes = nodes

@@ -91,7 +91,7 @@ class AdaptiveThrottle:
         if self._notified_state is not State.CLOSED or share:
             self._notify(now, share)
             if share and self._random() < share:
-                self._window.add(now, True)
+                self._window.add(now, failed=True)
                 return 0
         return 1
 

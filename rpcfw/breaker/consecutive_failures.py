@@ -37,7 +37,7 @@ class ConsecutiveFailures(Circuit):
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
         """Record the outcome of a call, and open the breaker if the failure limit is reached."""
-        if ticket != self.ticket or not self.closed:
+        if ticket != self.ticket or not self.closed:  # a probe, or a call from before the circuit last opened
             super().leave(now, ticket, failed)
         elif failed:
             self._streak += 1

@@ -28,7 +28,7 @@ class FailureRatio(Circuit):
         ```
     """
 
-    __slots__ = ("_min_calls", "_ratio", "_window", "_within")
+    __slots__ = ("_min_calls", "_ratio", "_window", "_window_text")
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class FailureRatio(Circuit):
         super().__init__(recovery, rng)
         if not 0 < ratio <= 1:
             raise ValueError(f"ratio must be greater than 0 and at most 1, got {ratio!r}")
-        if min_calls < 1 or (last is not None and not 1 <= min_calls <= last):
+        if min_calls < 1 or (last is not None and not min_calls <= last):
             raise ValueError(
                 "min_calls must be at least 1 and must not exceed the window size (`last`), got "
                 f"min_calls={min_calls!r} and last={last!r}"
@@ -51,16 +51,16 @@ class FailureRatio(Circuit):
         self._ratio = ratio
         self._min_calls = min_calls
         self._window = CallsWindow(last) if last is not None else SecondsWindow(window_s)
-        self._within = "" if last is not None else f" in {window_s:g} s"
+        self._window_text = "" if last is not None else f" in {window_s:g} s"
 
     def leave(self, now: float, ticket: int, failed: bool | None) -> None:
         """Record the outcome of a call, and open the breaker if the failure rate is too high."""
-        if ticket != self.ticket or not self.closed:
+        if ticket != self.ticket or not self.closed:  # a probe, or a call from before the circuit last opened
             super().leave(now, ticket, failed)
         elif failed is not None:
             self._window.add(now, failed)
-            calls, bad = self._window.count(now)
+            calls, failures = self._window.count(now)
             # Check after a success too, because it may bring the count up to `min_calls`.
-            if bad and calls >= self._min_calls and bad >= self._ratio * calls:
+            if failures and calls >= self._min_calls and failures >= self._ratio * calls:
                 self._window.clear()
-                self.open(now, f"{bad} of the last {calls} calls{self._within} failed")
+                self.open(now, f"{failures} of the last {calls} calls{self._window_text} failed")

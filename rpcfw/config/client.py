@@ -44,14 +44,13 @@ async def connect(
         ```
     """
     config = Config(_ClientOptions, *sources, section="rpcfw")
-    # An unreachable remote source, such as etcd, is not fatal if the servers are known without it. Setting `_skipped`
-    # to a list makes `reload` append the errors of remote sources instead of raising them.
-    skipped = config._skipped = list[ConfigError]()
+    # An unreachable remote source, such as etcd, is not fatal if the servers are known without it.
+    config._skips_unreadable_stores = True
     table = (await config.reload()).client
     if isinstance(servers, str):
         servers = [servers]
     servers = servers or table.servers
-    for error in skipped:
+    for error in config._store_errors:
         if not servers:
             raise error
         get_logger("rpcfw.config").warning("connecting without the client options of %s", error)

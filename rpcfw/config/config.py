@@ -1,7 +1,8 @@
 """`Config`, which follows its sources and swaps validated snapshots atomically. Modelled on go-kratos' config.
 
 A bad edit or an outage must not take a service down. A running process therefore keeps its last valid snapshot, and a
-starting process can fall back to a local copy of each source (see `copies.py`).
+starting process can fall back to a local copy of each source (see `copies.py`). A *store* is a remote source, such as
+etcd, and a *document* is the parsed content of one source.
 """
 
 from __future__ import annotations
@@ -89,11 +90,12 @@ class Config(Generic[T]):
         self._copies = {index: Copy(source, reader) for index, source in enumerate(self._sources)}
         # The local copy of the files that the settings class reads itself: `env_file` and `secrets_dir`. A snapshot's
         # `own_files` holds the contents of these files.
-        self._own_files = Copy(OWN_FILES, reader)
+        self._own_files_copy = Copy(OWN_FILES, reader)
         # The raw data of each read, which becomes the source's local copy once it has passed validation.
-        self._unsaved: dict[int, Checkpoint] = {}
-        # `rpcfw.config.connect` sets this to a list. Errors of unreadable stores are then collected instead of raised.
-        self._skipped: list[ConfigError] | None = None
+        self._unsaved_checkpoints: dict[int, Checkpoint] = {}
+        # `rpcfw.config.connect` sets this flag, and reports the errors of the skipped stores itself.
+        self._skips_unreadable_stores = False
+        self._store_errors: list[ConfigError] = []
 
     @property
     def current(self) -> T:
@@ -112,7 +114,8 @@ class Config(Generic[T]):
                 self._prune()
             # `setdefault` keeps the first version if two threads of the call get here at once.
             pinned = self._pinned.setdefault(id(context), (context, self.latest))
-        return pinned[1]
+        _, settings = pinned
+        return settings
 
     @property
     def latest(self) -> T:
@@ -149,7 +152,8 @@ class Config(Generic[T]):
         """Read all sources now and return the settings. On ConfigError, the previous settings stay in effect."""
         if self._snapshot is not None and not self._users:
             self._warn_if_not_followed = False  # the application reloads it
-        await self._load(self._restore() if self._snapshot is None else {})
+        # If there are previous settings, a failure leaves them in effect, so no local copy is needed.
+        await self._load(self._restore_copies() if self._snapshot is None else {})
         return self.latest
 
     async def __aenter__(self) -> Self:
@@ -157,7 +161,7 @@ class Config(Generic[T]):
             self._users += 1
             if self._users == 1:
                 try:
-                    await self._load(self._restore())
+                    await self._load(self._restore_copies())
                 except BaseException:
                     self._users = 0
                     await self._close_sources()
@@ -179,28 +183,29 @@ class Config(Generic[T]):
     def _loaded(self) -> ConfigSnapshot[T]:
         """Return the snapshot. If there is none yet, load it synchronously, which only works for files."""
         if self._snapshot is None:
-            copies = self._restore()
+            copies = self._restore_copies()
             for index, source in enumerate(self._sources):
                 if not isinstance(source, DiskSource):
                     reason = "not loaded yet; use `async with config`, or pass lifespan=config to the server"
                     raise ConfigError(source.name, "", reason)
                 with self._falling_back(index, copies):
-                    self._last_read[index], self._unsaved[index] = source.read_now(), checkpoint_of(source)
+                    self._last_read[index] = source.read_now()
+                    self._unsaved_checkpoints[index] = checkpoint_of(source)
             return self._apply_or_fall_back(copies)
         return self._snapshot
 
     async def _load(self, copies: _Documents) -> None:
-        """Read and apply all sources. `copies` has the documents to fall back to, from `_restore`."""
+        """Read and apply all sources. `copies` has the documents to fall back to, from `_restore_copies`."""
         try:
             for index in range(len(self._sources)):
                 with self._falling_back(index, copies):
                     await self._fetch(index)
         finally:
-            if not self._users:
+            if not self._users:  # outside `async with`, nothing else would close the connections
                 await self._close_sources()
         self._apply_or_fall_back(copies)
 
-    def _restore(self) -> _Documents:
+    def _restore_copies(self) -> _Documents:
         """Return the local copies that this process may start from if a source is unreadable or invalid."""
         copies: _Documents = {}
         for index, copy in self._copies.items():
@@ -220,12 +225,12 @@ class Config(Generic[T]):
         except ConfigError as error:
             if index in copies:
                 _log.warning("starting with the last good configuration: %s", error)
-            elif self._skipped is None or isinstance(self._sources[index], DiskSource):
-                raise
+            elif self._skips_unreadable_stores and not isinstance(self._sources[index], DiskSource):
+                self._store_errors.append(error)
             else:
-                self._skipped.append(error)
+                raise
             self._last_read[index] = copies.get(index, {})
-            self._unsaved.pop(index, None)
+            self._unsaved_checkpoints.pop(index, None)
 
     def _apply_or_fall_back(self, copies: _Documents) -> ConfigSnapshot[T]:
         try:
@@ -245,7 +250,8 @@ class Config(Generic[T]):
     async def _fetch(self, index: int) -> None:
         async with self._read_locks[index]:  # a slow read must not overwrite a newer one
             source = self._sources[index]
-            self._last_read[index], self._unsaved[index] = await source.read(), checkpoint_of(source)
+            self._last_read[index] = await source.read()
+            self._unsaved_checkpoints[index] = checkpoint_of(source)
 
     def _layers(self, documents: _Documents) -> list[Layer]:
         """Return the documents from lowest to highest precedence: files first, and then stores."""
@@ -254,7 +260,7 @@ class Config(Generic[T]):
 
     def _validated(self, documents: _Documents, *, may_keep_files: bool) -> ConfigSnapshot[T]:
         """Create a snapshot. With `may_keep_files`, an invalid `env_file` or `secrets_dir` keeps its last values."""
-        own_files = self._snapshot.own_files if self._snapshot else self._own_files.restore(OWN_FILES)
+        own_files = self._snapshot.own_files if self._snapshot else self._own_files_copy.restore(OWN_FILES)
         create = functools.partial(
             ConfigSnapshot, self._settings, self._section, self._layers(documents), self._overrides
         )
@@ -276,14 +282,14 @@ class Config(Generic[T]):
         is_replacement = self._snapshot is None and _replaces_crashed_worker()
         new = self._validated(documents, may_keep_files=is_change or is_replacement)
         if new.own_files:
-            self._own_files.save({}, new.own_files)
+            self._own_files_copy.save({}, new.own_files)
         old = self._snapshot
         self._snapshot = new
         self._applied = dict(documents)
         for index, copy in self._copies.items():
             # Only save the data of the last read if that version was validated, and not an older one in its place.
-            if index in self._unsaved and documents[index] is self._last_read[index]:
-                copy.save(self._unsaved.pop(index))
+            if index in self._unsaved_checkpoints and documents[index] is self._last_read[index]:
+                copy.save(self._unsaved_checkpoints.pop(index))
         self._prune()
         if old is not None and old.value != new.value:
             with outside_call():

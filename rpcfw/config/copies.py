@@ -34,7 +34,7 @@ class _Saved(msgspec.Struct):
 
 
 OWN_FILES: Any = types.SimpleNamespace(name="env_file and secrets_dir", _resume=lambda checkpoint: {})
-"""A stand-in source for the files that a settings class reads itself. Its copy has a document but no checkpoint."""
+"""A placeholder source for the files that a settings class reads itself. Its copy has a document but no checkpoint."""
 
 
 def checkpoint_of(source: Source) -> Checkpoint:

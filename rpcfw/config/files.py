@@ -105,29 +105,32 @@ class DiskSource:
         if path.is_dir():
             raise ConfigError(self.name, "", "a folder cannot be updated; name a file, or edit the ConfigMap")
         format = self._format(self.name)
-        with _reporting(self.name):
+        with _as_config_error(self.name):
             async with _locked(path.parent, self.name):
                 for _ in range(_ATTEMPTS):
                     before = _read(path) if path.exists() else None
-                    old = before.data if before else b""
-                    # `old` is the data on disk, and `base` is the data to edit. They differ if the file was emptied or
-                    # deleted, because readers then still use the last accepted version.
-                    base = old
-                    if self.name in self._accepted:
-                        if not old.strip():
-                            base = self._accepted[self.name].data
-                        # If the edit starts from the data on disk, that data may be truncated. The edit would turn it
-                        # into a complete file, which readers would accept. `_settling_time_s` is only called because it
-                        # raises ConfigError for a truncated file.
-                        if before and base is old:
-                            self._settling_time_s(self.name, before)
+                    on_disk = before.data if before else b""
+                    base = self._data_to_edit(before)
                     document = change(parse_document(base, self.name, format))
                     data = dump_document(document, self.name, format, base)
-                    if data == old or await asyncio.to_thread(
+                    if data == on_disk or await asyncio.to_thread(
                         _replace, path, data, before, self._permissions_of
                     ):
                         return
         raise ConfigError(self.name, "", "another program keeps changing the file; try again")
+
+    def _data_to_edit(self, content: _Content | None) -> bytes:
+        """Return the data that an update starts from. `content` is the file on disk, or None if it is missing."""
+        on_disk = content.data if content else b""
+        accepted = self._accepted.get(self.name)
+        if accepted is None:
+            return on_disk
+        # If the file was emptied or deleted, readers still use the last accepted version.
+        base = on_disk if on_disk.strip() else accepted.data
+        if content and base is on_disk:
+            # Reject a truncated file. The edit would make it look complete, and readers would then accept it.
+            self._check_change(self.name, content)
+        return base
 
     def sibling(self, suffix: str) -> DiskSource | None:
         """Return a hidden JSON file next to this file, with the same permissions. A folder has none.
@@ -203,7 +206,7 @@ class DiskSource:
             return error.errno
 
     def _contents(self) -> dict[str, _Content]:
-        with _reporting(self.name):
+        with _as_config_error(self.name):
             for _ in range(_ATTEMPTS):  # Kubernetes deletes the old version right after the swap
                 with contextlib.suppress(FileNotFoundError):
                     paths = self._paths()
@@ -242,41 +245,43 @@ class DiskSource:
                 is_resumed = name in self._accepted and not self._accepted[name].status.st_ctime
                 # A file may have changed long before this process started. That time counts towards the wait.
                 age_s = max(time.time() - content.status.st_ctime, 0) if is_resumed else 0
-                wait_s = max(wait_s, self._settling_time_s(name, content) - age_s)
+                wait_s = max(wait_s, self._check_change(name, content) - age_s)
             except ConfigError as error:
                 problems.append(error)
                 del usable[name]
                 # An invalid new file may be a renamed one, so keep the files that have disappeared.
                 kept = {name} if name in self._accepted else self._accepted.keys() - contents.keys()
                 usable |= {each: self._accepted[each] for each in kept}
-        # If this is the first read, or no file has a valid change, raise the last problem and log the others.
-        # Otherwise, log them all, so that the valid changes still apply.
-        for problem in problems:
-            if problem is problems[-1] and (not self._accepted or _data(usable) == _data(self._accepted)):
-                raise problem
-            _log.warning("ignoring this version of a file: %s", problem)
+        if problems:
+            # One invalid file in a folder must not block valid changes to the others, except on the first read.
+            is_fatal = not self._accepted or _data(usable) == _data(self._accepted)
+            for problem in problems[:-1] if is_fatal else problems:
+                _log.warning("ignoring this version of a file: %s", problem)
+            if is_fatal:
+                raise problems[-1]
         return usable, wait_s
 
-    def _settling_time_s(self, name: str, new: _Content) -> float:
-        """Return how long a file must stay unchanged. Raises ConfigError if it is invalid or truncated."""
+    def _check_change(self, name: str, new: _Content) -> float:
+        """Raise ConfigError if a file is invalid or truncated, or return the seconds that it must stay unchanged."""
         old, document = self._accepted.get(name), self._parse(name, new)
         if old is None or old.data == new.data:
             return 0
         _reject_emptied(name, old.data, new.data)
         if format_of(name) == "json":
             return 0  # truncated JSON never parses
-        lost_keys = _keys(self._parse(name, old)) - _keys(document)
-        is_cut = _ends_line(old.data) and not _ends_line(new.data)
-        # The file was probably renamed into place, so it is complete. Only wait if it is empty, or if it has lost both
-        # keys and its final line break.
-        if new.status.st_ino != old.status.st_ino or not _was_written_in_place(new.status):
-            return SUSPECT_S if (is_cut and lost_keys) or not new.data else 0
+        lost_keys = _key_paths(self._parse(name, old)) - _key_paths(document)
+        lost_line_break = _ends_line(old.data) and not _ends_line(new.data)
+        was_renamed = new.status.st_ino != old.status.st_ino or not _was_written_in_place(new.status)
+        if was_renamed:
+            # The file is probably complete, so only wait if there are strong signs of truncation.
+            return SUSPECT_S if (lost_line_break and lost_keys) or not new.data else 0
         # The file was written in place, so its writer may not have finished.
-        if is_cut and format_of(name) and (lost_keys or old.data.startswith(new.data)):
+        is_document = bool(format_of(name))  # as opposed to a single value, which needs no final line break
+        if lost_line_break and is_document and (lost_keys or old.data.startswith(new.data)):
             raise ConfigError(
                 name, "", "the file looks truncated; if it is complete, end it with a line break"
             )
-        return SUSPECT_S if is_cut or lost_keys or not new.data else POLL_S
+        return SUSPECT_S if lost_line_break or lost_keys or not new.data else POLL_S
 
 
 def _reject_emptied(name: str, old: bytes, new: bytes) -> None:
@@ -309,10 +314,10 @@ def _ends_line(data: bytes) -> bool:
     return data.rstrip(b"\0").endswith((b"\n", b"\r"))
 
 
-def _keys(document: dict[str, Any]) -> set[tuple[str, ...]]:
+def _key_paths(document: dict[str, Any]) -> set[tuple[str, ...]]:
     """Return the path of every key in a document, including those in nested tables."""
     tables = {key: value for key, value in document.items() if isinstance(value, dict)}
-    return {(key,) for key in document} | {(key, *rest) for key in tables for rest in _keys(tables[key])}
+    return {(key,) for key in document} | {(key, *rest) for key in tables for rest in _key_paths(tables[key])}
 
 
 def _data(contents: dict[str, _Content]) -> dict[str, bytes]:
@@ -324,7 +329,7 @@ def _stamp(status: os.stat_result) -> tuple[int, ...]:
 
 
 @contextlib.contextmanager
-def _reporting(name: str) -> Iterator[None]:
+def _as_config_error(name: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:

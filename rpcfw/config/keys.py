@@ -50,7 +50,8 @@ def dotted(key: Key) -> str:
 
 def leaves(value: Any, key: Key = ()) -> Iterator[tuple[Key, Any]]:
     """Yield the key and value of everything in a document that is not a table with entries."""
-    if isinstance(value, dict) and (value or not key):
+    is_root = not key  # an empty document has no leaves, whereas an empty table inside one is a leaf
+    if isinstance(value, dict) and (value or is_root):
         for name, item in value.items():
             yield from leaves(item, (*key, name))
     else:
@@ -86,12 +87,14 @@ def select(
         if len(found) > 1 or not all(isinstance(value, dict | None) for value in found):
             raise ConfigError(source, part, "expected exactly one table with this name")
         others = [] if found else [folded(key).partition(".")[0] for key in document]
-        is_own = section[0] == "rpcfw"
+        is_rpcfw_table = section[0] == "rpcfw"
         # A match is fatal for rpcfw's own tables, so it must be closer. "rpcwf" scores 0.8 for "rpcfw", and "shpo"
         # scores 0.75 for "shop".
-        for near in difflib.get_close_matches(folded(part), others, n=1, cutoff=0.8 if is_own else 0.75):
+        cutoff = 0.8 if is_rpcfw_table else 0.75
+        if matches := difflib.get_close_matches(folded(part), others, n=1, cutoff=cutoff):
+            near = matches[0]
             error = ConfigError(source, near, f"unknown key; did you mean {part}?")
-            if is_own:
+            if is_rpcfw_table:
                 raise error
             # `isalpha` excludes names such as "shard12" and "shard21", which can both be intended.
             if typos is not None and near.isalpha() and sorted(near) == sorted(folded(part)):
@@ -112,8 +115,8 @@ def _nested(table: dict[str, Any], names: Collection[str], source: str, key: Key
         head, _, rest = str(written).partition(".")
         if not rest or folded(head) not in names or folded(written) in names:
             continue
-        # The empty part adds a final dot, so that the key "rpcfw.rules" itself matches too.
-        if folded(dotted((*key, written, ""))).startswith("rpcfw.rules."):  # service names contain dots
+        # Service names contain dots, so a flat key inside the traffic rules cannot be split reliably.
+        if folded(dotted((*key, written))).split(".")[:2] == ["rpcfw", "rules"]:
             raise ConfigError(source, dotted((*key, written)), "write traffic rules as nested tables")
         head = spellings.setdefault(folded(head), head)
         old = result.get(head) or {}
@@ -178,6 +181,7 @@ class _ModelKeys:
             if "." in name or _is_table(field and field.annotation)
         }
         if self._validates_raw_input:
+            # A dotted key that leads to no declared field may be meant for the validator, so it stays as written.
             flat = [name for name in map(folded, table) if "." in name]
             names |= {name for name in flat if not types_at(self._model, tuple(name.split(".")))}
         return names
@@ -252,7 +256,7 @@ class KeyMatcher:
         for written, value in _nested(table, subtables, self.source, key).items():
             name = written if written in fields else unset.pop(folded(written), written)
             if isinstance(name, FlatKey):
-                name = str(name)
+                name = str(name)  # it was not split, so it becomes an ordinary key
             is_hidden = hidden or is_secret(name)
             result[name] = matcher.match(value, fields.get(name, value_type), (*key, name), hidden=is_hidden)
         return result
@@ -260,6 +264,7 @@ class KeyMatcher:
     def _match_scalar(self, value: Any, hint: Any, key: Key, hidden: bool) -> Any:
         """Convert a parser's marker type to the value that the field expects, and record it if it is secret."""
         if isinstance(value, WrittenFloat):
+            # A `Decimal` field gets the digits as written, because a float may have rounded them.
             kinds = self.types_at(key)
             exact = Decimal(value.text)
             takes_float = (
@@ -357,11 +362,12 @@ def _keeps_default(field: FieldInfo, empty: object) -> bool:
     # Commenting out the entries of an optional table keeps its default. Only an explicit `null` removes the table.
     if isinstance(empty, CommentedOut) and type(None) in arguments_of(field.annotation):
         return _is_table(field.annotation) and not field.is_required()
-    is_unwritten = empty is None or isinstance(empty, CommentedOut)
-    # A key without a value keeps the default of any table. An explicit `{}` only keeps the default of a class with
-    # fields, because `{}` clears a dict. In both cases, the field needs a default other than None.
-    is_table = _is_table(field.annotation) if is_unwritten else bool(_field_types(field.annotation))
-    return field.default is not None and not field.is_required() and is_table
+    has_no_value = empty is None or isinstance(empty, CommentedOut)
+    has_default = field.default is not None and not field.is_required()
+    if has_no_value:
+        return _is_table(field.annotation) and has_default
+    # An explicit `{}` keeps the default of a class with fields, but clears a dict.
+    return bool(_field_types(field.annotation)) and has_default
 
 
 def _field_types(hint: Any) -> dict[str, Any]:

@@ -41,11 +41,11 @@ def _lower(value: object) -> object:
     return value.lower() if isinstance(value, str) else value
 
 
-def _none(value: object) -> object:
+def _parse_none(value: object) -> object:
     return None if _lower(value) == "none" else value  # TOML and the environment have no null
 
 
-def _list(value: object) -> object:
+def _parse_list(value: object) -> object:
     if not isinstance(value, str):
         return value
     return json_of(value) if value.lstrip().startswith("[") else value.split()
@@ -71,9 +71,10 @@ def _expanded(value: Any) -> Any:
         return {key: _expanded(item) for key, item in value.items()}
     if isinstance(value, list):
         return [_expanded(item) for item in value]
-    # The first two alternatives consume credentials, so that the third cannot match inside them.
-    pattern = r"://[^/\s]*@|(?:password|token|secret)=[^&\s]*|\$\{(\w+)(?::-?([^${}]*))?\}"
-    return re.sub(pattern, replace, value) if isinstance(value, str) else value
+    credentials = r"://[^/\s]*@|(?:password|token|secret)=[^&\s]*"
+    variable = r"\$\{(\w+)(?::-?([^${}]*))?\}"
+    # Matching the credentials consumes them, so that `variable` cannot match inside them.
+    return re.sub(f"{credentials}|{variable}", replace, value) if isinstance(value, str) else value
 
 
 def _endpoint(url: str) -> str:
@@ -82,12 +83,14 @@ def _endpoint(url: str) -> str:
     return url
 
 
-# `NoDecode` stops pydantic-settings from parsing a variable as JSON, so that `_list` can also split it at spaces.
-_Words = Annotated[list[str], NoDecode, BeforeValidator(_list)]
-_Endpoints = Annotated[list[Annotated[str, AfterValidator(_endpoint)]], NoDecode, BeforeValidator(_list)]
-_Timeout = Annotated[Annotated[Number, Field(gt=0, le=MAX_TIMEOUT_S)] | None, BeforeValidator(_none)]
+# `NoDecode` stops pydantic-settings from parsing a variable as JSON, so that `_parse_list` can also split it at spaces.
+_Words = Annotated[list[str], NoDecode, BeforeValidator(_parse_list)]
+_Endpoints = Annotated[
+    list[Annotated[str, AfterValidator(_endpoint)]], NoDecode, BeforeValidator(_parse_list)
+]
+_Timeout = Annotated[Annotated[Number, Field(gt=0, le=MAX_TIMEOUT_S)] | None, BeforeValidator(_parse_none)]
 _SCALARS: dict[object, Any] = {bool: bool, int: Count, float: Number}
-_STRICTER: dict[str, Any] = {"listen": _Endpoints, "worker_timeout_s": _Timeout}
+_STRICTER_SERVER_TYPES: dict[str, Any] = {"listen": _Endpoints, "worker_timeout_s": _Timeout}
 
 
 class _Table(BaseModel):
@@ -136,25 +139,25 @@ def _derive(target: Any) -> type[DerivedTable]:
         else:
             continue
         if NoneType in others:
-            annotation = Annotated[annotation | None, BeforeValidator(_none)]
+            annotation = Annotated[annotation | None, BeforeValidator(_parse_none)]
         fields[field.name] = (annotation, default)
     table = create_model(target.__name__, __base__=DerivedTable, **fields)
     table.target = target
     return table
 
 
-def _key(field: dataclasses.Field[Any]) -> tuple[Any, Any]:
+def _server_field(field: dataclasses.Field[Any]) -> tuple[Any, Any]:
     """Return the annotation and the default of a field of `ServerSettings`."""
     hint, minimum = field.type, field.metadata.get("minimum")
     kind, *others = alternatives_of(hint)
     annotation: Any = _SCALARS.get(kind, kind)
     if minimum is not None:
         annotation = Annotated[annotation, Field(ge=minimum)]
-    if others:
+    if others:  # the field is `X | None`
         annotation |= None
     if kind == list[str]:
-        annotation = Annotated[annotation, NoDecode, BeforeValidator(_list)]
-    return _STRICTER.get(field.name, annotation), field.metadata["default"]
+        annotation = Annotated[annotation, NoDecode, BeforeValidator(_parse_list)]
+    return _STRICTER_SERVER_TYPES.get(field.name, annotation), field.metadata["default"]
 
 
 # Type checkers cannot use classes that are created at run time, so they get static approximations.
@@ -166,7 +169,9 @@ if TYPE_CHECKING:
     _Connections = DerivedTable
     _Cluster = DerivedTable
 else:
-    _Server = create_model("_Server", __base__=_Table, **{key: _key(one) for key, one in SETTINGS.items()})
+    _Server = create_model(
+        "_Server", __base__=_Table, **{key: _server_field(one) for key, one in SETTINGS.items()}
+    )
     _Limits, _Connections, _Cluster = map(_derive, (Limits, ConnectionOptions, ClusterOptions))
 
 

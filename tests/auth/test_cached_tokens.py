@@ -58,7 +58,8 @@ async def test_cached_tokens_have_the_same_outcome_as_with_the_full_check(source
             return path.read_text()
 
         tokens = JwtTokens({"fixed": SECRETS[0], "file": path}.get(source, fetch), **RULES)
-        tokens._keep_s = 400 if source == "download" else None
+        if source == "download":
+            tokens._downloads_keys, tokens._keep_s = True, 400
         return Login(tokens, delegates="gateway")
 
     def issue():

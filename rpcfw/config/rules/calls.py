@@ -39,12 +39,22 @@ class _CompiledRouting(NamedTuple):
     routing: Routing
 
 
+class _TimeoutRule(NamedTuple):
+    seconds: float
+    target: str  # the service or method that the rule is written for
+
+
+class _RetriesRule(NamedTuple):
+    retries: int
+    target: str
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class _MethodRules:
-    """Implements `CallRules`. `timeout` and `retries` hold the value and the target that it was set for."""
+    """The rules that apply to the calls of one method. Implements `CallRules`."""
 
-    timeout: tuple[float, str] | None
-    retries: tuple[int, str] | None
+    timeout: _TimeoutRule | None
+    retries: _RetriesRule | None
     routing: Routing | None
 
     def attempts(self, call: Call) -> int | None:
@@ -59,7 +69,8 @@ class Subscription:
     """One client's view of the rules, with the state of its balancers. Implements `ClientRules`.
 
     Args:
-        acquire: Returns the follower for the running event loop, and counts this client as one of its users.
+        acquire: Returns the running event loop's `Follower`, which watches the sources of the rules, and counts this
+            client as one of its users.
     """
 
     def __init__(self, acquire: Callable[[], Follower]) -> None:
@@ -69,7 +80,7 @@ class Subscription:
         self._random = new_rng().random
         self._version: Rules | None = None
         # The rules of each method that has been called, by its path. None means that the method has no rules.
-        self._targets: dict[str, _MethodRules | None] = {}
+        self._rules_by_path: dict[str, _MethodRules | None] = {}
         self._routings: dict[str, _CompiledRouting] = {}
         self._balancers: dict[tuple[str, str], Balancer] = {}
         self.view: ClientView | None = None  # the client sets this to describe its servers
@@ -132,16 +143,16 @@ class Subscription:
                 _CHECK_S, self.report, context=getattr(loop, "own_context", contextvars.Context)()
             )
         method = call.method
-        if method.path not in self._targets:
-            self._targets[method.path] = self._rules_of(method.service, method.name, version)
-        if (rules := self._targets[method.path]) is None:
+        if method.path not in self._rules_by_path:
+            self._rules_by_path[method.path] = self._rules_of(method.service, method.name, version)
+        if (rules := self._rules_by_path[method.path]) is None:
             return handler(call)
         ruled = self._attach(call, rules, sets_timeout=sets_timeout)
         if rules.routing is not None and self.view and self.view.sole:
             handler = functools.partial(_send_to_sole, handler, rules.routing, self.view)
         # The rule is not the cause of a timeout if the deadline was inherited from the call being served.
         if rules.timeout and sets_timeout and ruled.deadline != getattr(serving(), "deadline", None):
-            return _name_timeout(handler, ruled, f"{rules.timeout[1]} timeout_s")
+            return _send_blaming_timeout(handler, ruled, f"{rules.timeout.target} timeout_s")
         return handler(ruled)
 
     def report(self) -> None:
@@ -152,7 +163,7 @@ class Subscription:
         self._timer.cancel()
         self._timer = None
         if self.view and self._version:
-            services = {path.rpartition("/")[0] for path in self._targets}
+            services = {path.rpartition("/")[0] for path in self._rules_by_path}
             instances, methods = self.view.survey(services)
             # A client only knows the services that it has called, so a rule for another service may still be valid.
             found = unmatched(self._version, instances, methods, is_complete=False)
@@ -205,19 +216,19 @@ class Subscription:
 
     def _compile(self, version: Rules) -> None:
         """Switch to a new version of the rules, keeping the routers and balancers whose rules did not change."""
-        routings, self._routings = self._routings, {}
-        balancers, self._balancers = self._balancers, {}
+        old_routings, self._routings = self._routings, {}
+        old_balancers, self._balancers = self._balancers, {}
         self._version = version
-        self._targets = {}
+        self._rules_by_path = {}
         for service, table in version.services.items():
             balancer = None
             if table.balancer is not None:
                 key = (service, table.balancer)
-                balancer = self._balancers[key] = balancers.get(key) or new_balancer(table.balancer)
+                balancer = self._balancers[key] = old_balancers.get(key) or new_balancer(table.balancer)
                 if isinstance(balancer, ClockAware):
                     balancer.use_clock(asyncio.get_running_loop().time)
             rules = table.model_copy(update=_NOT_ROUTING)
-            known = routings.get(service)
+            known = old_routings.get(service)
             if known is None or known.rules != rules:
                 earlier = known.routing if known else None
                 known = _CompiledRouting(rules, Routing(service, rules, balancer, earlier))
@@ -229,8 +240,10 @@ class Subscription:
         # Go from the service to the most specific name of the method, so that the most specific rule wins.
         for name in reversed(selectors(service, method)):
             table = version.services.get(name, _NO_RULES)
-            timeout = timeout if table.timeout_s is None else (table.timeout_s, name)
-            retries = retries if table.retries is None else (table.retries, name)
+            if table.timeout_s is not None:
+                timeout = _TimeoutRule(table.timeout_s, name)
+            if table.retries is not None:
+                retries = _RetriesRule(table.retries, name)
         routing = self._routings[service].routing if service in self._routings else None
         return _MethodRules(timeout, retries, routing) if timeout or retries or routing else None
 
@@ -274,17 +287,18 @@ async def _send_to_sole(handler: Handler, routing: Routing, view: ClientView, ca
         if routing.forces_versions and getattr(view.sole, "connections", None) == ():
             await view.sole._connected_in_time(call)
         servers = [view.sole_registration(call.method.service)]
-        # Skip the check if rules select by version, the server's version is unknown, and no rule is forced.
-        if servers[0].version or routing.is_forced or not routing.uses_versions:
+        # Without the server's version, an optional rule that selects by version would wrongly be reported as ignored.
+        lacks_version = routing.uses_versions and not servers[0].version
+        if routing.is_forced or not lacks_version:
             routing.check_sole(servers, call)
     return await handler(call)
 
 
-async def _name_timeout(handler: Handler, call: Call, rule: str) -> Any:
+async def _send_blaming_timeout(handler: Handler, call: Call, rule: str) -> Any:
     """Send a call, and add the rule's name to the error if the call's own deadline expires."""
 
     # An error that arrives more than 10 ms before this call's deadline is attributed to some other deadline.
-    def name(error: BaseException | None) -> None:
+    def blame_rule(error: BaseException | None) -> None:
         if (
             isinstance(error, RpcError)
             and error.code is Code.DEADLINE_EXCEEDED
@@ -296,8 +310,10 @@ async def _name_timeout(handler: Handler, call: Call, rule: str) -> Any:
     try:
         result = await handler(call)
     except RpcError as error:
-        name(error)
+        blame_rule(error)
         raise
     return (
-        through(result, lambda items: WatchedItems(items, name)) if call.method.kind.streams_out else result
+        through(result, lambda items: WatchedItems(items, blame_rule))
+        if call.method.kind.streams_out
+        else result
     )

@@ -29,7 +29,10 @@ class StaleRule(ConfigError):
 
 
 class Rule(NamedTuple):
-    """One rule. `target` is a service or method, and `value` consists of JSON types."""
+    """One rule. `target` is a service or method, and `value` consists of JSON types.
+
+    `key` is a name for the kind "route", an instance's address for "weight" and "disabled", and otherwise None.
+    """
 
     target: str
     kind: str
@@ -136,7 +139,7 @@ async def restore_rules(source: Source, *, empty: bool = False) -> dict[RuleKey,
 async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple[RuleKey, bool]:
     """Write a rule, or remove it if its value is None. Return its stored spelling, and whether it existed."""
     target, kind, key, value = rule
-    stored: RuleKey = rule[:3]
+    stored: RuleKey = (target, kind, key)
     existed, problem = False, None
     if len(author) > 200 or not author.isprintable():
         raise ConfigError(source.name, "author", f"use up to 200 printable characters, got {author[:40]!r}")
@@ -151,33 +154,23 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
         section.setdefault("format", FORMAT)
         services = _table(section, ["services"], source)
         stored_target = _stored_target(services, target)
-        services.setdefault(stored_target, {})  # unlike other keys, a target is case-sensitive
+        # Targets are case-sensitive. Without this entry, `_table` could select one that differs only in case.
+        services.setdefault(stored_target, {})
         path = ["services", stored_target] if key is None else ["services", stored_target, kind]
         table = _table(section, path, source)
-        # `names` lists the spellings that the table has, and ends with the standard spelling. The first name is
-        # therefore only missing from the table if the rule does not exist.
         names = _stored_names(table, kind, key)
-        existed = names[0] in table
+        existed = any(name in table for name in names)
         before = stored_rules(document, source, stored_target)
-        # Identify the rule as `before` does. A rule with a key keeps its stored spelling of that key. `existing` is
-        # empty for a new rule, and for a rule without a key.
-        existing = [name for name in names if (stored_target, kind, name) in before]
-        if existing:
-            stored = stored_target, kind, existing[0]
-        else:
-            standard_name = names[-1]
-            stored = stored_target, folded(kind), key and standard_name  # None for a rule without a key
+        stored = _rule_key(before, (stored_target, kind, key), names)
         # `...` disables this check. None cannot do that, because it means that the rule must not exist.
         if expected is not ... and before.get(stored) != expected:
             now = json.dumps(before[stored]) if stored in before else "not set"
             raise StaleRule(
                 source.name, "", f"{kind} of {target} has changed and is now {now}; check it first"
             )
-        # A removal changes nothing in two cases: the rule is absent, or the key was omitted for a kind such as "route",
-        # which would remove all routes.
-        if value is None and (
-            not existed or (key is None and kind in KEYED and isinstance(table[names[0]], dict))
-        ):
+        # Removing "route" without the name of a route must not remove all routes.
+        lacks_key = key is None and kind in KEYED and isinstance(table.get(names[0]), dict)
+        if value is None and (not existed or lacks_key):
             # Raise if the cause is a misspelled kind or a missing key. Checking earlier would prevent the removal of
             # invalid rules.
             _check_kind(kind, key, source)
@@ -194,6 +187,16 @@ async def _edit(source: Source, rule: Rule, author: str, expected: Any) -> tuple
     if problem:
         log.warning("another rule is invalid, so rpcfw 0.3 ignores this change until you fix it: %s", problem)
     return stored, existed
+
+
+def _rule_key(rules: dict[RuleKey, Any], requested: RuleKey, names: list[str]) -> RuleKey:
+    """Return a rule's key as `rules` spells it, or else in the standard spelling. `names` is from `_stored_names`."""
+    target, kind, key = requested
+    for name in names:
+        if (target, kind, name) in rules:
+            return target, kind, name
+    standard_name = names[-1]
+    return target, folded(kind), standard_name if key else key
 
 
 def _replace(table: dict[str, Any], spellings: list[str], rule: Rule) -> None:
