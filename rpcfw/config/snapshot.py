@@ -87,7 +87,7 @@ class ConfigSnapshot(Generic[T]):
         self._placeholders: list[tuple[str, Key]] = []
         # The layer, name and value of each variable that was read from a file, for `_check_variables`.
         self._variables: list[tuple[Layer, str, Variable]] = []
-        self._typos: list[ConfigError] = []
+        self._section_typos: list[ConfigError] = []
         self._secret_sources = {"secrets_dir"}  # the sources whose values are all secret
         self.own_files = own_files or {}
         if rereads:
@@ -103,10 +103,10 @@ class ConfigSnapshot(Generic[T]):
         for name, values in above:
             self._add(name, self._respelled(values), is_strict=False)
         self._add("command line", overrides)
-        # `_typos` has an error for each table that looks like a misspelling of the section, such as [shpo] for [shop].
-        # The table may be unrelated, so the error is only raised if no source configures the class.
-        if self._typos and not self._layers:
-            raise self._typos[0]
+        # A table such as [shpo] may be a misspelling of [shop], or may be unrelated. It is therefore only an error if
+        # no source configures the class.
+        if self._section_typos and not self._layers:
+            raise self._section_typos[0]
         self._check_variables()
         # An empty secret would match between all words of an error message.
         self._secrets.discard("")
@@ -162,11 +162,12 @@ class ConfigSnapshot(Generic[T]):
 
     def _respelled(self, values: dict[str, Any], *path: str) -> dict[str, Any]:
         """Give the keys of variables the letter case of the dictionary keys that they override."""
-        earlier = self._value_at(path) if path else {}
-        names = {str(key).casefold(): key for key in earlier} if isinstance(earlier, dict) else {}
+        lower = self._value_at(path) if path else None
+        earlier = lower if isinstance(lower, dict) else {}
+        names = {str(key).casefold(): key for key in earlier}
         # pydantic-settings reads LABELS__TEAM as the key "team", which would not override "Team" in a document. Use the
         # spelling of the lower layers, unless they also have the key exactly as it is.
-        keys = [key if not names or key in earlier else names.get(key, key) for key in values]
+        keys = [key if key in earlier else names.get(key, key) for key in values]
         if len(set(keys)) != len(keys):  # two keys would collapse into one
             keys = list(values)
         return {
@@ -183,7 +184,8 @@ class ConfigSnapshot(Generic[T]):
         found: Any = functools.reduce(merged, (values for _, values in self._layers), dict[str, Any]())
         for part in path:
             table = found if isinstance(found, dict) else {}
-            found = table.get(part, {folded(name): item for name, item in table.items()}.get(part))
+            by_folded_name = {folded(name): item for name, item in table.items()}
+            found = table.get(part, by_folded_name.get(part))
         return found
 
     def _add_document(self, name: str, document: dict[str, Any]) -> None:
@@ -274,7 +276,7 @@ class ConfigSnapshot(Generic[T]):
         if not self._section:
             # A class without a section reads the whole document, except for rpcfw's own tables.
             document = {key: value for key, value in document.items() if folded(key).split(".")[0] != "rpcfw"}
-        values = select(document, self._section, name, self._typos)
+        values = select(document, self._section, name, self._section_typos)
         self._add(name, values)
         return bool(values)
 
@@ -286,20 +288,20 @@ class ConfigSnapshot(Generic[T]):
             table = self._value_at(path)
             if not path or not isinstance(table, dict):
                 continue
+            # Without a unique prefix, a variable such as HOST may be meant for something else.
+            has_unique_prefix = prefix != "" and prefixes.count(prefix) == 1
             _, above = self._sources_of_class(model, {})
             for name, values in above:
                 # Ignore the variables that Kubernetes sets for services, such as REDIS_PORT=tcp://10.0.0.5:6379.
                 links = {key for key, item in values.items() if _SERVICE_LINK.match(f"{folded(key)}={item}")}
-                # `own` has the keys that variables may override. It is empty unless the class has a unique prefix,
-                # because a variable such as HOST may be meant for something else.
-                own = _qualified(model, prefix) - links if prefix and prefixes.count(prefix) == 1 else ()
+                overridable = _prefixed_keys(model, prefix) - links if has_unique_prefix else ()
                 self._add(
                     name,
-                    _nested_at(path, {key: values[key] for key in values if key in own}),
+                    _nested_at(path, {key: values[key] for key in values if key in overridable}),
                     is_strict=False,
                 )
                 # Warn if an ignored variable would have overridden a value in the table.
-                for field in (values.keys() - own - links) & table.keys():
+                for field in (values.keys() - overridable - links) & table.keys():
                     warn_once(name, dotted((*path, field)), "ignored; use an env_prefix for this table only")
 
     def _sources_of_class(
@@ -375,7 +377,7 @@ class ConfigSnapshot(Generic[T]):
             found: Any = values
             for part in key:
                 if not isinstance(found, dict):
-                    return name
+                    return name  # the key is inside a value that this layer sets as a whole, such as a list
                 if part not in found and str(part) not in found:
                     break
                 found = found.get(part, found.get(str(part)))
@@ -448,7 +450,7 @@ def _preferred_key(name: str, field: FieldInfo) -> str:
     return names[0] if names else name
 
 
-def _qualified(model: type[BaseModel], prefix: str) -> set[str]:
+def _prefixed_keys(model: type[BaseModel], prefix: str) -> set[str]:
     """Return the keys of the fields whose environment variables all start with `prefix`.
 
     pydantic-settings does not add the prefix to an alias, so `Field(alias="user")` would read the unrelated $USER.
@@ -483,13 +485,11 @@ def _as_variable(model: Any, source: str, spellings: list[str], value: str) -> d
 def _check_variable(source: str, name: str, value: Variable) -> None:
     if value.is_incomplete:
         reason = "a variable in ${...} is not set; set it, write ${NAME:-default}, or use single quotes"
-        # PASSWORD=ab${UNSET} would give the wrong password "ab", so that is an error for secrets and rpcfw options.
-        # PASSWORD=${UNSET} gives an empty value, and only causes a warning. `is_secret` also matches harmless names
-        # such as CACHE_KEY, which must not prevent a working configuration from loading. The suffix _KEY is therefore
-        # ignored here, except in API_KEY.
-        if value and (
-            is_secret(re.sub(r"(?<!api)_keys?$", "", folded(name))) or folded(name).startswith("rpcfw_")
-        ):
+        # `is_secret` also matches harmless names such as CACHE_KEY, so ignore the suffix _KEY, except in API_KEY.
+        is_credential = is_secret(re.sub(r"(?<!api)_keys?$", "", folded(name)))
+        is_rpcfw_option = folded(name).startswith("rpcfw_")
+        # PASSWORD=ab${UNSET} would give the wrong password "ab". PASSWORD=${UNSET} is empty, and only causes a warning.
+        if value and (is_credential or is_rpcfw_option):
             raise ConfigError(source, name, reason)
         warn_once(source, name, reason)
     elif value.is_ambiguous:

@@ -100,7 +100,8 @@ class Folder(dict[str, Any]):
         """
         # `versions` maps each file name to the `Folder` from which to take that file: `self` or `previous`.
         versions = {each: previous if each == name else self for each in self.files}
-        if name not in previous.files.keys() & self.files.keys():
+        is_added_or_deleted = name not in previous.files or name not in self.files
+        if is_added_or_deleted:
             versions = {each: versions.get(each, previous) for each in sorted({*versions, *previous.files})}
         # If `name` was added, `previous` does not have it, so it is dropped here.
         files = {each: version.files[each] for each, version in versions.items() if each in version.files}
@@ -245,7 +246,8 @@ def _parse_env(text: str) -> Any:
     for binding in parse_stream(io.StringIO(text)):
         original = binding.original.string
         # python-dotenv counts the blank lines before a binding as part of it.
-        line = binding.original.line + original[: -len(original.lstrip())].count("\n")
+        leading_space = original[: -len(original.lstrip())]
+        line = binding.original.line + leading_space.count("\n")
         if binding.error or (binding.key is not None and binding.value is None):
             raise TextError("expected NAME=value, with matching quotes", line)
         if binding.key is not None and binding.value is not None:

@@ -68,14 +68,17 @@ class Follower:
         self._sources = sources
         for source, (earlier, _) in zip(sources, initial, strict=True):
             continue_from(earlier, source)
-        # The last valid rules of each source. `_layers` has the documents as they were read, which may be invalid.
-        self._good = [
+        self._last_valid = [
             Copy(source, "rules").restore(source) or first
             for source, (_, first) in zip(sources, initial, strict=True)
         ]
-        self._layers = [*zip((source.name for source in sources), self._good, strict=True), environment()]
+        # Each read replaces a layer with the document as it was read, which may have invalid rules.
+        self._layers = [
+            *zip((source.name for source in sources), self._last_valid, strict=True),
+            environment(),
+        ]
         self._recorders = [LossRecorder(source) for source in sources]
-        self._initial = initial
+        self._for_next_follower = initial
         self._unread = set(range(len(sources)))
         self._problems: list[str] = []
         self._on_change = on_change
@@ -94,7 +97,7 @@ class Follower:
     @property
     def has_earlier_rules(self) -> bool:
         """Whether a local copy or an earlier client provides rules for each source that has not been read."""
-        return all(self._good[index] for index in self._unread)
+        return all(self._last_valid[index] for index in self._unread)
 
     async def wait(self, timeout_s: float = FIRST_READ_S) -> None:
         """Wait until `is_ready` is true, or the timeout expires."""
@@ -125,7 +128,8 @@ class Follower:
         copy, problem = Copy(source, "rules"), ""
         while True:
             try:
-                if not (problem := await self._read(index, source, copy, problem)):
+                problem = await self._read(index, source, copy, problem)
+                if not problem:
                     async for _ in source.changes():
                         problem = await self._read(index, source, copy, problem)
             except Exception:
@@ -144,12 +148,12 @@ class Follower:
             if layer != self._layers[index] or isinstance(document, Folder):
                 self._layers[index] = layer
                 self._combine()
-            copy.save(checkpoint_of(source), self._good[index])
-            self._recorders[index].on_read(self._good[index])
+            copy.save(checkpoint_of(source), self._last_valid[index])
+            self._recorders[index].on_read(self._last_valid[index])
         except ConfigError as error:
-            self._recorders[index].on_failure(self._good[index])
+            self._recorders[index].on_failure(self._last_valid[index])
             if str(error) != reported:
-                logger.warning("cannot read the traffic rules; %s: %s", self._fallback(index), error)
+                logger.warning("cannot read the traffic rules; %s: %s", self._describe_fallback(index), error)
             return str(error)
         finally:
             self._unread.discard(index)
@@ -158,25 +162,25 @@ class Follower:
         return ""
 
     def _combine(self) -> None:
-        combined = combine(self._layers, self._good)
+        combined = combine(self._layers, self._last_valid)
         for problem in dict.fromkeys(combined.problems):
             if problem not in self._problems:
                 logger.warning("invalid traffic rule; keeping the previous version, if any: %s", problem)
-        self._good, self._problems = combined.documents, combined.problems
-        # Update the caller's list for the next follower. The environment is last in `_good`, and has no source.
-        self._initial[:] = zip(self._sources, self._good, strict=False)
+        self._last_valid, self._problems = combined.documents, combined.problems
+        # The last document is that of the environment, which has no source.
+        self._for_next_follower[:] = zip(self._sources, self._last_valid, strict=False)
         if combined.rules != self.rules:
             self.rules = combined.rules
             logger.info("loaded %d traffic rules", len(combined.origins))
             self._on_change(self.rules)
 
-    def _fallback(self, index: int) -> str:
-        return "keeping the previous ones" if self._good[index] else "continuing without them"
+    def _describe_fallback(self, index: int) -> str:
+        return "keeping the previous ones" if self._last_valid[index] else "continuing without them"
 
     def _time_out(self) -> None:
         for index in self._unread:
             message = "the traffic rules of %s have not arrived within %g s; %s"
-            logger.warning(message, self._layers[index][0], FIRST_READ_S, self._fallback(index))
+            logger.warning(message, self._layers[index][0], FIRST_READ_S, self._describe_fallback(index))
         self._set_ready()
 
     def _set_ready(self) -> None:

@@ -100,8 +100,10 @@ class _History(msgspec.Struct):
             if known.get(rule) != rules.get(rule):
                 change = Change(0, time.time(), BY_HAND, *rule, known.get(rule), rules.get(rule))
                 # A writer announced this change and has not confirmed it, so it was not made by hand.
-                if (own := self.announced) and (own.rule, own.value) == (rule, change.value):
-                    change.time, change.author, self.announced = own.time, own.author, None
+                announced = self.announced
+                if announced and (announced.rule, announced.value) == (rule, change.value):
+                    change.time, change.author = announced.time, announced.author
+                    self.announced = None
                 self._add(change)
         self.rules = [*rules.items()]
         self.retained = msgspec.UNSET
@@ -149,10 +151,10 @@ async def reconcile_history(source: Source) -> _History:
         return _History()
     stored = await peek(history_source)
     history = _parse(stored, history_source)
-    if stored:
+    if stored:  # reading never creates a history
         with contextlib.suppress(ConfigError):  # the source may be broken, or this user may only read
             document = await source.read()
-            if not await _damage(source, history_source, document):
+            if not await _describe_damage(source, history_source, document):
                 history.record_differences(stored_rules(document, source))
             # `record_differences` has cleared `retained` if a lost source is intact again.
             is_back = "retained" in stored and not history.retained
@@ -170,9 +172,8 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     def change(document: dict[str, Any]) -> dict[str, Any]:
         """Return the edited document, and describe the edit in `own`."""
         changed, (own.target, own.kind, own.key) = edit(document)
-        own.previous, own.value = (
-            stored_rules(each, source, own.target).get(own.rule) for each in (document, changed)
-        )
+        own.previous = stored_rules(document, source, own.target).get(own.rule)
+        own.value = stored_rules(changed, source, own.target).get(own.rule)
         return changed
 
     if (history_source := _history_source(source)) is None:
@@ -189,7 +190,7 @@ async def update_recorded(source: Source, edit: Edit, author: str) -> None:
     # Skip an edit that changes nothing. For a lost source, continue, so that the loss is reported below.
     if change(document) == document and not retained:
         return None
-    if damage := await _damage(source, history_source, document):
+    if damage := await _describe_damage(source, history_source, document):
         if retained:
             # Replace the general advice, which follows the semicolon.
             damage = f"{damage.partition(';')[0]}; {retained.advice}"
@@ -227,7 +228,7 @@ async def record_retained(source: Source, retained: Retained) -> None:
         if history.retained and history.retained.read_at >= retained.read_at:
             raise _Abort
         history.retained = retained
-        # The history may have been lost too. `_damage` only reports a lost file if the history lists its rules.
+        # The history may have been lost too, and a file only counts as damaged if the history lists its rules.
         history.rules = history.rules or [*stored_rules(retained.document, source).items()]
         return _dump(history)
 
@@ -265,7 +266,7 @@ async def peek(source: Source) -> dict[str, Any]:
     return found
 
 
-async def _damage(source: Source, history_source: Source, document: dict[str, Any]) -> str:
+async def _describe_damage(source: Source, history_source: Source, document: dict[str, Any]) -> str:
     """Describe the damage if a source is known to be lost, emptied or cut. Its readers ignore such a version.
 
     `document` comes from `peek` or `read`, and is normally empty for a lost source. However, if this process read a

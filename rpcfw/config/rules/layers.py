@@ -156,7 +156,7 @@ class _Combiner:
             rejected = None
         earlier = rejected.value if rejected else self._values.get(rule)
 
-        self._values[rule] = _checked(name, rule, value, earlier)
+        self._values[rule] = _validated(name, rule, value, earlier)
         self.origins[rule] = name
         if rejected and not _is_valid(name, rule, value):
             # Two incomplete values have formed a valid rule, so the first is no longer an error. Remember the merged
@@ -189,7 +189,8 @@ def _possibly_misplaced(
         # A misplaced table has no known structure, so search its text. For example, a rule for shop.Orders is kept if
         # both "shop" and "Orders" appear.
         is_mentioned = all(part in stray for part in target.split("."))
-        if is_mentioned or (isinstance(document, Folder) and owners.get(rule) not in valid_files):
+        file_is_unusable = isinstance(document, Folder) and owners.get(rule) not in valid_files
+        if is_mentioned or file_is_unusable:
             kept[rule] = value
     return kept
 
@@ -244,9 +245,8 @@ def _split_folder(folder: Folder, problems: list[str] | None) -> dict[RuleKey, A
         for rule, value in rules.items():
             # A complete rule replaces that of an earlier file, whereas an incomplete one amends it.
             is_table = isinstance(found.get(rule), dict) and isinstance(value, dict)
-            found[rule] = (
-                merged(found[rule], value) if is_table and not _is_valid(file, rule, value) else value
-            )
+            is_amendment = is_table and not _is_valid(file, rule, value)
+            found[rule] = merged(found[rule], value) if is_amendment else value
     return found
 
 
@@ -305,20 +305,19 @@ def _address(key: str) -> str:
     return key
 
 
-def _checked(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
+def _validated(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
     """Return the validated value of one rule from the source `name`. Raises ConfigError if it is invalid."""
     # Try pydantic alone first. `ConfigSnapshot` accepts more spellings and explains errors, but is ten times slower.
     with contextlib.suppress(ValueError, KeyError):
-        return by_key(
-            Rules(**_document({rule: value})["rpcfw"]["rules"]).model_dump(exclude_unset=True)["services"]
-        )[rule]
+        rules = Rules(**_document({rule: value})["rpcfw"]["rules"])
+        return by_key(rules.model_dump(exclude_unset=True)["services"])[rule]
     try:
         rules = ConfigSnapshot(Rules, "rpcfw.rules", [(name, _document({rule: value}))], {}).value
     except ConfigError:
         if not (isinstance(earlier, dict) and isinstance(value, dict)):
             raise
         # An incomplete rule, such as only a canary's percentage, amends the earlier one.
-        return _checked(name, rule, merged(earlier, value), None)
+        return _validated(name, rule, merged(earlier, value), None)
     found = by_key(rules.model_dump(exclude_unset=True)["services"])
     if rule not in found:
         raise ConfigError(name, " ".join(filter(None, rule)), "write this rule as a table")
@@ -327,7 +326,7 @@ def _checked(name: str, rule: RuleKey, value: Any, earlier: Any) -> Any:
 
 def _is_valid(name: str, rule: RuleKey, value: Any) -> bool:
     with contextlib.suppress(ConfigError):
-        _checked(name, rule, value, None)
+        _validated(name, rule, value, None)
         return True
     return False
 
@@ -337,7 +336,8 @@ def _is_typo_of(invalid: RuleKey, old: RuleKey) -> bool:
     target, kind, key = invalid
     old_target, old_kind, _ = old
     if target == old_target:
-        return key is None and (not kind or bool(difflib.get_close_matches(kind, [old_kind])))
+        replaces_table = not kind  # see `_split_services`
+        return key is None and (replaces_table or bool(difflib.get_close_matches(kind, [old_kind])))
     # The rule was moved from a service to one of its methods, or the target has stray whitespace.
     service = target.strip().partition("/")[0]
     if (service, kind, key) == old:

@@ -52,18 +52,12 @@ def unmatched(
                 problems = _problems(target, table, instances[target], methods.get(target))
                 found |= {(target, kind, key): reason for kind, key, reason in problems if reason}
             continue
-        # The target is not a known service. `reason` applies to all of its rules, and is empty if the target may be a
-        # method. `problem` applies to one kind of rule.
-        reason = _target_problem(target, instances, methods, is_complete)
+        # The target is not a known service. Without a problem, it is a method, or a service that `instances` omits.
+        target_problem = _target_problem(target, instances, methods, is_complete)
+        is_method = not target_problem and (is_complete or target.rpartition(".")[0] in methods)
         for kind, value in table.model_dump(exclude_defaults=True).items():
-            problem = reason
-            # A method only supports the kinds in `METHOD_RULES`. But if `instances` is incomplete, shop.Orders.place
-            # could be an unlisted service, so only report the rule if the methods of shop.Orders are known.
-            if (
-                kind not in METHOD_RULES
-                and not reason
-                and (is_complete or target.rpartition(".")[0] in methods)
-            ):
+            problem = target_problem
+            if is_method and kind not in METHOD_RULES:
                 problem = f"there is no service {target}, and {kind} does not apply to a method"
             if problem:
                 keys = value if kind in ("weight", "disabled", "route") else [None]
@@ -80,15 +74,17 @@ def _target_problem(
     owners = [
         each for each in services if name.startswith((f"{each}/", f"{each}.", f"{each.replace('.', '_')}_"))
     ]
-    # The target may be valid if an owner's methods are unknown, or if the target names one of an owner's methods.
-    if any(
-        each not in methods or any(target in selectors(each, one) for one in methods[each]) for each in owners
-    ):
-        return ""
+    for owner in owners:
+        if owner not in methods:
+            return ""  # its methods are unknown, so the target may be one of them
+        if any(target in selectors(owner, method) for method in methods[owner]):
+            return ""
     # If the list of services is incomplete, a longer name such as shop.Orders.V2.place may belong to an unknown
-    # service. All owners are prefixes of the name, so `max` returns the longest.
-    if owners and (is_complete or re.sub(r"[./]\w+$", "", name) in owners):
-        return f"{max(owners)} has no such method; it has {_listed(methods[max(owners)])}"
+    # service.
+    without_method = re.sub(r"[./]\w+$", "", name)
+    if owners and (is_complete or without_method in owners):
+        longest = max(owners)  # a name sorts after its prefixes
+        return f"{longest} has no such method; it has {_listed(methods[longest])}"
 
     # Remove the method from the name, to look for a similar service. In shop.Orders.place, the lowercase last part is
     # the method. A name without capitals, such as shop.orders, may be a service, so only cut that name at a slash.
@@ -142,11 +138,8 @@ def _selector_problem(selector: Selector, instances: Sequence[Any], addresses: s
         # No version is known yet, but the rule may still match, because a native client reads it in the handshake.
         pass
     elif not any(selects(selector, each) for each in instances):
-        reasons.append(
-            _missing("version", selector.version, {*map(version_of, instances)} - {""})
-            if selector.version
-            else ""
-        )
+        if selector.version:
+            reasons.append(_missing("version", selector.version, {*map(version_of, instances)} - {""}))
         reasons.append("no instance meets all of its conditions")
     return next(filter(None, reasons), "")
 

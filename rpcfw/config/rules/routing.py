@@ -90,11 +90,11 @@ class Routing:
         self._rules = rules
         self._balancer = balancer
         self._weights = {address: weight for address, weight in rules.weight.items() if weight}
-        self._weighted: _WeightRule | None = None
+        self._weight_rule: _WeightRule | None = None
         self._reported: set[str] = set()
         self._enabled = self._enabled_filters()
         # The order must not depend on the document, because stores and merges may reorder keys.
-        routes = sorted(rules.route.items(), key=lambda item: (-_conditions(item[1]), item[0]))
+        routes = sorted(rules.route.items(), key=lambda item: (-_condition_count(item[1]), item[0]))
         self._routes = [(route, self._selecting(f"route {name}", route)) for name, route in routes]
 
         # Each of the next four lists has one filter, or none if its rule is not set.
@@ -113,9 +113,9 @@ class Routing:
             )
         self._rolled_back = self._stable if canary and not canary.percent else []
         self._exclusions = self._enabled + self._rolled_back
-        # A route or tag is "mixed" once it has selected a stable node, and then it is not a preview.
+        # The routes and tags that have ever selected a stable node.
         # An entry is (filter name, "") for a route, and (filter name, the call's tag) for `by_tag`.
-        self._mixed: set[tuple[str, str]] = self._inherited_mixed(earlier)
+        self._non_previews: set[tuple[str, str]] = self._inherited_non_previews(earlier)
 
         selectors = [each for each in (canary, *rules.route.values()) if each]
         versioned = [each for each in selectors if each.version]
@@ -146,8 +146,8 @@ class Routing:
             is_forced=bool(self._rules.force),
         )
 
-    def _inherited_mixed(self, earlier: Routing | None) -> set[tuple[str, str]]:
-        """Return the entries of `earlier._mixed` whose route or tag, and whose canary nodes, have not changed."""
+    def _inherited_non_previews(self, earlier: Routing | None) -> set[tuple[str, str]]:
+        """Return the earlier `_non_previews` whose route or tag, and whose canary selector, have not changed."""
         if earlier is None:
             return set()
         old, new = earlier._rules, self._rules
@@ -160,7 +160,7 @@ class Routing:
         }
         if old.by_tag == new.by_tag:
             unchanged.update(rule.name for rule in self._tag)
-        return {(name, tag) for name, tag in earlier._mixed if name in unchanged}
+        return {(name, tag) for name, tag in earlier._non_previews if name in unchanged}
 
     @property
     def is_empty(self) -> bool:
@@ -205,15 +205,18 @@ class Routing:
         canary may still get previews, so it does not count. The pool uses this to end the ejection of unused nodes.
         """
         rules, address = self._rules, node.endpoint.address
+        if rules.disabled.get(address) or rules.weight.get(address) == 0:
+            return True
         is_rolled_back = rules.canary and not rules.canary.percent and selects(rules.canary, node)
-        if always and (self._routes or self._tag):
-            is_rolled_back = False
-        return bool(rules.disabled.get(address) or rules.weight.get(address) == 0 or is_rolled_back)
+        may_get_previews = self._routes or self._tag
+        return bool(is_rolled_back) and not (always and may_get_previews)
 
     def check_sole(self, nodes: Sequence[Any], call: RuledCall) -> None:
         """Raise RpcError if a forced rule excludes the only server of a client."""
         for rule in self._plan(nodes, nodes, call, lambda *_: True).ignored:
-            self._ignore(rule, call)
+            if rule.is_forced:
+                raise _unmet_rule_error(rule, call)
+            self._note_ignored(rule, call)
 
     def choose(self, candidates: Candidates, call: RuledCall, balancer: Balancer, pick: Pick) -> Node:
         """Return the node for a call. If `pick` rejects all permitted nodes, retry without the last optional rule."""
@@ -221,7 +224,7 @@ class Routing:
             balancer = self._balancer
             note(call, f"{self._service} balancer: {self._rules.balancer}")
         if self._weights:
-            balancer = self._weighted = self._weighted or _WeightRule(self._weights, balancer)
+            balancer = self._weight_rule = self._weight_rule or _WeightRule(self._weights, balancer)
             note(call, f"{self._service} weight: set for {len(self._weights)} nodes")
         dropped: list[_Filter] = []
 
@@ -242,8 +245,9 @@ class Routing:
 
         while True:
             plan = self._plan(candidates.reachable, candidates.known, call, is_usable)
-            for rule in filter(lambda rule: rule.is_forced, plan.ignored):
-                self._ignore(rule, call)
+            for rule in plan.ignored:
+                if rule.is_forced:
+                    raise _unmet_rule_error(rule, call)
             for rule, before, after in plan.applied:
                 note(call, f"{rule.name}: selected {after} of {before} nodes")
             narrowed = [rule for rule, before, after in plan.applied if after < before]
@@ -253,21 +257,19 @@ class Routing:
             except RpcError as error:  # the client's routers or circuit breakers exclude all of the nodes
                 if not narrowed:
                     raise
-                # Drop the last rule that removed nodes, unless it is forced. An error with `retry_after_s` comes from
-                # open circuit breakers, and then only a canary may be dropped.
-                if (rule := narrowed[-1]).is_forced or (
-                    "retry_after_s" in error.details and not self._allows_failover(rule)
-                ):
+                rule = narrowed[-1]
+                # Open circuit breakers must not send calls to excluded nodes. Only a canary fails over to the others.
+                breakers_are_open = "retry_after_s" in error.details
+                if rule.is_forced or (breakers_are_open and not self._allows_failover(rule)):
                     raise blame(error, rule.name) from None
                 dropped.append(rule)
         for rule in plan.ignored:
-            self._ignore(rule, call)
+            self._note_ignored(rule, call)
         # If the rules excluded every node that has the method, fail here, so that the error names a rule. A native node
         # lists its methods in the handshake, so the call would fail anyway. A gRPC node is only known to have rejected
         # an earlier call (`Node.lacks_method`), so the call is still sent, and the server decides.
-        if not (candidates.has_method(plan.nodes) or node.endpoint.is_grpc) and candidates.has_method(
-            candidates.reachable
-        ):
+        may_succeed = candidates.has_method(plan.nodes) or node.endpoint.is_grpc
+        if not may_succeed and candidates.has_method(candidates.reachable):
             raise blame(
                 RpcError(Code.UNIMPLEMENTED, f"no permitted instance has {call.method.path}", executed=False),
                 narrowed[0].name,
@@ -283,12 +285,10 @@ class Routing:
     ) -> _Plan:
         """Apply the exclusions, and then the first route, tag or share of the canary that leaves a usable node."""
         plan = _Plan(nodes)
-        # `pending` holds the filter that excludes a rolled-back canary, until that filter is applied. A preview must
-        # still reach the canary, so the filter waits for a route or tag that is not a preview, or for the last step.
-        pending = [*self._rolled_back]
 
         def apply(rule: _Filter) -> bool:
-            if (left := plan.nodes and rule.apply(plan.nodes, call)) and is_usable(rule, left, plan.nodes):
+            left = rule.apply(plan.nodes, call) if plan.nodes else ()
+            if left and is_usable(rule, left, plan.nodes):
                 plan.applied.append((rule, len(plan.nodes), len(left)))
                 plan.nodes = left
                 return True
@@ -297,18 +297,25 @@ class Routing:
 
         for rule in self._enabled:
             apply(rule)
+        canary = self._rules.canary
+        has_tried_stable = False
         for rule, route, tag in self._matching(call):
-            # Call `_is_preview` even if nothing is pending, because it records the routes that select stable nodes in
-            # `_mixed`. A later rollback needs that record.
-            if self._canary and not self._is_preview(rule, route, tag, known, call) and pending:
-                apply(pending.pop())
+            # Check this above 0% too, because it fills `_non_previews`, which a later rollback needs.
+            is_preview = canary is not None and self._is_preview(rule, route, tag, known, call)
+            # An ordinary route, such as one for a zone, must not reach the nodes of a rolled-back canary.
+            if self._rolled_back and not is_preview and not has_tried_stable:
+                apply(self._stable[0])
+                has_tried_stable = True
             if apply(rule):
                 return plan
-        canary = self._rules.canary
-        # No route or tag applied. Unless the call goes to the canary, it goes to the stable nodes without a tag.
-        if not (canary and call.draw < canary.percent and apply(self._canary[0])):
-            for rule in (*(pending if self._rolled_back else self._stable), *self._untagged):
-                apply(rule)
+
+        # `draw` is the call's random number from 0 to 100.
+        if canary and call.draw < canary.percent and apply(self._canary[0]):
+            return plan
+        if canary and not has_tried_stable:
+            apply(self._stable[0])
+        for rule in self._untagged:
+            apply(rule)
         return plan
 
     def _matching(self, call: Call) -> Iterator[tuple[_Filter, Route | None, str]]:
@@ -329,19 +336,20 @@ class Routing:
         """Return whether a route or tag is meant to reach the canary, although its share is 0%."""
         canary = self._rules.canary
         assert canary is not None
-        if (rule.name, tag) in self._mixed:
+        if (rule.name, tag) in self._non_previews:
             return False
         # Look for a node that is certainly stable. If the canary selects by version, the node's version must be known.
         if any(
             not selects(canary, node) and (version_of(node) or not canary.version)
             for node in rule.apply(known, call)
         ):
-            self._mixed.add((rule.name, tag))  # a restart of that node must not make it a preview
+            self._non_previews.add((rule.name, tag))  # a restart of that node must not make it a preview
             return False
         if canary.version and not all(map(version_of, rule.apply(known, call))):
             return False  # a node that has not connected yet may be stable
-        # From here on, the rule selects no stable node. That is enough for a tag, for a route that lists addresses, or
-        # if the rollback is not forced. Any other route must share a label or the version with the canary's selector.
+        # The rule selects no stable node now. But a route such as zone=eu also looks like that if its stable nodes have
+        # been down since this client started. To override a forced rollback, a route must therefore name its nodes
+        # explicitly: by address, or by one of the canary's labels or its version.
         if route is None or route.addresses or not self._stable[0].is_forced:
             return True
         return bool(
@@ -367,14 +375,8 @@ class Routing:
             f"{self._service} {name}", lambda nodes, _: kept.of(nodes), force or bool(self._rules.force)
         )
 
-    def _ignore(self, rule: _Filter, call: Call) -> None:
-        """Record that a rule was skipped because it leaves no node. Raises RpcError if the rule is forced."""
-        if rule.is_forced:
-            # `Retry` does not retry an error with the detail `waited_s`, whatever its value.
-            raise blame(
-                unavailable(f"no permitted instance is reachable for {call.method.path}", {"waited_s": 0.0}),
-                rule.name,
-            )
+    def _note_ignored(self, rule: _Filter, call: Call) -> None:
+        """Record that a rule was skipped because it leaves no node."""
         if rule in self._canary and call.route is not None and call.route.tried:
             note(call, f"{rule.name}: ignored, because the call already failed there")
             return
@@ -429,12 +431,19 @@ class _WeightRule:
         return views if any(isinstance(view, _View) for view in views) else []
 
 
+def _unmet_rule_error(rule: _Filter, call: Call) -> RpcError:
+    """Return the error for a forced rule that leaves no node."""
+    # `Retry` does not retry an error with the detail `waited_s`, whatever its value.
+    error = unavailable(f"no permitted instance is reachable for {call.method.path}", {"waited_s": 0.0})
+    return blame(error, rule.name)
+
+
 def _selector(rule: Selector) -> tuple[object, ...]:
     """Return the fields that determine which nodes a rule selects."""
     return rule.labels, rule.version, rule.addresses
 
 
-def _conditions(route: Route) -> int:
+def _condition_count(route: Route) -> int:
     return len(route.metadata) + bool(route.methods)
 
 

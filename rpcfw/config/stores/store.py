@@ -71,7 +71,7 @@ class StoreSource(abc.ABC):
         self.name = without_password(url)
         self._key = key
         self._format = format_of(key) or "json"
-        self._followers: set[asyncio.Event] = set()
+        self._change_events: set[asyncio.Event] = set()
         self._tasks: list[asyncio.Task[None]] | None = None
         cache = dict(parse_qsl(url.partition("?")[2], keep_blank_values=True)).get("cache")
         self._cache_folder = cache and os.path.abspath(os.path.expanduser(cache))
@@ -81,10 +81,11 @@ class StoreSource(abc.ABC):
         self._last: StoredValue | None = None
         # Whether the store has been unavailable since the last successful read. If so, a missing key may be lost.
         self._had_outage = False
-        self._checked: object = None  # the last result of `_version`
+        self._checked_version: object = None  # the last result of `_version`
         # Counts the reads that failed or did not return the checked version. Each makes `changes` yield again.
         self._stale_reads = 0
-        self._was_read = self._was_lost = False
+        self._was_read = False
+        self._was_lost = False  # whether the last read that reached the store found the key lost
         self._is_closed = False
 
     async def read(self) -> dict[str, Any]:
@@ -98,8 +99,8 @@ class StoreSource(abc.ABC):
             raise ConfigError(self.name, "", str(error)) from error
         # Suppose that `changes` saw version A, this read returns B, and the key then goes back to A. `changes` would
         # see no difference, and the reader would keep B, so count this read as stale. Depending on the store,
-        # `_checked` is either a whole `StoredValue` or only its version.
-        if self._checked not in (stored, stored and stored.version):
+        # `_checked_version` is either a whole `StoredValue` or only its version.
+        if self._checked_version not in (stored, stored and stored.version):
             self._stale_reads += 1
         if self._was_lost and stored and self._last and stored.data != self._last.data:
             log.warning(
@@ -149,30 +150,32 @@ class StoreSource(abc.ABC):
         if self._tasks is None:
             self._tasks = self._start_watching()
         notified, seen = asyncio.Event(), None
-        self._followers.add(notified)
+        self._change_events.add(notified)
         try:
             while not self._is_closed:
                 notified.clear()
                 try:
-                    self._checked = await self._version()
+                    self._checked_version = await self._version()
                     # Include `_stale_reads`, so that the consumer reads again if its last read failed or returned a
                     # version other than the checked one.
-                    state: object = (self._checked, self._stale_reads)
+                    state: object = (self._checked_version, self._stale_reads)
                     wait_s = self._check_s
                 except StoreUnavailable:
                     state = "unavailable"
                     wait_s = POLL_S
                     self._had_outage = True
                 # The consumer calls `read` during the `yield`. If that read is stale, check again after `POLL_S`.
-                stale_reads = self._stale_reads
+                stale_reads_before = self._stale_reads
                 if state != seen and not self._is_closed:
                     seen = state
                     yield
+                if self._stale_reads != stale_reads_before:
+                    wait_s = POLL_S
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(wait_s if stale_reads == self._stale_reads else POLL_S):
+                    async with asyncio.timeout(wait_s):
                         await notified.wait()
         finally:
-            self._followers.discard(notified)
+            self._change_events.discard(notified)
 
     def sibling(self, suffix: str) -> StoreSource:
         """Return the JSON document at `KEY.suffix`, for updates only. It shares this source's connection.
@@ -193,7 +196,7 @@ class StoreSource(abc.ABC):
 
     def _notify(self, *_: object) -> None:
         """Make each `changes()` iterator check the key now. ZooKeeper's callback passes a path, which is ignored."""
-        for notified in self._followers:
+        for notified in self._change_events:
             notified.set()
 
     def _checkpoint(self) -> dict[str, tuple[bytes, int]]:
