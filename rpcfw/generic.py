@@ -156,8 +156,8 @@ class GenericStub(Stub):
         if spec.kind.streams_out:
             raise TypeError(f"{spec.path} returns a stream; use `.stream({method!r}, ...)` instead")
         reply: Awaitable[Any] = self._call(spec, bind_arguments(spec, (), arguments))
-        unnamed = _unnamed_replies(spec)
-        return reply if unnamed is None else unnamed.result(reply)
+        remover = _name_remover(spec)
+        return reply if remover is None else remover.result(reply)
 
     def stream(self, method: str, /, **arguments: Any) -> AsyncIterator[Any]:
         """Call a method that returns a stream.
@@ -170,10 +170,10 @@ class GenericStub(Stub):
         if not spec.kind.streams_out:
             raise TypeError(f"{spec.path} returns a single value; use `.call({method!r}, ...)` instead")
         bound = bind_arguments(spec, (), arguments)
-        unnamed = _unnamed_replies(spec)
-        if unnamed is None:
+        remover = _name_remover(spec)
+        if remover is None:
             return self._stream(spec, bound)
-        return ReplyStream(spec.path, lambda: unnamed.stream(self._call(spec, bound)))
+        return ReplyStream(spec.path, lambda: remover.stream(self._call(spec, bound)))
 
     def method(self, name: str) -> MethodSpec:
         """Look up a method by its wire name, its gRPC name or its full name.
@@ -194,7 +194,7 @@ class GenericStub(Stub):
 
 
 @dataclasses.dataclass(frozen=True)
-class _UnnamedReplies:
+class _MemberNameRemover:
     """Removes the member names of untagged unions from a method's results, stream items and declared errors."""
 
     # The whole value is searched for maps with "$member" and "$value". Following the schema would miss some, because it
@@ -226,11 +226,11 @@ class _UnnamedReplies:
 
 
 @functools.lru_cache(maxsize=1024)
-def _unnamed_replies(method: MethodSpec) -> _UnnamedReplies | None:
+def _name_remover(method: MethodSpec) -> _MemberNameRemover | None:
     """Return the object that removes member names from a method's replies, or None if they have no untagged unions."""
     replies = [method.schema["result"], *(error["type"] for error in method.schema["raises"])]
     names = names_in(replies, method.definitions)
-    return _UnnamedReplies(names) if names else None
+    return _MemberNameRemover(names) if names else None
 
 
 @functools.lru_cache(maxsize=1024)
@@ -291,10 +291,12 @@ def _method(
     fingerprint: Fingerprint,
     markers: tuple[Marker, ...],
 ) -> MethodSpec:
-    # Put required parameters first, which lets the codec create its Struct of arguments by position. Reordering is safe
-    # because arguments are sent by name. A protobuf codec, which is passed in `markers`, requires the order of the
-    # schema, so all sort keys are then equal.
-    in_order = sorted(schema["parameters"], key=lambda parameter: not (parameter["required"] or markers))
+    in_order = schema["parameters"]
+    # `markers` is empty or holds the method's protobuf codec, which requires the order of the schema.
+    if not markers:
+        # Put required parameters first, which lets the codec create its Struct of arguments by position. Reordering is
+        # safe because arguments are sent by name.
+        in_order = sorted(in_order, key=lambda parameter: not parameter["required"])
     parameters = []
     for parameter in in_order:
         # UNSET arguments are not sent.

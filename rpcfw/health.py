@@ -92,12 +92,14 @@ class Health:
                 executed=False,
             )
         self._watches += 1
-        counts = None  # the dispatcher, if this watch was subtracted from its running calls
+        # A remote watch has its own limit and adds no load, so it does not count as one of the server's running calls.
+        # If the program calls this method directly, there is no such call to subtract.
+        dispatcher = None
         with contextlib.suppress(LookupError):
-            # A remote watch has its own limit and adds no load, so it does not count as one of the server's running
-            # calls. If the program calls this method directly, there is no such call to subtract.
-            if current_call().method.path == WATCH and (counts := self._dispatcher):
-                counts.running -= 1
+            if current_call().method.path == WATCH:
+                dispatcher = self._dispatcher
+        if dispatcher:
+            dispatcher.running -= 1
         try:
             last_sent: Status | None = None
             while True:
@@ -111,8 +113,8 @@ class Health:
                     await self.changed()
         finally:
             self._watches -= 1
-            if counts:
-                counts.running += 1
+            if dispatcher:
+                dispatcher.running += 1
 
     @local
     def status(self, service: str = "") -> Status:
@@ -210,10 +212,9 @@ class Health:
         """Return whether a name is unlikely to be a misspelled service."""
         last = name.rpartition(".")[2]
         known = [each.rpartition(".")[2].lower() for each in self._statuses]
-        is_service = last[:1].isupper() or difflib.get_close_matches(last.lower(), known, cutoff=0.8)
-        # A capitalized name, or one close to a known service, is taken for a typo. Probe names and gRPC's own names are
-        # always allowed.
-        return not is_service or last.lower() in _PROBES or name.startswith("grpc.")
+        is_standard = last.lower() in _PROBES or name.startswith("grpc.")
+        looks_like_service = last[:1].isupper() or difflib.get_close_matches(last.lower(), known, cutoff=0.8)
+        return is_standard or not looks_like_service
 
     def _known(self) -> str:
         return ", ".join(sorted(self._statuses)) or "none"

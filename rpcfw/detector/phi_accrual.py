@@ -46,15 +46,15 @@ class PhiAccrual:
         "_expected_s",
         "_heard_at",
         "_intervals",
-        "_least_s",
-        "_max_y",
+        "_intervals_since_recompute",
         "_mean_s",
+        "_min_std_s",
         "_pause_s",
-        "_since_exact",
         "_squares",
         "_std_s",
         "_sum",
         "_threshold",
+        "_threshold_in_stds",
     )
 
     def __init__(
@@ -79,8 +79,8 @@ class PhiAccrual:
                 f"acceptable_pause_s must be a finite, non-negative number, got {acceptable_pause_s!r}"
             )
         self._threshold = threshold
-        self._max_y = -NormalDist().inv_cdf(10.0**-threshold)  # the threshold in standard deviations
-        self._least_s = min_std_s
+        self._threshold_in_stds = -NormalDist().inv_cdf(10.0**-threshold)
+        self._min_std_s = min_std_s
         self._pause_s = acceptable_pause_s
         self._expected_s = interval_s
         self._heard_at = -math.inf
@@ -88,11 +88,10 @@ class PhiAccrual:
         # Start with Akka's initial estimate: the expected interval plus and minus 25%.
         self._intervals = deque((interval_s * 0.75, interval_s * 1.25), maxlen=window)
         self._sum = self._squares = 0.0  # sums over the differences from the expected interval
-        # The number of intervals since `_sum_up` last recomputed the sums.
-        self._since_exact = 0
+        self._intervals_since_recompute = 0
         self._mean_s = self._std_s = 0.0
-        self._sum_up()
-        self._derive()
+        self._recompute_sums()
+        self._update_mean_and_std()
 
     def heartbeat(self, now: float) -> None:
         """Record a heartbeat received at `now`."""
@@ -102,7 +101,7 @@ class PhiAccrual:
         if now < self._deadline < math.inf:
             self._learn(now - self._heard_at)
         self._heard_at = now
-        self._deadline = now + self._mean_s + self._pause_s + self._max_y * self._std_s
+        self._deadline = now + self._mean_s + self._pause_s + self._threshold_in_stds * self._std_s
 
     def suspicion(self, now: float) -> float:
         """Return the suspicion level, `phi / threshold`. The node is considered down if the level is 1 or more."""
@@ -128,10 +127,10 @@ class PhiAccrual:
 
     def _learn(self, interval_s: float) -> None:
         intervals = self._intervals
-        self._since_exact += 1
-        if self._since_exact >= (intervals.maxlen or 0):
+        self._intervals_since_recompute += 1
+        if self._intervals_since_recompute >= (intervals.maxlen or 0):
             intervals.append(interval_s)
-            self._sum_up()
+            self._recompute_sums()
         else:
             if len(intervals) == intervals.maxlen:
                 gone = intervals[0] - self._expected_s
@@ -141,20 +140,20 @@ class PhiAccrual:
             new = interval_s - self._expected_s
             self._sum += new
             self._squares += new * new
-        self._derive()
+        self._update_mean_and_std()
 
-    def _sum_up(self) -> None:
+    def _recompute_sums(self) -> None:
         """Recompute the running sums of the heartbeat intervals, so that rounding errors do not accumulate."""
         differences = [interval_s - self._expected_s for interval_s in self._intervals]
         self._sum = math.fsum(differences)
         self._squares = math.fsum(difference * difference for difference in differences)
-        self._since_exact = 0
+        self._intervals_since_recompute = 0
 
-    def _derive(self) -> None:
+    def _update_mean_and_std(self) -> None:
         count = len(self._intervals)
         mean = self._sum / count
         self._mean_s = self._expected_s + mean
-        self._std_s = max(self._least_s, math.sqrt(max(0.0, self._squares / count - mean * mean)))
+        self._std_s = max(self._min_std_s, math.sqrt(max(0.0, self._squares / count - mean * mean)))
 
 
 def _phi_of(y: float) -> float:

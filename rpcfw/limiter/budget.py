@@ -81,9 +81,9 @@ class RetryBudget(PendingDeposits):
         Do not call this method for retries.
         """
         if now >= self._next:
-            self._turn(now)
+            self._advance_window(now)
         self.untold += calls
-        self._settle()
+        self._add_pending_tokens()
 
     def withdraw(self, now: float) -> bool:
         """Take one token from the retry budget. Return `False` if the budget is exhausted.
@@ -91,8 +91,8 @@ class RetryBudget(PendingDeposits):
         If the retry is never sent, call `refund()` to return the token.
         """
         if now >= self._next:
-            self._turn(now)
-        self._settle()
+            self._advance_window(now)
+        self._add_pending_tokens()
         if self._tokens < 1.0 - 1e-9:  # allow for accumulated rounding errors
             return False
         self._tokens -= 1.0
@@ -100,7 +100,7 @@ class RetryBudget(PendingDeposits):
 
     def refund(self) -> None:
         """Return one token to the retry budget. Call this method if a retry never reached a server."""
-        self._settle()
+        self._add_pending_tokens()
         self._tokens = min(self._tokens + 1.0, self.capacity)
 
     @property
@@ -111,17 +111,17 @@ class RetryBudget(PendingDeposits):
     def tokens(self, now: float) -> float:
         """Return the number of tokens in the bucket, which is the number of retries currently allowed."""
         if now >= self._next:
-            self._turn(now)
-        self._settle()
+            self._advance_window(now)
+        self._add_pending_tokens()
         return self._tokens
 
-    def _settle(self) -> None:
+    def _add_pending_tokens(self) -> None:
         """Add tokens to the retry budget for the calls made since the last update."""
         calls, self.untold = self.untold, 0
         self._current += calls
         self._tokens = min(self._tokens + calls * self.ratio, self.capacity)
 
-    def _turn(self, now: float) -> None:
+    def _advance_window(self, now: float) -> None:
         """Advance the sliding window of call counts to the time `now`, discarding expired counts."""
         # Calls whose tokens have not been added yet count towards the newest bucket.
         behind_s = now - self._next

@@ -14,7 +14,7 @@ from rpcfw.limiter.priority import Priority
 
 NORMAL_SHARE = 0.9
 SHEDDABLE_SHARE = 0.8
-_EWMA_SHARE = 0.1
+_NEW_SAMPLE_WEIGHT = 0.1  # in the moving average of the time between releases
 _NORMAL, _CRITICAL = Priority.NORMAL, Priority.CRITICAL
 
 
@@ -62,10 +62,10 @@ class Concurrency:
     __slots__ = (
         "_ceilings",
         "_has_critical",
-        "_interval_s",
-        "_left_at",
         "_limit",
         "_queues",
+        "_release_interval_s",
+        "_released_at",
         "queue",
         "running",
     )
@@ -77,8 +77,8 @@ class Concurrency:
         self.running = 0
         self._queues: tuple[deque[Ticket], ...] = tuple(deque() for _ in Priority)
         self._has_critical = False
-        self._left_at = -math.inf
-        self._interval_s = 0.0
+        self._released_at = -math.inf
+        self._release_interval_s = 0.0  # the moving average of the time between releases, or 0 if unknown
         self.limit = limit
 
     @property
@@ -132,15 +132,17 @@ class Concurrency:
         """
         self.running -= 1
         if self.is_awaited:
-            interval_s = now - self._left_at
+            interval_s = now - self._released_at
             # There is no interval if `now` was omitted (NaN), or for the first release since the queue formed (inf).
             if math.isfinite(interval_s):
-                known_s = self._interval_s
-                self._interval_s = known_s + _EWMA_SHARE * (interval_s - known_s) if known_s else interval_s
+                mean_s = self._release_interval_s
+                self._release_interval_s = (
+                    mean_s + _NEW_SAMPLE_WEIGHT * (interval_s - mean_s) if mean_s else interval_s
+                )
             self._admit()
-            self._left_at = now
+            self._released_at = now
             if not self.is_awaited:  # the interval is measured only while there is a queue
-                self._left_at, self._interval_s = -math.inf, 0.0
+                self._released_at, self._release_interval_s = -math.inf, 0.0
 
     def wait(self, priority: Priority, wake: Callable[[], None]) -> Ticket | None:
         """Add a call to the wait queue. Use this method if `enter()` returned `False`.
@@ -164,8 +166,8 @@ class Concurrency:
         """Remove a cancelled or timed-out call from the queue, or release its slot if it has already acquired one."""
         if ticket.granted is None:
             self._queues[ticket.priority].remove(ticket)
-            # Removing a ticket frees no slot, so this normally admits no call. It only has an effect if `wait` was
-            # called while a slot was available.
+            # This frees no slot. But `wait` does not check for one, so other tickets may be queued beside a free slot
+            # if their callers have not tried `enter` first.
             self._admit()
         elif ticket.granted:
             self.leave(now)
@@ -173,7 +175,7 @@ class Concurrency:
     def expected_wait_s(self, priority: Priority) -> float:
         """Return the expected wait for a call that joins the queue now, or 0 if there is not enough data."""
         ahead = sum(len(queue) for queue in self._queues[: priority + 1])
-        return (ahead + 1) * self._interval_s
+        return (ahead + 1) * self._release_interval_s
 
     def _admit(self) -> None:
         """Wake queued calls in priority order until the concurrency limit is reached."""

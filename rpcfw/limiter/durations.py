@@ -26,34 +26,35 @@ class Durations:
         quantile_s: The quantile in seconds, regardless of age. It is 0 while there are fewer than `LEAST` samples.
     """
 
-    __slots__ = ("_at", "_durations", "_max_age_s", "_share", "_unsorted", "quantile_s")
+    __slots__ = ("_durations", "_last_sample_at", "_max_age_s", "_new_samples", "_share", "quantile_s")
 
     def __init__(self, share: float = 0.5, *, kept: int = KEPT, max_age_s: float = MAX_AGE_S) -> None:
         self._share = share
         self._max_age_s = max_age_s
         self._durations: deque[float] = deque(maxlen=kept)
         # The number of samples that were added since `quantile_s` was computed.
-        self._unsorted = 0
-        self._at = -math.inf
+        self._new_samples = 0
+        self._last_sample_at = -math.inf
         self.quantile_s = 0.0
 
     def add(self, now: float, duration_s: float) -> None:
         """Record the duration of a call that finished or timed out."""
-        if now - self._at > self._max_age_s:
+        if now - self._last_sample_at > self._max_age_s:
             self.forget()
-        self._at = now
+        self._last_sample_at = now
         durations = self._durations
         durations.append(duration_s)
-        self._unsorted += 1
-        if len(durations) >= LEAST and (self._unsorted * 8 >= (durations.maxlen or 0) or not self.quantile_s):
-            self._unsorted = 0
+        self._new_samples += 1
+        is_outdated = self._new_samples * 8 >= (durations.maxlen or 0)
+        if len(durations) >= LEAST and (is_outdated or not self.quantile_s):
+            self._new_samples = 0
             self.quantile_s = sorted(durations)[int(self._share * len(durations))] or _MEASURED_AS_0_S
 
     def expected_s(self, now: float) -> float:
         """Return the expected call duration in seconds (the configured quantile), or 0 if the samples have expired."""
-        return self.quantile_s if now - self._at <= self._max_age_s else 0.0
+        return self.quantile_s if now - self._last_sample_at <= self._max_age_s else 0.0
 
     def forget(self) -> None:
         """Discard all samples."""
         self._durations.clear()
-        self.quantile_s, self._unsorted = 0.0, 0
+        self.quantile_s, self._new_samples = 0.0, 0

@@ -32,21 +32,21 @@ _DROPPED_GRADIENT = 0.8
 # The samples that are needed to update a baseline between probes, and to end a probe on time.
 _FLOOR_SAMPLES = 100
 _PROBE_SAMPLES = 30
-_SETTLING = 3
+_SETTLING_RTTS = 3
 """Number of round trips to wait after lowering the concurrency limit, so that queued and slow calls can finish."""
-_FIRST_SETTLING = 5
+_FIRST_SETTLING_RTTS = 5
 """Number of round trips to wait before first estimating the baseline latency, so that slow calls are included."""
 _MIN_KIND_SAMPLES = 3
 """Minimum number of calls required to measure the baseline latency of a method."""
-_CHANGED = 0.5
+_EARLY_PROBE_LIMIT = 0.5
 """The baseline latency is remeasured early if the concurrency limit drops to this fraction of its earlier value."""
-_SOONEST = 1 / 8
+_EARLY_PROBE_DELAY = 1 / 8
 """Delay before an early measurement of the baseline latency, as a fraction of the normal interval."""
-_PAUSE = 6
+_PROBE_PAUSE_FACTOR = 6
 """Minimum time between measurements of the baseline latency, as a multiple of the duration of one measurement."""
 _SAME_THROUGHPUT = 0.65
 """The concurrency limit is considered too high if halving it preserves this fraction of the throughput."""
-_IMPROVED = 0.6
+_IMPROVED_LATENCY = 0.6
 """The concurrency limit is considered too high if halving it reduces latency to this fraction of the baseline."""
 
 
@@ -120,14 +120,16 @@ class Gradient:
         self._probe_s = probe_s
         self._limit = float(initial_limit)
         self._kinds: dict[str, _Latency] = {}
-        self._began_at = -math.inf
-        self._count = self._dropped = self._peak = 0
+        # The limit is updated once per window of samples. These describe the current window.
+        self._window_began_at = -math.inf
+        self._count = self._dropped = self._peak_in_flight = 0
         self._lag_s = 0.0
-        self._rate_per_s = 0.0
-        self._probe_at = -math.inf  # probe immediately, in case the server starts under load
+
+        self._rate_per_s = 0.0  # the moving average of the throughput, or 0 if unknown
+        self._next_probe_at = -math.inf  # probe immediately, in case the server starts under load
         self._probing = False
-        self._probed_at = self._settled_at = self._probe_until = self._give_up_at = 0.0
-        self._limit_before = self._limit_after_probe = self._limit
+        self._probe_began_at = self._settled_at = self._probe_until = self._probe_deadline = 0.0
+        self._limit_before_probe = self._limit_after_probe = self._limit
 
     @property
     def limit(self) -> int:
@@ -144,8 +146,8 @@ class Gradient:
 
         `kind` selects a group of calls, and is the name that was passed to `sample()`.
         """
-        known = self._kinds.get(kind)
-        return 0.0 if known is None else known.floor_s
+        latency = self._kinds.get(kind)
+        return 0.0 if latency is None else latency.floor_s
 
     def sample(
         self,
@@ -168,25 +170,25 @@ class Gradient:
             kind: A name for calls with similar latency, such as the method path.
         """
         if self._probing:
-            # A probe with too few samples continues past its planned end, until `_give_up_at`.
-            if now >= (self._probe_until if self._count >= _PROBE_SAMPLES else self._give_up_at):
+            # A probe with too few samples continues past its planned end, until `_probe_deadline`.
+            if now >= (self._probe_until if self._count >= _PROBE_SAMPLES else self._probe_deadline):
                 self._end_probe(now)
-            elif now < self._settled_at or now - rtt_s < self._probed_at:
+            elif now < self._settled_at or now - rtt_s < self._probe_began_at:
                 return  # count only calls that started during the probe, and only after the settling time
-        known = self._kinds.get(kind)
-        if known is None:
-            known = self._new_kind(now, kind)
-        known.count += 1
-        known.total_s += rtt_s
+        latency = self._kinds.get(kind)
+        if latency is None:
+            latency = self._new_kind(now, kind)
+        latency.count += 1
+        latency.total_s += rtt_s
         if not self._count:
-            self._began_at = now
+            self._window_began_at = now
         self._count += 1
         self._dropped += dropped
-        if in_flight > self._peak:
-            self._peak = in_flight
+        if in_flight > self._peak_in_flight:
+            self._peak_in_flight = in_flight
         if lag_s > self._lag_s:
             self._lag_s = lag_s
-        age_s, enough = now - self._began_at, self._count >= _WINDOW_SAMPLES
+        age_s, enough = now - self._window_began_at, self._count >= _WINDOW_SAMPLES
         if not self._probing and age_s >= (WINDOW_S if enough else _LONGEST_WINDOW_S):
             self._end_window(now, age_s)
 
@@ -196,51 +198,48 @@ class Gradient:
         return self._kinds.setdefault(kind, _Latency(now))
 
     def _end_window(self, now: float, age_s: float) -> None:
-        seen = [known for known in self._kinds.values() if known.count]
-        for known in seen:
-            self._update_floor(known, now)
-        mean_s = sum(known.total_s for known in seen) / self._count
-        # Update the moving average of the throughput. `known_per_s` is the previous average, or 0 at first.
-        rate_per_s, known_per_s = self._count / age_s, self._rate_per_s
-        self._rate_per_s = (
-            known_per_s + _RATE_SHARE * (rate_per_s - known_per_s) if known_per_s else rate_per_s
-        )
-        seen = [known for known in seen if known.floor_s]
-        spent_s = sum(known.total_s for known in seen)
-        unloaded_s = sum(known.floor_s * known.count for known in seen)
-        is_near_limit = self._peak * 2 >= self.limit
+        seen = [latency for latency in self._kinds.values() if latency.count]
+        for latency in seen:
+            self._update_floor(latency, now)
+        mean_s = sum(latency.total_s for latency in seen) / self._count
+        rate_per_s, mean_per_s = self._count / age_s, self._rate_per_s
+        self._rate_per_s = mean_per_s + _RATE_SHARE * (rate_per_s - mean_per_s) if mean_per_s else rate_per_s
+        with_floor = [latency for latency in seen if latency.floor_s]
+        spent_s = sum(latency.total_s for latency in with_floor)
+        unloaded_s = sum(latency.floor_s * latency.count for latency in with_floor)
+        is_near_limit = self._peak_in_flight * 2 >= self.limit
         self._limit = self._next_limit(
             spent_s / unloaded_s if unloaded_s else 0.0, is_near_limit=is_near_limit
         )
-        due_at = self._probe_at
-        if self._limit <= self._limit_after_probe * _CHANGED:  # latency may have risen permanently
-            due_at -= self._probe_s * (1.0 - _SOONEST)
+        due_at = self._next_probe_at
+        if self._limit <= self._limit_after_probe * _EARLY_PROBE_LIMIT:  # latency may have risen permanently
+            due_at -= self._probe_s * (1.0 - _EARLY_PROBE_DELAY)
         if is_near_limit and unloaded_s and now >= due_at:
             # By Little's law, `unloaded_s / age_s` is the concurrency that this traffic needs without queueing.
             self._begin_probe(now, unloaded_s / age_s, mean_s)
         self._forget_window()
 
-    def _update_floor(self, known: _Latency, now: float) -> None:
+    def _update_floor(self, latency: _Latency, now: float) -> None:
         """Update the baseline (no-load) latency estimate from the mean latency of recent calls.
 
         Concurrent calls slow each other down, so the estimate only increases if the calls ran one at a time.
         """
-        known.batch += known.count
-        known.batch_s += known.total_s
-        mean_s = known.batch_s / known.batch
-        if not known.floor_s:
-            if now - known.since < _FIRST_SETTLING * mean_s:
+        latency.batch += latency.count
+        latency.batch_s += latency.total_s
+        mean_s = latency.batch_s / latency.batch
+        if not latency.floor_s:
+            if now - latency.since < _FIRST_SETTLING_RTTS * mean_s:
                 return  # so far only short calls have ended
-            known.floor_s = mean_s
-        elif known.batch < _FLOOR_SAMPLES:
+            latency.floor_s = mean_s
+        elif latency.batch < _FLOOR_SAMPLES:
             return
-        elif mean_s < known.floor_s:
+        elif mean_s < latency.floor_s:
             # A batch can be fast by chance, so adopting every lower mean would underestimate the baseline. Move only
             # halfway.
-            known.floor_s += 0.5 * (mean_s - known.floor_s)
-        elif self._peak <= 1:
-            known.floor_s += 0.1 * (mean_s - known.floor_s)
-        known.batch, known.batch_s = 0, 0.0
+            latency.floor_s += 0.5 * (mean_s - latency.floor_s)
+        elif self._peak_in_flight <= 1:
+            latency.floor_s += 0.1 * (mean_s - latency.floor_s)
+        latency.batch, latency.batch_s = 0, 0.0
 
     def _next_limit(self, latency_ratio: float, *, is_near_limit: bool) -> float:
         """Return the new limit. `latency_ratio` is the latency divided by the baseline, or 0 if that is unknown."""
@@ -266,43 +265,44 @@ class Gradient:
         traffic needs.
         """
         self._probing = True
-        self._limit_before = self._limit
+        self._limit_before_probe = self._limit
         # `needed` is only an estimate, so one probe never lowers the limit below a quarter.
         self._limit = max(float(self.min_limit), self._limit / 4, min(self._limit, needed) / 2)
-        self._probed_at = now
+        self._probe_began_at = now
         # Let the calls settle, and then measure for as long again, or up to three times as long if samples are rare.
-        self._settled_at = now + _SETTLING * rtt_s
-        self._probe_until = now + 2 * _SETTLING * rtt_s
-        self._give_up_at = now + 4 * _SETTLING * rtt_s
+        self._settled_at = now + _SETTLING_RTTS * rtt_s
+        self._probe_until = now + 2 * _SETTLING_RTTS * rtt_s
+        self._probe_deadline = now + 4 * _SETTLING_RTTS * rtt_s
 
     def _end_probe(self, now: float) -> None:
-        before = after = 0.0
-        for known in self._kinds.values():
-            if known.count >= _MIN_KIND_SAMPLES:
-                before += known.floor_s * known.count
-                after += known.total_s
-                known.floor_s = known.total_s / known.count
-                known.batch, known.batch_s = 0, 0.0
+        # The total time of the probe's calls: as the old baselines predict it, and as measured.
+        predicted_s = measured_s = 0.0
+        for latency in self._kinds.values():
+            if latency.count >= _MIN_KIND_SAMPLES:
+                predicted_s += latency.floor_s * latency.count
+                measured_s += latency.total_s
+                latency.floor_s = latency.total_s / latency.count
+                latency.batch, latency.batch_s = 0, 0.0
         # Compare the calls that finished during the probe with the number expected at the earlier throughput. The
         # comparison is only meaningful if the calls have reached the lowered limit.
         same_throughput = (
-            self._peak >= self.limit
-            and self._count > (now - self._began_at) * self._rate_per_s * _SAME_THROUGHPUT
+            self._peak_in_flight >= self.limit
+            and self._count > (now - self._window_began_at) * self._rate_per_s * _SAME_THROUGHPUT
         )
         # Half the concurrency gave the same throughput or a lower latency.
-        too_many = same_throughput or after < before * _IMPROVED
+        was_too_high = same_throughput or measured_s < predicted_s * _IMPROVED_LATENCY
         self._probing = False
         enough = self._limit + math.sqrt(self._limit)  # any additional calls were just queueing
         self._limit = self._limit_after_probe = (
-            min(self._limit_before, enough) if too_many else self._limit_before
+            min(self._limit_before_probe, enough) if was_too_high else self._limit_before_probe
         )
-        pause_s = max(self._probe_s, _PAUSE * (self._probe_until - self._probed_at))
+        pause_s = max(self._probe_s, _PROBE_PAUSE_FACTOR * (self._probe_until - self._probe_began_at))
         # If the limit was too high, the lowered limit may be too high as well, so probe again without a pause.
-        self._probe_at = now if too_many else now + pause_s
+        self._next_probe_at = now if was_too_high else now + pause_s
         self._forget_window()
 
     def _forget_window(self) -> None:
-        self._count = self._dropped = self._peak = 0
+        self._count = self._dropped = self._peak_in_flight = 0
         self._lag_s = 0.0
-        for known in self._kinds.values():
-            known.count, known.total_s = 0, 0.0
+        for latency in self._kinds.values():
+            latency.count, latency.total_s = 0, 0.0

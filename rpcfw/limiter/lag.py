@@ -49,7 +49,7 @@ class LagMeter:
         self.lag_s = 0.0
         self.peak_s = 0.0
         self.due_at = math.inf
-        self._owned = False  # set by `start`: keep measuring even without `touch`
+        self._runs_until_stopped = False
         self._touched = False
         self._timer: asyncio.TimerHandle | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -61,12 +61,12 @@ class LagMeter:
 
     def start(self) -> None:
         """Start measuring the running event loop until `stop()` is called."""
-        self._owned = True
+        self._runs_until_stopped = True
         self.touch()
 
     def stop(self) -> None:
         """Stop the timer and reset the measurements."""
-        self._owned = self._touched = False
+        self._runs_until_stopped = self._touched = False
         self._reset()
 
     def touch(self) -> None:
@@ -91,7 +91,7 @@ class LagMeter:
         lag_s = max(0.0, self._loop.time() - self.due_at)
         self.lag_s += _SHARE * (lag_s - self.lag_s)
         self.peak_s = max(lag_s, self.peak_s * _PEAK_DECAY)
-        if self._owned or self._touched:
+        if self._runs_until_stopped or self._touched:
             self._touched = False
             self._arm(self._loop)
         else:

@@ -37,7 +37,7 @@ _STREAM_CONSUMED = "the request stream has already been read"
 _RETRY_AFTER: Final = "retry_after_s"  # seconds until a retry can succeed
 _WAITED: Final = "waited_s"  # how long the call has already waited for an available node
 # The native client adds this detail to the calls of a lost connection. The handshake calls a store's ID its "memory".
-_MEMORY_OF_PEER: Final = "memory"  # ID of the idempotency store of the server that received the call
+_PEER_STORE_ID: Final = "memory"  # ID of the idempotency store of the server that received the call
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,19 +85,19 @@ class Attempts:
     __slots__ = (
         "_began",
         "_call",
-        "_failed_at",
         "_first_began",
+        "_first_failed_at",
         "_is_replicated",
         "_loop",
         "_max_attempts",
         "_may_have_run",
         "_number",
-        "_paid",
+        "_records_notes",
         "_redirect_hint_s",
-        "_route",
         "_rules",
         "_source",
         "_store_id",
+        "_took_token",
         "_unreachable",
     )
 
@@ -111,16 +111,17 @@ class Attempts:
         self._max_attempts = by_rule or rules.attempts_at(call.method)
         self._began = began  # start time of the latest attempt
         self._first_began = began
-        self._failed_at = self._loop.time()
+        self._first_failed_at = self._loop.time()
         # Any member of a replicated service can take a retry, provided that the call is idempotent or has a key.
         self._is_replicated = any(marker.schema_name == REPLICATED for marker in call.method.markers) and (
             call.method.idempotent or KEY in call.metadata
         )
-        self._paid = False
+        self._took_token = False
         self._may_have_run = False
         # The idempotency store that knows the outcome, once retries are tied to its server.
         self._store_id = ""
-        self._route: CallRoute | None = None  # an internal route that is not visible to the caller
+        # A caller passes a route to read its notes. The routes that this class creates need none.
+        self._records_notes = call.route is not None
         self._redirect_hint_s = 0.0  # how soon the redirecting server may have a new target
         self._unreachable: dict[str, str] = {}  # unreachable redirect target -> error message
 
@@ -128,11 +129,11 @@ class Attempts:
         """Return the delay before the next attempt, or `None` if the call must not be retried."""
         rules, route = self._rules, self._call.route
         is_unsent = error.executed is False and error.origin is not Origin.REMOTE
-        # `_paid` means that the failed attempt took a token. Only retries that reach a server cost one.
-        if self._paid and is_unsent:
+        # Only retries that reach a server cost a token of the budget.
+        if self._took_token and is_unsent:
             rules.budget.refund()
-        self._paid = False
-        # A call that was moved may still run on the original node.
+        self._took_token = False
+        # If the cluster has moved the call off an unresponsive node, it may still run there.
         if error.executed is not False or (route is not None and route.moved):
             self._may_have_run = True
         now = self._loop.time()
@@ -141,14 +142,14 @@ class Attempts:
         if is_unsent and route is not None and route.redirects and route.pinned is not None:
             self._unreachable[route.pinned] = error.message
             hint_s = self._redirect_hint_s
-        if isinstance(error, Redirect) and error.to and self._follow(error, error.to, now):
+        if isinstance(error, Redirect) and error.to and self._follow_redirect(error, error.to, now):
             return 0.0
-        if why_not := self._why_not(error):
+        if why_not := self._why_not_retryable(error):
             self._give_up(error, why_not, now)
             return None
-        least_s = max(_retry_after_s(error), hint_s)
-        wait_s = self._delay_s(error, least_s)
-        if why_not := self._why_too_late(wait_s, least_s, now) or self._pay(error, now):
+        requested_s = max(_retry_after_s(error), hint_s)
+        wait_s = self._delay_s(error, requested_s)
+        if why_not := self._why_too_late(wait_s, requested_s, now) or self._pay(error, now):
             self._give_up(error, why_not, now)
             return None
         self._number += 1
@@ -172,22 +173,22 @@ class Attempts:
             return self._call.with_metadata({REDIRECTS: None, AGE: age})
         return self._call
 
-    def _delay_s(self, error: RpcError, least_s: float) -> float:
-        """Return the delay before the next attempt. `least_s` is the delay that a server has requested."""
-        wait_s = least_s
+    def _delay_s(self, error: RpcError, requested_s: float) -> float:
+        """Return the delay before the next attempt. `requested_s` is the delay that a server has requested."""
+        wait_s = requested_s
         if self._number >= self._max_attempts:
             wait_s += _MIN_DEADLINE_RETRY_S
         # The first retry is immediate, unless the call has hit a limit or the error requests a delay.
-        if self._number > 1 or error.code is Code.RESOURCE_EXHAUSTED or least_s:
+        if self._number > 1 or error.code is Code.RESOURCE_EXHAUSTED or requested_s:
             wait_s += self._rules.backoff_s(self._number)
         return wait_s
 
-    def _why_too_late(self, wait_s: float, least_s: float, now: float) -> str:
+    def _why_too_late(self, wait_s: float, requested_s: float, now: float) -> str:
         """Return the reason why the call cannot wait for its next attempt, or an empty string."""
         # If only one server knows the outcome, wait as long as it asks, provided that a deadline limits the wait.
         is_pinned = self._store_id and self._call.deadline != math.inf
-        if least_s > self._rules.max_wait_s and not is_pinned:
-            return f"the required delay of {least_s:.1f} s exceeds max_wait_s"
+        if requested_s > self._rules.max_wait_s and not is_pinned:
+            return f"the required delay of {requested_s:.1f} s exceeds max_wait_s"
         if self._call.deadline - now <= wait_s:
             return "not enough time remains before the deadline"
         return ""
@@ -196,8 +197,8 @@ class Attempts:
         """Charge the next attempt to the retry budget. Returns the reason if that fails, or an empty string."""
         if self._is_failover(error):  # every call in flight needs a retry, which no budget would cover
             return ""
-        self._paid = self._rules.budget.withdraw(now)
-        if self._paid:
+        self._took_token = self._rules.budget.withdraw(now)
+        if self._took_token:
             return ""
         why = "the retry budget is exhausted because too many recent calls failed; see Retry(budget=...)"
         _explain(error, why, unless=_NOT_RETRIED)
@@ -220,7 +221,7 @@ class Attempts:
             if not self._call.method.idempotent:
                 error.details = {**error.details, "outcome": "unknown"}
 
-    def _why_not(self, error: RpcError) -> str:
+    def _why_not_retryable(self, error: RpcError) -> str:
         """Return the reason why the call cannot be retried, or an empty string if it can be.
 
         This method does not check time limits.
@@ -243,9 +244,8 @@ class Attempts:
             return "the client would reject the call again" if is_local and not _retry_after_s(error) else ""
         if error.code is not Code.UNAVAILABLE:
             return "the call ran on the server and failed"
-        # The call may have run, so a retry must be harmless. `_is_deduplicated` comes last, because it also pins the
-        # call to its server, which the other two cases do not need.
-        if method.idempotent or self._is_replicated or self._is_deduplicated(error):
+        # The call may have run, so a retry must be harmless.
+        if method.idempotent or self._is_replicated or self._pin_if_deduplicated(error):
             return ""
         if method.kind is not CallKind.UNARY or KEY not in self._call.metadata:
             why = (
@@ -271,30 +271,25 @@ class Attempts:
         if self._max_attempts == 1:
             return False
         if call.deadline == math.inf:
-            return self._is_failover(error) and self._loop.time() - self._failed_at < _FAILOVER_S
-        # Return True for a replicated call, which must outlast an election. Return False for any other idempotent call,
-        # because its caller can safely send it again.
-        if self._is_replicated or call.method.idempotent:
-            return self._is_replicated
-        # Other calls continue only if the server detects duplicates. `_is_deduplicated` also pins the call to that
-        # server, and sets `_store_id`.
-        return bool(self._store_id) or (error.code is Code.UNAVAILABLE and self._is_deduplicated(error))
+            return self._is_failover(error) and self._loop.time() - self._first_failed_at < _FAILOVER_S
+        if self._is_replicated:
+            return True
+        if call.method.idempotent:
+            return False  # its caller can safely send it again
+        return bool(self._store_id) or (error.code is Code.UNAVAILABLE and self._pin_if_deduplicated(error))
 
-    def _is_deduplicated(self, error: RpcError) -> bool:
-        """Return whether the server deduplicates retries of this call by its idempotency key.
-
-        If so, all further attempts are routed to that server.
-        """
+    def _pin_if_deduplicated(self, error: RpcError) -> bool:
+        """Route all further attempts to the same server if it deduplicates this call, and return whether it does."""
         call = self._call
         if error.executed is not None or call.method.kind is not CallKind.UNARY:
             return False
         if self._store_id:
             return True
-        memory = error.details.get(_MEMORY_OF_PEER)
+        memory = error.details.get(_PEER_STORE_ID)
         if not isinstance(memory, str) or not memory or KEY not in call.metadata:
             return False
         self._store_id = memory
-        # With the store's ID and the time from this attempt to the deadline, the server can tell whether it may have
+        # With the store's ID and the time from this attempt to the deadline, the server can detect that it may have
         # lost the outcome. It then rejects the retry instead of running the call twice.
         marks = {MEMORY: memory}
         if call.deadline != math.inf:
@@ -307,13 +302,13 @@ class Attempts:
 
     # Node selection
 
-    def _follow(self, error: Redirect, to: str, now: float) -> bool:
+    def _follow_redirect(self, error: Redirect, to: str, now: float) -> bool:
         """Try to follow a redirect by sending the next attempt to the given address. Return `True` on success."""
         route = self._call.route
         redirects = 0 if route is None else route.redirects
-        # A call must stay on its server if only that one knows its outcome, or if the caller has pinned it.
-        is_bound = self._store_id or (route is not None and route.pinned is not None and not redirects)
-        if is_bound or error.executed is not False or self._call.deadline <= now:
+        is_pinned_by_caller = route is not None and route.pinned is not None and not redirects
+        # With a `_store_id`, only the current server knows the call's outcome.
+        if self._store_id or is_pinned_by_caller or error.executed is not False or self._call.deadline <= now:
             return False
         address, why_not = to, ""
         try:
@@ -345,14 +340,10 @@ class Attempts:
 
     def _use_route(self, route: CallRoute, redirects: int) -> None:
         """Replace the call's routing state, preserving the diagnostic notes and the list of nodes already tried."""
-        before, route.redirects = self._call.route, redirects
+        route.redirects = redirects
+        before = self._call.route
         if before is not None:
             route.tried, route.notes, route.every = before.tried, before.notes, before.every
-        # `_route` is the route whose notes the caller cannot read, which `_note` therefore skips. If the caller
-        # supplied a route, `_route` stays None and never matches `before`. Otherwise, both start as None, and `_route`
-        # follows each replacement.
-        if before is self._route:
-            self._route = route
         self._call = msgspec.structs.replace(self._call, route=route)
 
     def _mark_tried(self, error: RpcError) -> None:
@@ -363,7 +354,7 @@ class Attempts:
 
     def _note(self, now: float, what: str) -> None:
         route = self._call.route
-        if route is not None and route is not self._route:
+        if self._records_notes and route is not None:
             route.note(now, "retry", what)
 
 
@@ -377,5 +368,5 @@ def _explain(error: RpcError, why: str, *, unless: str) -> None:
 
 
 def _retry_after_s(error: RpcError) -> float:
-    least_s = error.details.get(_RETRY_AFTER)
-    return least_s if isinstance(least_s, int | float) and least_s > 0 else 0.0
+    requested_s = error.details.get(_RETRY_AFTER)
+    return requested_s if isinstance(requested_s, int | float) and requested_s > 0 else 0.0

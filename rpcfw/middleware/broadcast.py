@@ -76,7 +76,7 @@ class Broadcast:
         return broadcast
 
     def _is_selected(self, service: str, method: str) -> bool:
-        return not (self._methods and self._methods.isdisjoint(selectors(service, method)))
+        return not self._methods or not self._methods.isdisjoint(selectors(service, method))
 
 
 def _combine(call: Call, outcomes: Outcomes, *, as_dict: bool) -> Any:

@@ -118,6 +118,9 @@ class Failback:
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler so that failed calls are queued for a later retry."""
+        # A queued call is sent with the traffic rules that apply at that time, if the client has any.
+        with_current_rules = attach_rules.get()
+        retry_handler = with_current_rules(handler) if with_current_rules else handler
 
         async def fail_back(call: Call) -> Any:
             method = call.method
@@ -131,13 +134,9 @@ class Failback:
                 if not self._may_queue(call, error) or "saga-step" in call.metadata:
                     raise
                 self._note(call, error)
-            # `later`, defined below, is the handler that sends the retries.
-            self._queue(later, call, timeout_s)
+            self._queue(retry_handler, call, timeout_s)
             return None
 
-        # A queued call is sent with the traffic rules that apply at that time, if the client has any.
-        with_current_rules = attach_rules.get()
-        later = with_current_rules(handler) if with_current_rules else handler
         return fail_back
 
     def _may_queue(self, call: Call, error: RpcError) -> bool:

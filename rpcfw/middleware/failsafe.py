@@ -51,7 +51,7 @@ class Failsafe:
                 _log(call, error)
                 if streams_out:
                     return _empty_stream()
-                return self._result(call, error) if callable(self._result) else _own(self._result)
+                return self._result(call, error) if callable(self._result) else _copy_if_mutable(self._result)
             if streams_out:
                 return through(result, lambda items: WatchedItems(items, functools.partial(self._end, call)))
             return result
@@ -70,7 +70,7 @@ def _log(call: Call, error: RpcError) -> None:
     counting_repeats(logger, path, error).warning("%s failed and the error was suppressed: %s", path, error)
 
 
-def _own(result: Any) -> Any:
+def _copy_if_mutable(result: Any) -> Any:
     """Return a copy of a mutable result. A hashable one may be a sentinel, so it keeps its identity."""
     try:
         hash(result)

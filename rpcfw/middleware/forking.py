@@ -41,7 +41,7 @@ class Forking:
         self._forks = forks
         self._only_idempotent = only_idempotent
         # `Race` keeps the tasks of additional attempts here until they finish, because asyncio holds tasks weakly.
-        self._ending: set[asyncio.Task[Any]] = set()
+        self._attempt_tasks: set[asyncio.Task[Any]] = set()
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler so that eligible calls are sent to several nodes."""
@@ -54,7 +54,7 @@ class Forking:
             if routed is None:
                 return await handler(call)
             # No error ends the race early. The first attempt is made by `race.run()`.
-            race = Race(handler, routed, lambda error: False, self._ending)
+            race = Race(handler, routed, lambda error: False, self._attempt_tasks)
             try:
                 for _ in range(self._forks - 1):
                     race.add_attempt()

@@ -20,7 +20,7 @@ from rpcfw.limiter.budget import RetryBudget
 from rpcfw.limiter.durations import Durations
 from rpcfw.middleware.race import Race, with_route
 
-_FAILURES = frozenset(
+_NODE_FAILURES = frozenset(
     {
         Code.CANCELLED,
         Code.UNKNOWN,
@@ -32,13 +32,14 @@ _FAILURES = frozenset(
     }
 )
 """Error codes that indicate a problem with one node, so that the call may still succeed on another node."""
-_LATENCIES = 128
+_LATENCY_SAMPLES = 128
 _MIN_DELAY_S = 0.001
 """Minimum delay in seconds before a slow call is also sent to another node."""
 _MAX_METHODS = 1024
+"""Maximum number of methods whose latencies are kept."""
 _LATE_S = 0.05
 """The process is assumed to have been paused if the hedging timer fires more than this many seconds late."""
-_READING_S = 0.02
+_POSTPONE_S = 0.02
 """Seconds to wait after the process was paused, so that pending replies are read before more attempts are sent."""
 
 
@@ -93,14 +94,14 @@ class Hedge:
         if max_hedges < 1:
             raise ValueError(f"max_hedges must be at least 1, got {max_hedges}")
         self.budget = budget or RetryBudget()
-        self._deposits = budget is None  # a shared budget is refilled by `Retry`
+        self._owns_budget = budget is None  # a shared budget is refilled by `Retry`
         self._after_s = after_s
         self._percentile = 0.95 if after_s is None and percentile is None else percentile
         self._max_hedges = max_hedges
         self._latencies: dict[MethodSpec, Durations] = {}
         self._timer = _HedgeTimer()
         # `Race` keeps the tasks of additional attempts here until they finish, because asyncio holds tasks weakly.
-        self._ending: set[asyncio.Task[Any]] = set()
+        self._attempt_tasks: set[asyncio.Task[Any]] = set()
 
     def __call__(self, handler: Handler) -> Handler:
         """Wrap a handler so that slow calls are also sent to another node."""
@@ -122,10 +123,10 @@ class Hedge:
                 return await handler(call)
             loop = asyncio.get_running_loop()
             began = loop.time()
-            if self._deposits:
+            if self._owns_budget:
                 self.budget.deposit(began)
             latencies = self._latencies_of(method)
-            race = _HedgedCall(self, handler, routed, self.delay_s(method), explained=route is not None)
+            race = _HedgedCall(self, handler, routed, self.delay_s(method), records_notes=route is not None)
             try:
                 result = await race.run()
             finally:
@@ -156,7 +157,7 @@ class Hedge:
             if len(self._latencies) >= _MAX_METHODS:
                 self._latencies.clear()
             latencies = self._latencies[method] = Durations(
-                self._percentile, kept=_LATENCIES, max_age_s=math.inf
+                self._percentile, kept=_LATENCY_SAMPLES, max_age_s=math.inf
             )
         return latencies
 
@@ -164,16 +165,16 @@ class Hedge:
 class _HedgedCall(Race):
     """Manages the concurrent attempts of a hedged call. Each additional attempt counts against the retry budget."""
 
-    __slots__ = ("_delay_s", "_hedge", "_is_explained", "_left")
+    __slots__ = ("_delay_s", "_hedge", "_hedges_left", "_records_notes")
 
     def __init__(
-        self, hedge: Hedge, handler: Handler, call: Call, delay_s: float, *, explained: bool
+        self, hedge: Hedge, handler: Handler, call: Call, delay_s: float, *, records_notes: bool
     ) -> None:
-        super().__init__(handler, call, _is_answer, hedge._ending)
+        super().__init__(handler, call, _is_definitive, hedge._attempt_tasks)
         self._hedge = hedge
         self._delay_s = delay_s
-        self._is_explained = explained  # whether the caller has passed a `CallRoute` to record decisions in
-        self._left = hedge._max_hedges
+        self._records_notes = records_notes  # whether the caller has passed a `CallRoute`
+        self._hedges_left = hedge._max_hedges
         due = asyncio.get_running_loop().time() + delay_s
         if due < call.deadline:
             hedge._timer.add(self, due)
@@ -188,10 +189,10 @@ class _HedgedCall(Race):
         if not self._hedge.budget.withdraw(now):
             self._note(now, "not hedged: the retry budget is exhausted")
             return
-        self._left -= 1
+        self._hedges_left -= 1
         self._note(now, f"no reply after {self._delay_s:.3f} s; sending another attempt")
         self.add_attempt()
-        if self._left:
+        if self._hedges_left:
             self._hedge._timer.add(self, now + self._delay_s)
 
     def failed(self, error: RpcError, *, is_first: bool) -> None:
@@ -207,21 +208,21 @@ class _HedgedCall(Race):
             self.start_next(asyncio.get_running_loop().time())
 
     def _note(self, now: float, what: str) -> None:
-        if self._is_explained and self.call.route is not None:
+        if self._records_notes and self.call.route is not None:
             self.call.route.note(now, "hedge", what)
 
 
 class _HedgeTimer:
     """A timer that sends an additional attempt when a call is slow. It is shared by all calls of a `Hedge`."""
 
-    __slots__ = ("_dues", "_is_reading", "_loop", "_next")
+    __slots__ = ("_dues", "_is_postponed", "_loop", "_next")
 
     def __init__(self) -> None:
         self._dues: dict[_HedgedCall, float] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
         self._next = math.inf  # when the earliest timer fires
-        # True during the wait of `_READING_S`, so that a loop that is always late cannot postpone hedging forever.
-        self._is_reading = False
+        # The timer is only postponed once in a row. Otherwise, a loop that is always late would never hedge.
+        self._is_postponed = False
 
     def add(self, race: _HedgedCall, due: float) -> None:
         """Schedule the next attempt of a hedged call to start at the time `due`."""
@@ -246,11 +247,11 @@ class _HedgeTimer:
         if at != self._next or self._loop is None:
             return  # this timer has been superseded
         now = self._loop.time()
-        if now - at > _LATE_S and not self._is_reading:
-            self._is_reading = True
-            self._schedule(now + _READING_S)
+        if now - at > _LATE_S and not self._is_postponed:
+            self._is_postponed = True
+            self._schedule(now + _POSTPONE_S)
             return
-        self._is_reading = False
+        self._is_postponed = False
         for race in [race for race, due in self._dues.items() if due <= now]:
             del self._dues[race]
             race.start_next(now)
@@ -260,5 +261,5 @@ class _HedgeTimer:
             self._schedule(max(min(self._dues.values()), now + _MIN_DELAY_S))
 
 
-def _is_answer(error: BaseException) -> bool:
-    return not isinstance(error, RpcError) or error.code not in _FAILURES
+def _is_definitive(error: BaseException) -> bool:
+    return not isinstance(error, RpcError) or error.code not in _NODE_FAILURES

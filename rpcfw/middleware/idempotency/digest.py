@@ -5,7 +5,7 @@ because a retry may use another protocol, order its maps differently, or reach a
 
 Each value is reduced to a "part". A scalar is its own part, a short list of scalars is `(None, items)`, and any other
 container or object is `(hash of its label and the parts of its contents,)`. Fields that have their default value are
-left out. In place of a default, `...` means that there is none to compare with, so the field is always included.
+left out.
 
 Stores keep these digests, so any change to them requires a new `FORMAT`.
 """
@@ -47,15 +47,17 @@ _CONTAINERS: Final = (list, tuple, dict, set, frozenset)
 _EXACT: Final = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX, traps=[])
 """A decimal context that never rounds."""
 _MIN_ROWS = _MAX_COLUMNS = 32
-"""A list with at least `_MIN_ROWS` similar items is hashed by column; see `_table`."""
+"""A list with at least `_MIN_ROWS` similar items is hashed by column; see `_as_columns`."""
+_NO_DEFAULT: Final = object()
+"""Replaces a default that is missing or cannot be compared. It equals no value, so the field is always included."""
 _pack = msgspec.msgpack.Encoder().encode
 
 
 class _Column(tuple[Any, ...]):
     """The values of one field in a list of messages.
 
-    A column is never passed to `_table`. Cycles are detected by object ID, and each column is a new object, so rows
-    that refer to each other would be split into columns forever.
+    A column is never passed to `_as_columns`. Cycles are detected by object ID, and each column is a new object, so
+    rows that refer to each other would be split into columns forever.
     """
 
     __slots__ = ()
@@ -65,9 +67,11 @@ def given_arguments(method: MethodSpec, values: Iterable[Any]) -> dict[str, Any]
     """Return the arguments by name, without defaults, so that a retry matches after a deploy has added a parameter."""
     pairs = zip(method.parameters, values, strict=False)
     # `_comparable` returns None for a value that it cannot compare, such as a non-empty list. The argument [1] would
-    # then match the default [2], so `or ...` replaces the default's None with a value that matches no argument.
+    # then match the default [2], so the default's None becomes `_NO_DEFAULT`.
     given = {
-        each.name: value for each, value in pairs if _comparable(value) != (_comparable(each.default) or ...)
+        each.name: value
+        for each, value in pairs
+        if _comparable(value) != (_comparable(each.default) or _NO_DEFAULT)
     }
     return _with_ids(method, given)
 
@@ -76,7 +80,8 @@ def _with_ids(owner: Any, given: dict[str, Any]) -> dict[str, Any]:
     """Replace the objects that a validator has looked up with their serialized IDs; see `_lookups`."""
     for name, declared in _lookups(owner).items():
         with contextlib.suppress(Exception):  # without a serializer, the object's state is compared
-            if not _comparable(given[name]):
+            if not _comparable(given[name]):  # a scalar or an empty container is hashed as it is
+                # Secrets must not be masked, or different ones would have the same digest.
                 given[name] = plan_of(declared, reveal=True).encode(given[name])
     return given
 
@@ -88,7 +93,7 @@ def digest_of(
 
     Args:
         arguments: The values to hash.
-        identities: The values that stand for remote objects, by `id()`.
+        identities: The values to hash in place of remote objects, by `id()`.
         generated: Whether to include optional fields that a default factory like `uuid4` or a hook may fill in.
             Their values can differ between attempts. Replicated services pass False.
     """
@@ -123,7 +128,7 @@ def digest_of(
                     contents = read(value)
                     is_long = name is _LIST and len(value) >= _MIN_ROWS and cls is not _Column
                     if is_long and not (identities and any(id(row) in identities for row in value)):
-                        name, contents = _table(value, generated) or (name, contents)
+                        name, contents = _as_columns(value, generated) or (name, contents)
                 except Exception:  # the other arguments are still compared
                     _warn_of_opaque(cls)
                     contents = ()
@@ -142,10 +147,11 @@ def digest_of(
             is_flat = label is _LIST and len(parts) < _MIN_ROWS and tuple not in map(type, parts)
             part = (None, parts) if is_flat else (digest,)
             seen[id(parent)] = part, parent
-            stack[-1][3].append(part)
+            _, _, _, outer_parts = stack[-1]
+            outer_parts.append(part)
 
 
-def _table(rows: Any, generated: bool) -> tuple[str, Iterable[Any]] | None:
+def _as_columns(rows: Any, generated: bool) -> tuple[str, Iterable[Any]] | None:
     """Return a label and the columns for a list of similar items, which are much faster to hash than each item."""
     classes, first = set(map(type, rows)), rows[0]
     cls: Any = type(first)
@@ -251,7 +257,7 @@ def _reader(cls: Any, generated: bool) -> tuple[str, Callable[[Any], Iterable[An
         (cls is re.Pattern, name, lambda value: [value.pattern, value.flags]),
         (is_sent_as_text(cls), name, lambda value: [str(value)]),
     ]
-    return next(((label, read) for applies, label, read in readers if applies), (name, _state))
+    return next(((label, read) for applies, label, read in readers if applies), (name, _pickled_state))
 
 
 def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
@@ -261,7 +267,7 @@ def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
     else:
         # The defaults of a struct belong to its last fields, so pair them up from the end.
         pairs = itertools.zip_longest(
-            cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], fillvalue=...
+            cls.__struct_fields__[::-1], cls.__struct_defaults__[::-1], fillvalue=_NO_DEFAULT
         )
         fields = [
             (str(name), default, getattr(default, "factory", dataclasses.MISSING)) for name, default in pairs
@@ -274,7 +280,7 @@ def _defaults(cls: Any, generated: bool) -> dict[str, Any]:
         may_be_generated = not has_constant_factory and (callable(factory) or name in filled)
         if generated or not may_be_generated:
             value = factory() if callable(factory) and factory in _CONTAINERS else default
-            defaults[name] = _comparable(value) or ...
+            defaults[name] = _comparable(value) or _NO_DEFAULT
     return defaults
 
 
@@ -313,12 +319,15 @@ def _filled_by_hooks(cls: Any) -> Set[str]:
 
 def _may_be_placeholder(default: Any) -> bool:
     """Return whether a default looks like "not set yet", as None, 0, -1 and the empty string do."""
-    if default is dataclasses.MISSING or (
-        isinstance(default, bool | enum.Enum) and default is not msgspec.UNSET
-    ):
+    if default is msgspec.UNSET:
+        return True
+    if default is dataclasses.MISSING or isinstance(default, bool | enum.Enum):
         return False
-    # Positive numbers and non-empty strings are real defaults. Every remaining object may be a placeholder.
-    return default <= 0 if isinstance(default, int | float) else not (isinstance(default, str) and default)
+    if isinstance(default, int | float):
+        return default <= 0
+    if isinstance(default, str):
+        return not default
+    return True
 
 
 def _given_fields(defaults: dict[str, Any], message: Any) -> Iterable[Any]:
@@ -326,7 +335,7 @@ def _given_fields(defaults: dict[str, Any], message: Any) -> Iterable[Any]:
     parts: list[Any] = []
     for name, default in defaults.items():
         value = getattr(message, name, None)
-        if default is ... or _comparable(value) != default:
+        if default is _NO_DEFAULT or _comparable(value) != default:
             parts += name, value
     return parts
 
@@ -369,25 +378,27 @@ def _lookups(owner: Any) -> dict[str, Any]:
     rules below read the annotations as they are written, and must not change.
     """
 
-    def is_lookup(declared: Any, is_plain: bool = False, *aliases: Any) -> bool:
-        """Return whether a type holds such objects. `is_plain` means that an enclosing validator creates the value."""
+    def is_lookup(declared: Any, from_validator: bool = False, *aliases: Any) -> bool:
+        """Return whether a type holds such objects. `aliases` has the type aliases that enclose it."""
         if hasattr(declared, "__value__"):  # a type alias, which can be recursive
-            return declared not in aliases and is_lookup(declared.__value__, is_plain, *aliases, declared)
+            return declared not in aliases and is_lookup(
+                declared.__value__, from_validator, *aliases, declared
+            )
         if parts := arguments_of(declared):
             hooks = {type(part).__name__ for part in parts}
             has_id = "PlainSerializer" in hooks and not hooks.isdisjoint(("BeforeValidator", "WrapValidator"))
-            is_plain = is_plain or has_id or "PlainValidator" in hooks
-            return any(is_lookup(part, is_plain, *aliases) for part in parts)
+            from_validator = from_validator or has_id or "PlainValidator" in hooks
+            return any(is_lookup(part, from_validator, *aliases) for part in parts)
         if not isinstance(declared, type) or declared in (Any, object, *_SCALARS):
             return False
         if class_kind_of(declared) in ("dataclass", "struct", "model"):
             # A message that a validator creates is hashed through its serializer. A message with secrets, such as a
             # `SecretStr` field, is hashed by its fields instead, so different secrets give different digests even if
             # the serializer masks them.
-            return is_plain and not holds_secrets(node_of(declared))
+            return from_validator and not holds_secrets(node_of(declared))
         # A class without `__eq__` that `_reader` does not recognize, such as an ORM row, is assumed to be looked up.
         has_equality = any("__eq__" in vars(base) for base in declared.__mro__[:-1])
-        return not has_equality and _reader(declared, True)[1] is _state
+        return not has_equality and _reader(declared, True)[1] is _pickled_state
 
     def is_id(declared: Any) -> bool:
         """Return whether a type is declared as an ID, which a validator replaces and a serializer restores."""
@@ -411,7 +422,7 @@ def _lookups(owner: Any) -> dict[str, Any]:
     }
 
 
-def _state(value: Any) -> Iterable[Any]:
+def _pickled_state(value: Any) -> Iterable[Any]:
     """Return what `copy` would read from an object that a validator has created."""
     if hasattr(value, "__qualname__"):  # a class or a function
         if "<" in value.__qualname__:  # several lambdas or closures can have this name

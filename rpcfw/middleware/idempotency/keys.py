@@ -87,6 +87,6 @@ class _Keyed:
 
     def __call__(self, call: Call) -> Awaitable[Any]:
         method = call.method
-        if not (method.idempotent or method.oneway or method.kind is not _UNARY):
+        if not method.idempotent and not method.oneway and method.kind is _UNARY:
             call = self._keys.with_key(call)
         return self.__wrapped__(call)

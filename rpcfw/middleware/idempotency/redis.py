@@ -1,7 +1,7 @@
 """An `IdempotencyStore` in Redis. redis-py is imported when the first store is created.
 
 The server that runs a call owns its key, and renews a lease on it. Duplicates on other servers poll for the outcome.
-A lease only tells duplicates whether to keep waiting. Unlike in AWS Lambda Powertools, its expiry never lets the call
+A lease only decides whether duplicates keep waiting. Unlike in AWS Lambda Powertools, its expiry never lets the call
 run again, because the owner may have finished its work or may only be paused.
 """
 
@@ -36,12 +36,12 @@ from rpcfw.registry.remote import (
 
 logger = get_logger("rpcfw")
 
-_FIRST_POLL_S, _LAST_POLL_S = 0.005, 0.25
+_FIRST_POLL_S, _MAX_POLL_S = 0.005, 0.25
 _WRITE_WAIT_S = 1.0
 """How long a reply or a shutdown waits for an outcome to be written."""
 _MAX_RELEASES = 1000
 """Limits the background work for calls that are rejected during an outage."""
-_UNKNOWN = {
+_WHY_UNKNOWN = {
     b"abandoned": "the server that ran it has stopped responding",
     b"lost": "its record may have expired or been lost by Redis",
     b"newer": "its record has a newer format; upgrade rpcfw on this server",
@@ -147,7 +147,7 @@ class RedisIdempotencyStore:
                 raise RpcError(Code.UNAVAILABLE, message, executed=False) from error
             if state != b"running":
                 break
-            await asyncio.sleep(Backoff(_FIRST_POLL_S, _LAST_POLL_S).delay_s(polls))
+            await asyncio.sleep(Backoff(_FIRST_POLL_S, _MAX_POLL_S).delay_s(polls))
             seen_at, polls = str(value), polls + 1
         if state == b"ended":
             try:
@@ -156,7 +156,7 @@ class RedisIdempotencyStore:
                 return Outcome(error=unreadable(method, problem))
         # If Redis grants a key that this process has already reserved, it has lost the record of a running call.
         if state != b"reserved" or key in self._reserved:
-            return unknown(method, _UNKNOWN.get(state, _UNKNOWN[b"lost"]))
+            return unknown(method, _WHY_UNKNOWN.get(state, _WHY_UNKNOWN[b"lost"]))
         self._reserved[key] = token, loop.create_task(self._renew(key, token), name="rpcfw idempotency lease")
         return None
 
