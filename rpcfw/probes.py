@@ -98,10 +98,11 @@ class ServerChecks:
     def ready(self) -> list[Check]:
         """Run the readiness checks for ``/readyz`` and return the results."""
         served, health = self._served, self._served.health
+        failing_readiness_checks = health._failing.values()
         checks = [
             Check("listening", "" if served.endpoints else "the server is not listening yet"),
             Check("draining", "the server is shutting down" if self._draining or health.ended else ""),
-            *(Check(f"check {name}", "see the server's log") for name in health._failing.values()),
+            *(Check(f"check {name}", "see the server's log") for name in failing_readiness_checks),
         ]
         for name in health.services():
             status = health.status(name)

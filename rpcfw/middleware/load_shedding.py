@@ -56,9 +56,8 @@ class LoadShedding:
             loop = asyncio.get_running_loop()
             began_at, durations = loop.time(), expectation.durations
             expected_s, remaining_s = durations.expected_s(began_at), call.deadline - began_at
-            # A call with too little time is either rejected or let through as a probe.
-            probe = remaining_s < expected_s
-            if probe and not expectation.allows_probe(began_at):
+            lacks_time = remaining_s < expected_s
+            if lacks_time and not expectation.allows_probe(began_at):
                 raise refusal(
                     call,
                     f"the deadline expires in {max(0.0, remaining_s):.3g} s, but the method's median duration is "
@@ -72,7 +71,7 @@ class LoadShedding:
                     durations.add(now, (now - began_at) * _TIMEOUT_FACTOR)
                 raise
             now = loop.time()
-            if probe and now < call.deadline:
+            if lacks_time and now < call.deadline:  # the probe was faster than the measurements predicted
                 durations.forget()
             durations.add(now, now - began_at)
             return result
@@ -86,16 +85,16 @@ Shed = LoadShedding  # alias for backwards compatibility
 class _Expectation:
     """The load shedding state of one method, including its recent call durations."""
 
-    __slots__ = ("_passed_at", "_refused", "durations")
+    __slots__ = ("_probed_at", "_rejections", "durations")
 
     def __init__(self) -> None:
         self.durations = Durations()
-        self._refused = 0
-        self._passed_at = -math.inf
+        self._rejections = 0
+        self._probed_at = -math.inf
 
     def allows_probe(self, now: float) -> bool:
-        if self._refused + 1 >= _PROBE_EVERY or now - self._passed_at >= _PROBE_S:
-            self._refused, self._passed_at = 0, now
+        if self._rejections + 1 >= _PROBE_EVERY or now - self._probed_at >= _PROBE_S:
+            self._rejections, self._probed_at = 0, now
             return True
-        self._refused += 1
+        self._rejections += 1
         return False

@@ -78,25 +78,29 @@ def propagating(handler: Handler, names: Collection[str], default: Metadata = NO
         default: Values to use if there is no incoming call or it lacks one of the names.
     """
     # The results for the last call are cached, since most calls have the same metadata. `propagated` is selected from
-    # the incoming metadata `served`, and `merged` combines it with the outgoing call's `own` metadata.
-    served, propagated = b"", pack_metadata(default)
-    own, merged = b"", propagated
+    # `last_incoming`, and `merged` combines it with `last_outgoing`.
+    last_incoming, propagated = b"", pack_metadata(default)
+    last_outgoing, merged = b"", propagated
 
     def propagate(call: Call) -> Awaitable[Any]:
-        nonlocal served, propagated, own, merged
+        nonlocal last_incoming, propagated, last_outgoing, merged
         origin = serving()
         if origin is None and not default:
             return handler(call)
         data = b"" if origin is None else origin.metadata_bytes
-        # Repeated headers are joined with ", ", so equal bytes can stand for different headers. Do not cache those.
-        if data != served or b", " in propagated:
+        # Repeated headers are joined with ", ", so equal bytes can represent different headers. Do not cache those.
+        if data != last_incoming or b", " in propagated:
             propagated = pack_metadata({**default, **_chosen(data, names)})
-            served, own, merged = data, b"", propagated
+            last_incoming, last_outgoing, merged = data, b"", propagated
         if not propagated:
             return handler(call)
-        if call.metadata_bytes != own:
-            own = call.metadata_bytes
-            merged = pack_metadata({**unpack_metadata(propagated), **call.metadata}) if own else propagated
+        if call.metadata_bytes != last_outgoing:
+            last_outgoing = call.metadata_bytes
+            merged = (
+                pack_metadata({**unpack_metadata(propagated), **call.metadata})
+                if last_outgoing
+                else propagated
+            )
         return handler(msgspec.structs.replace(call, metadata_bytes=merged))
 
     return propagate

@@ -17,6 +17,9 @@ from rpcfw.registry import Registration
 SHARD_SIZE = 16
 """The maximum number of registrations and names under one lease."""
 
+EntryId = tuple[bool, str]
+"""`(True, name)` for a name binding, or `(False, Registration.key)` for a registration."""
+
 
 @dataclasses.dataclass(slots=True, eq=False)
 class DesiredEntry:
@@ -37,8 +40,8 @@ class DesiredEntry:
     lost: str = ""
 
     @property
-    def what(self) -> tuple[bool, str]:
-        """The tuple `(is_name, key)` that identifies this entry, where `key` is the name or the registration key."""
+    def what(self) -> EntryId:
+        """The ID that all entries for the same name or registered server share."""
         return bool(self.name), self.name or self.registration.key
 
 
@@ -54,9 +57,9 @@ class Shard:
 
     lease: str
     number: int = 0
-    held: dict[tuple[bool, str], list[DesiredEntry]] = dataclasses.field(default_factory=dict)
+    held: dict[EntryId, list[DesiredEntry]] = dataclasses.field(default_factory=dict)
 
-    def wanted(self) -> tuple[list[str], list[Claim]]:
+    def to_request(self) -> tuple[list[str], list[Claim]]:
         """Return the registrations and names in the format that `NameService.register` expects."""
         registrations, claims = [], []
         for stack in self.held.values():
@@ -84,8 +87,8 @@ class DesiredState:
         self.number = 0
         self.shards: dict[Shard, None] = {}
         self._lease = lease
-        self._with_room: list[Shard] = []
-        self._shard_of: dict[tuple[bool, str], Shard] = {}
+        self._shards_with_room: list[Shard] = []
+        self._shard_of: dict[EntryId, Shard] = {}
 
     def __bool__(self) -> bool:
         return bool(self._shard_of)
@@ -106,7 +109,7 @@ class DesiredState:
                 raise RpcError(Code.ALREADY_EXISTS, message, executed=False)
             stack.pop().lost = f"{entry.name!r} was rebound by this process"
         stack.append(entry)
-        self._changed(shard)
+        self._mark_changed(shard)
         entry.number = self.number
 
     def drop(self, entry: DesiredEntry) -> bool:
@@ -114,15 +117,15 @@ class DesiredState:
         shard = self._shard_of.get(entry.what)
         if shard is None or entry not in (stack := shard.held[entry.what]):
             return False
-        was_wanted = stack[-1] is entry
+        was_published = stack[-1] is entry
         stack.remove(entry)
         if not stack:
             self._remove_key(entry.what)
-        elif was_wanted:
-            self._changed(shard)
-        return was_wanted
+        elif was_published:
+            self._mark_changed(shard)
+        return was_published
 
-    def lose(self, what: tuple[bool, str], message: str) -> None:
+    def lose(self, what: EntryId, message: str) -> None:
         """Remove a name binding that this process no longer owns. `message` explains why the name was lost."""
         if what in self._shard_of:
             for entry in self._remove_key(what):
@@ -140,24 +143,26 @@ class DesiredState:
         """
         return [*itertools.takewhile(lambda shard: shard.number > number, reversed(self.shards))]
 
-    def _add_key(self, what: tuple[bool, str]) -> Shard:
-        if not self._with_room:
+    def _add_key(self, what: EntryId) -> Shard:
+        if not self._shards_with_room:
             # Shards are never deleted, so their count is a unique suffix for the lease ID.
-            self._with_room.append(Shard(f"{self._lease}-{len(self.shards)}" if self.shards else self._lease))
-        shard = self._shard_of[what] = self._with_room[-1]
+            self._shards_with_room.append(
+                Shard(f"{self._lease}-{len(self.shards)}" if self.shards else self._lease)
+            )
+        shard = self._shard_of[what] = self._shards_with_room[-1]
         shard.held[what] = []
         if len(shard.held) == SHARD_SIZE:
-            self._with_room.pop()
+            self._shards_with_room.pop()
         return shard
 
-    def _remove_key(self, what: tuple[bool, str]) -> list[DesiredEntry]:
+    def _remove_key(self, what: EntryId) -> list[DesiredEntry]:
         shard = self._shard_of.pop(what)
         if len(shard.held) == SHARD_SIZE:
-            self._with_room.append(shard)
-        self._changed(shard)
+            self._shards_with_room.append(shard)
+        self._mark_changed(shard)
         return shard.held.pop(what)
 
-    def _changed(self, shard: Shard) -> None:
+    def _mark_changed(self, shard: Shard) -> None:
         self.number += 1
         shard.number = self.number
         self.shards.pop(shard, None)

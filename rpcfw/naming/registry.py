@@ -35,7 +35,7 @@ from rpcfw.transport import Transport
 log = get_logger("rpcfw.registry")
 T = TypeVar("T")
 
-SLOWER_S = 0.3
+_WAIT_FOR_OTHERS_S = 0.3
 """How long to wait for the other registries after the first has answered."""
 # With these options, a silent registry is detected in 5 s, which is half of a default lease. A restarted one is tried
 # at least every 0.5 s, so that servers register again quickly. Registry calls do not need the latency of busy polling.
@@ -214,7 +214,7 @@ class NamingRegistry:
             errors: list[str] = []
             left: set[asyncio.Future[T]] = set(asking)
             while left:
-                wait_s = SLOWER_S if answers else None
+                wait_s = _WAIT_FOR_OTHERS_S if answers else None
                 done, left = await asyncio.wait(left, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 if not done:
                     break
@@ -268,7 +268,7 @@ class NamingRegistry:
     async def _until_accepted(self, entry: DesiredEntry) -> None:
         """Wait until at least one registry has accepted a registration or name binding.
 
-        After the first registry accepts the entry, the others get up to `SLOWER_S` seconds to respond. Raises
+        After the first registry accepts the entry, the others get up to `_WAIT_FOR_OTHERS_S` seconds to respond. Raises
         `RpcError` if no registry accepts the entry.
         """
         loop = asyncio.get_running_loop()
@@ -281,7 +281,7 @@ class NamingRegistry:
                 raise RpcError(Code.ALREADY_EXISTS, entry.lost or taken[0], executed=False)
             now = loop.time()
             if is_accepted:
-                others_until = min(others_until, now + SLOWER_S)
+                others_until = min(others_until, now + _WAIT_FOR_OTHERS_S)
                 if not more_may_come or now >= min(others_until, ends_at):
                     return
             is_rejected_by_all = bool(refusals) and not more_may_come
@@ -293,7 +293,8 @@ class NamingRegistry:
         answered = [replica for replica in self._replicas if replica.confirmed >= entry.number]
         refusals = [replica.refused[entry.what] for replica in answered if entry.what in replica.refused]
         more_may_come = any(replica not in answered and not replica.problem for replica in self._replicas)
-        return _Responses(len(answered) > len(refusals), refusals, more_may_come)
+        acceptances = len(answered) - len(refusals)
+        return _Responses(acceptances > 0, refusals, more_may_come)
 
     def _why_not_accepted(self, entry: DesiredEntry, refusals: Sequence[Refusal]) -> str:
         _, key = entry.what

@@ -21,7 +21,7 @@ from rpcfw._core.text.logs import get_logger
 from rpcfw._protocols.calls.stub import with_options
 from rpcfw.errors import Code, Origin, RpcError
 from rpcfw.naming.address import url_of
-from rpcfw.naming.desired_state import DesiredState, Shard
+from rpcfw.naming.desired_state import DesiredState, EntryId, Shard
 from rpcfw.naming.interface import ACCEPTS_CHANGES, LEASE_S, Granted, NameService, Refusal, Snapshot, Terms
 from rpcfw.naming.view import Entries, EntryChanges
 from rpcfw.registry.lease_keeper import RENEWALS_PER_LEASE
@@ -32,11 +32,17 @@ log = get_logger("rpcfw.registry")
 
 # Upper bounds for values from a registry: its `retry_after_s`, and other durations (see `_plausible`).
 _MAX_RETRY_HINT_S, _MAX_TIME_S = 5.0, 86_400.0
-_FIRST_PAUSE_S, _PAUSE_S = 0.1, 0.5
+_FIRST_RECONNECT_S, _RECONNECT_S = 0.1, 0.5
 """The delay before a new session, reduced by up to half for jitter.
 
 The first delay is short because a call only waits 2 s for a server to be discovered.
 """
+_MIN_LEASE_S = 0.1
+"""The shortest lease that a registry can be configured with (see `requests.check_lease`)."""
+_UNCONFIRMED = -1
+"""A version before every change of the desired state, so that `_register` sends all shards."""
+_LEASE_TASK = "registering"
+"""The name, in error messages, of the task that sends registrations and renews their leases."""
 
 
 class ReplicaObserver(Protocol):
@@ -80,7 +86,7 @@ class RegistryReplica:
         url: the registry URL for messages, such as `rpcfw://10.0.0.5:7400`.
         is_up: whether a session is open.
         problem: the reason why no session is open. Empty during a session and before the first failed attempt.
-        confirmed: the version of the desired state that the registry has confirmed, or -1.
+        confirmed: the version of the desired state that the registry has confirmed, or `_UNCONFIRMED`.
         refused: the registrations and names that the registry rejected.
         lease_s: the lease duration in seconds.
     """
@@ -99,13 +105,12 @@ class RegistryReplica:
         self.stub = client.stub(NameService)
         self.is_up = False
         self.problem = ""
-        self.confirmed = -1
-        # The keys are `(is_name, key)`, as in `DesiredEntry.what`.
-        self.refused: dict[tuple[bool, str], Refusal] = {}
+        self.confirmed = _UNCONFIRMED
+        self.refused: dict[EntryId, Refusal] = {}
         self.lease_s = LEASE_S
         self._faults: dict[str, str] = {}
-        """Error messages by task: the service name for a watch, or "registering" for the lease."""
-        self._unavailable: set[str] = set()
+        """Error messages by task: the service name for a watch, or `_LEASE_TASK`."""
+        self._unavailable_tasks: set[str] = set()
         """The tasks that failed because the registry is unavailable."""
         self._desired = desired
         self._accepted: dict[Shard, int] = {}
@@ -113,7 +118,7 @@ class RegistryReplica:
         self._refusals: dict[Shard, list[Refusal]] = {}
         self._observer = observer
         self._rng = rng
-        self._run = ""
+        self._registry_run_id = ""
         self._tasks = Tasks()
         self._desired_changed = asyncio.Event()
         self._watches: dict[str, None] = {}  # in the order in which they started
@@ -129,7 +134,7 @@ class RegistryReplica:
     @property
     def is_unavailable(self) -> bool:
         """Whether this registry is unreachable or has lost contact with the other members of its cluster."""
-        return bool(self.problem) or (bool(self._faults) and self._faults.keys() == self._unavailable)
+        return bool(self.problem) or (bool(self._faults) and self._faults.keys() == self._unavailable_tasks)
 
     def describe(self, error: RpcError) -> str:
         """Return a user-facing message for a failed call to this registry."""
@@ -160,7 +165,7 @@ class RegistryReplica:
         self._watches.pop(service, None)
         self._tasks.stop(("watch", service))
         self._faults.pop(service, None)
-        self._unavailable.discard(service)
+        self._unavailable_tasks.discard(service)
 
     async def close(self) -> None:
         """End all tasks and close the client."""
@@ -171,13 +176,13 @@ class RegistryReplica:
     # ------------------------------------------------------------------------------------------------ the session
 
     async def _keep_session(self) -> None:
-        pause_s = _FIRST_PAUSE_S
+        pause_s = _FIRST_RECONNECT_S
         while True:
             retry_after_s = 0.0
             try:
                 async with contextlib.aclosing(self.stub.session()) as session:  # type: ignore[type-var]
                     async for terms in session:
-                        pause_s = _FIRST_PAUSE_S
+                        pause_s = _FIRST_RECONNECT_S
                         self._session_began(terms)
                 reason = f"the registry {self.url} is shutting down"
             except RpcError as error:
@@ -195,15 +200,14 @@ class RegistryReplica:
                 )
             self._session_ended(reason)
             await asyncio.sleep(max(pause_s * self._rng.uniform(0.5, 1.0), retry_after_s))
-            pause_s = _PAUSE_S
+            pause_s = _RECONNECT_S
 
     def _session_began(self, terms: Terms) -> None:
         self._stop_tasks()  # in case a registry sends the session parameters twice
-        if terms.run != self._run:
-            self._run = terms.run
+        if terms.run != self._registry_run_id:
+            self._registry_run_id = terms.run
             self._observer.registry_restarted(self)
-        # No registry can be configured with a lease under 0.1 s (see `requests.check_lease`).
-        self.lease_s = _plausible(terms.lease_s, at_least_s=0.1, default_s=LEASE_S)
+        self.lease_s = _plausible(terms.lease_s, at_least_s=_MIN_LEASE_S, default_s=LEASE_S)
         self.is_up, self.problem = True, ""
         self._start("lease", self._keep_registered(), f"rpcfw registrations at {self.address}")
         for service in self._watches:
@@ -214,9 +218,9 @@ class RegistryReplica:
         self._stop_tasks()
         self.is_up = False
         self.problem = reason
-        self.confirmed = -1
+        self.confirmed = _UNCONFIRMED
         self._faults.clear()
-        self._unavailable.clear()
+        self._unavailable_tasks.clear()
         self._observer.status_changed(self)
 
     def _stop_tasks(self) -> None:
@@ -228,7 +232,7 @@ class RegistryReplica:
         # Use an empty context, because the task outlives the call that happened to start it.
         self._tasks.start(key, work, name, contextvars.Context())
 
-    async def _try(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
+    async def _run_step(self, what: str, work: Callable[[], Coroutine[Any, Any, None]]) -> bool:
         """Run one step of a background task. If the step fails, record the error and return False."""
         try:
             await work()
@@ -245,9 +249,9 @@ class RegistryReplica:
 
     def _set_fault(self, what: str, fault: str, *, is_unavailable: bool = False) -> None:
         if is_unavailable:
-            self._unavailable.add(what)
+            self._unavailable_tasks.add(what)
         else:
-            self._unavailable.discard(what)
+            self._unavailable_tasks.discard(what)
         if self._faults.get(what, "") != fault:
             if fault:
                 self._faults[what] = fault
@@ -265,12 +269,12 @@ class RegistryReplica:
             self._desired_changed.clear()
             succeeded = True
             if loop.time() >= renew_at:
-                succeeded = await self._try("registering", self._renew)
+                succeeded = await self._run_step(_LEASE_TASK, self._renew)
                 if succeeded:
                     renew_at = self._next_renewal()
             # Send rejected entries again on each pass, because their name or quota may have become free.
             if self.confirmed != self._desired.number or self._refusals:
-                succeeded &= await self._try("registering", self._register)
+                succeeded &= await self._run_step(_LEASE_TASK, self._register)
                 renew_at = min(renew_at, self._next_renewal())  # the registry may have shortened its leases
             if succeeded:
                 backoff.reset()
@@ -290,48 +294,43 @@ class RegistryReplica:
         if len(shards) > 1:
             await _for_each([*self._refusals], self._register_shard)
         self.confirmed = number
-        self._report()
+        self._report_refusals()
 
     async def _register_shard(self, shard: Shard) -> None:
         number = shard.number
-        registrations, claims = shard.wanted()
+        registrations, claims = shard.to_request()
         try:
             granted = await self.stub.register(shard.lease, number, registrations, claims)
         except RpcError as error:
-            # Raise every error, with one exception: a full registry has rejected an empty shard that never had a lease.
-            # That shard has nothing to register or remove, so it must not block the other shards.
-            if (
-                registrations
-                or claims
-                or shard in self._accepted
-                or error.code is not Code.RESOURCE_EXHAUSTED
-            ):
-                raise
-        else:
-            self._accepted[shard] = number
-            self._granted(shard, granted)
+            is_unused = not registrations and not claims and shard not in self._accepted
+            if is_unused and error.code is Code.RESOURCE_EXHAUSTED:
+                # The registry has no room for a new lease. This shard has nothing to register or remove, so it must
+                # not block the other shards.
+                return
+            raise
+        self._accepted[shard] = number
+        self._record_grant(shard, granted)
 
     async def _renew(self) -> None:
+        # Shards with changes or rejected entries are renewed when `_register` sends them.
         shards = [
             shard
             for shard, number in self._accepted.items()
-            if shard.held
-            and shard.number == number
-            and shard not in self._refusals  # `_register` sends the others
+            if shard.held and shard.number == number and shard not in self._refusals
         ]
         await _for_each(shards, self._renew_shard)
         if shards and self.confirmed == self._desired.number:
-            self._report()
+            self._report_refusals()
 
     async def _renew_shard(self, shard: Shard) -> None:
         granted = await self.stub.renew(shard.lease, self._accepted[shard])
         if granted is None:  # the registry does not know the lease: register again
-            self.confirmed = -1
+            self.confirmed = _UNCONFIRMED
         else:
-            self._granted(shard, granted)
+            self._record_grant(shard, granted)
 
-    def _granted(self, shard: Shard, granted: Granted) -> None:
-        self.lease_s = _plausible(granted.lease_s, at_least_s=0.1, default_s=LEASE_S)
+    def _record_grant(self, shard: Shard, granted: Granted) -> None:
+        self.lease_s = _plausible(granted.lease_s, at_least_s=_MIN_LEASE_S, default_s=LEASE_S)
         self._refusals.pop(shard, None)
         if granted.refused:
             self._refusals[shard] = granted.refused
@@ -340,12 +339,12 @@ class RegistryReplica:
             if refusal.is_name and refusal.code == Code.ABORTED and (True, refusal.what) in shard.held:
                 self._observer.name_lost(refusal)
 
-    def _report(self) -> None:
+    def _report_refusals(self) -> None:
         refusals = [refusal for refusals in self._refusals.values() for refusal in refusals]
         self.refused = {(refusal.is_name, refusal.what): refusal for refusal in refusals}
         # A name conflict is an error for the caller of `bind`. Only a full registry counts as a fault.
         full = [refusal.message for refusal in refusals if refusal.code == Code.RESOURCE_EXHAUSTED]
-        self._set_fault("registering", f"the registry {self.url}: {full[0]}" if full else "")
+        self._set_fault(_LEASE_TASK, f"the registry {self.url}: {full[0]}" if full else "")
         self._observer.status_changed(self)
 
     # ------------------------------------------------------------------------------------------------ watches
@@ -358,7 +357,7 @@ class RegistryReplica:
 
         async def read() -> None:
             stub = with_options(self.stub, metadata={ACCEPTS_CHANGES: "1"})
-            stream = stub.watch(service, self._run, reader.revision)
+            stream = stub.watch(service, self._registry_run_id, reader.revision)
             async with contextlib.aclosing(stream) as snapshots:  # type: ignore[type-var]
                 async for snapshot in snapshots:
                     backoff.reset()
@@ -369,7 +368,7 @@ class RegistryReplica:
                     self._observer.snapshot_received(self, service, entries, settled_at, snapshot.is_alone)
 
         while True:
-            await self._try(service, read)
+            await self._run_step(service, read)
             await asyncio.sleep(backoff.next_s())
 
 
@@ -406,6 +405,7 @@ class _SnapshotReader:
                 entries[listed.address] = registration, now - (snapshot.now - listed.put_at)
         if snapshot.removed is None:
             return entries
+        # A complete list would omit an invalid entry, so its earlier valid version must be removed.
         return EntryChanges(entries, snapshot.removed + invalid)
 
 

@@ -32,7 +32,7 @@ from rpcfw.naming.streams import RegistryStatus, Streams
 from rpcfw.naming.table import LeaseTable
 from rpcfw.transport import Transport
 
-_PAUSE_S = 0.2
+_MAX_LATENESS_S = 0.2
 """If a timer is late by more than this many seconds, the process is assumed to have been paused or blocked."""
 
 
@@ -74,9 +74,10 @@ class NameServer(NameService):
         self._settling_s = lease_s if settling_s is None else settling_s
         self._settled_at: float | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._is_lenient = False
-        with contextlib.suppress(RuntimeError):  # without a running loop, the first call starts it
-            self._begin()
+        self._extended_last_time = False
+        # Start the settling period. If no event loop is running yet, it starts on first use instead.
+        with contextlib.suppress(RuntimeError):
+            self._now()
 
     # ------------------------------------------------------------------------------------------------ leases
 
@@ -85,13 +86,13 @@ class NameServer(NameService):
     ) -> Granted:
         """Replace all registrations and name bindings that belong to a lease; see `NameService.register`."""
         read = checked(lease, registrations, names)
-        refused = self._table.register(self._begin(), client_of_call(), (lease, number), read, names)
+        refused = self._table.register(self._now(), client_of_call(), (lease, number), read, names)
         self._set_timer()
         return Granted(self._lease_s, refused)
 
     async def renew(self, lease: str, number: int) -> Granted | None:
         """Renew a lease. Returns None if the lease or sequence number is unknown."""
-        refused = self._table.renew(self._begin(), lease, number)
+        refused = self._table.renew(self._now(), lease, number)
         return Granted(self._lease_s, refused) if refused is not None else None
 
     async def withdraw(self, lease: str, number: int) -> None:
@@ -119,13 +120,13 @@ class NameServer(NameService):
 
     async def find(self, name: str) -> Answer:
         """Find the server that a name is bound to."""
-        now = self._begin()
+        now = self._now()
         binding = self._table.names.get(name)
-        return Answer(bound(name, binding, now) if binding else None, self._left_s(now))
+        return Answer(bound(name, binding, now) if binding else None, self._settling_left_s(now))
 
     async def names(self) -> list[Bound]:
         """Return all bound names with their servers."""
-        now = self._begin()
+        now = self._now()
         return [bound(name, binding, now) for name, binding in sorted(self._table.names.items())]
 
     async def unbind(self, name: str) -> bool:
@@ -144,33 +145,35 @@ class NameServer(NameService):
             self._timer.cancel()
             self._timer = None
 
-    def _begin(self) -> float:
-        """Return the current event loop time. The first call also starts the registry's startup grace period."""
+    def _now(self) -> float:
+        """Return the current event loop time. The first call also starts the settling period (`settling_s`)."""
         now = asyncio.get_running_loop().time()
         if self._settled_at is None:
             self._settled_at = now + self._settling_s
         return now
 
     def _status(self) -> RegistryStatus:
-        now = self._begin()
-        return RegistryStatus(now, self._left_s(now))
+        now = self._now()
+        return RegistryStatus(now, self._settling_left_s(now))
 
-    def _left_s(self, now: float) -> float:
+    def _settling_left_s(self, now: float) -> float:
         assert self._settled_at is not None
         return max(0.0, self._settled_at - now)
 
     def _set_timer(self) -> None:
         ends_at = self._table.next_end()
         if self._timer is None and not self._streams.ended and ends_at < float("inf"):
-            self._timer = asyncio.get_running_loop().call_at(ends_at, self._on_time, ends_at)
+            self._timer = asyncio.get_running_loop().call_at(ends_at, self._expire_leases, ends_at)
 
-    def _on_time(self, due: float) -> None:
+    def _expire_leases(self, due: float) -> None:
         self._timer = None
         now = asyncio.get_running_loop().time()
         # After a pause, renewals that arrived meanwhile are still unread, so all leases are extended. This never
         # happens twice in a row, because no lease would expire on an event loop that is always late.
-        self._is_lenient = now - due > _PAUSE_S and not self._is_lenient
-        if self._is_lenient:
+        was_paused = now - due > _MAX_LATENESS_S
+        extends_leases = was_paused and not self._extended_last_time
+        self._extended_last_time = extends_leases
+        if extends_leases:
             self._table.prolong(now)
         self._table.expire(now)
         self._set_timer()

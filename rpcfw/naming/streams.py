@@ -54,7 +54,7 @@ class Streams:
         self._run = run
         self._bounds = bounds
         self._status = status
-        self._refreshed = 0
+        self._status_version = 0
         self._open: Counter[str] = Counter()
         self._notifier = KeyedNotifier()
 
@@ -76,28 +76,27 @@ class Streams:
         call = serving()
         accepts_changes = call is not None and ACCEPTS_CHANGES in call.metadata
         # A revision from before the registry restarted is meaningless. -1 matches none, so the whole list is sent.
-        known = revision if run == self._run else -1
-        # The number of `refresh` calls that this watcher has seen. -1 forces a first snapshot.
-        refreshed = -1
+        client_revision = revision if run == self._run else -1
+        sent_status_version = -1  # forces a first snapshot
         may_send_changes = False
         with self._opened():
             while not self.ended:
                 status, current = self._status(), table.revision(service)
-                if refreshed != self._refreshed:
+                if sent_status_version != self._status_version:
                     # A client derives the age of an entry from the status that came with the entry. The status has
                     # changed, so the next list must be complete. If the revision is unchanged, only the status is sent
                     # now.
                     may_send_changes = False
-                elif current == known:
+                elif current == client_revision:
                     await self._notifier.next_change(service)
                     continue
                 listed = removed = None
-                if may_send_changes and (changes := table.changes_since(service, known)):
+                if may_send_changes and (changes := table.changes_since(service, client_revision)):
                     listed, removed = changes
-                elif current != known:
+                elif current != client_revision:
                     listed = table.listed(service)
                     may_send_changes = accepts_changes
-                known, refreshed = current, self._refreshed
+                client_revision, sent_status_version = current, self._status_version
                 yield Snapshot(current, status.now, status.settling_s, listed, status.is_alone, removed)
                 await asyncio.sleep(_GAP_S)
 
@@ -107,7 +106,7 @@ class Streams:
 
     def refresh(self) -> None:
         """Send an update to every client that watches a service, because the registry's status has changed."""
-        self._refreshed += 1
+        self._status_version += 1
         self._notifier.notify_all()
 
     def end(self) -> None:

@@ -31,9 +31,10 @@ class Lease:
     # The JSON text and parsed form of each registration, by key. This includes registrations that another process has
     # overwritten, so that `LeaseTable.renew` can restore them.
     declared: dict[str, tuple[str, Registration]] = dataclasses.field(default_factory=dict)
+    # The names that this lease owns: exactly those whose `NameEntry.lease` is this lease.
     claims: dict[str, Claim] = dataclasses.field(default_factory=dict)
     lost: dict[str, tuple[int, str]] = dataclasses.field(default_factory=dict)
-    """Names taken by other processes, with the claim number and the reason."""
+    """Names that were rebound or unbound, with the claim number and the reason."""
 
     def refusals(self) -> list[Refusal]:
         """Return one error for each of this lease's names that another process has removed or taken over."""
@@ -84,6 +85,7 @@ class LeaseTable:
         self._by_service: dict[str, ServiceEntries] = {}
         self._names: dict[str, NameEntry] = {}
         self._revision = 0
+        # Usage, for the limits: the number of registrations in all leases, and three counts by client.
         self._declared = 0
         self._leases_of: Counter[str] = Counter()
         self._declared_of: Counter[str] = Counter()
@@ -152,7 +154,7 @@ class LeaseTable:
         Raises:
             RpcError: with code ABORTED if a later request has already arrived, or RESOURCE_EXHAUSTED at a limit.
         """
-        lease = self._renewed(now, client, *request)
+        lease = self._create_or_renew(now, client, *request)
         wanted = {registration.key: (text, registration) for text, registration in registrations}
         for key in [key for key in lease.declared if key not in wanted]:
             self._forget(lease, key)
@@ -192,12 +194,12 @@ class LeaseTable:
         binding = self._names.get(name)
         if binding is None:
             return False
-        self._take(name, binding, f"{name!r} was unbound")
+        self._revoke_name(name, binding, f"{name!r} was unbound")
         return True
 
     def expire(self, now: float) -> None:
         """Remove the leases that have expired."""
-        for lease_id in self._ended(now):
+        for lease_id in self._expired_leases(now):
             self._end(lease_id)
 
     def prolong(self, now: float) -> None:
@@ -218,7 +220,7 @@ class LeaseTable:
             self._release(lease, name)
         self._drop_counters(lease.client)
 
-    def _ended(self, now: float) -> list[str]:
+    def _expired_leases(self, now: float) -> list[str]:
         ended = []
         for lease_id, lease in self._leases.items():
             if lease.ends_at > now:
@@ -226,7 +228,7 @@ class LeaseTable:
             ended.append(lease_id)
         return ended
 
-    def _renewed(self, now: float, client: str, lease_id: str, number: int) -> Lease:
+    def _create_or_renew(self, now: float, client: str, lease_id: str, number: int) -> Lease:
         lease = self._leases.pop(lease_id, None)
         if lease is None:
             bounds = self._bounds
@@ -234,7 +236,7 @@ class LeaseTable:
             check_room(
                 f"leases for client {client}", self._leases_of[client], bounds.share(bounds.max_leases)
             )
-            lease = Lease(lease_id, client, number, 0.0)
+            lease = Lease(lease_id, client, number, ends_at=0.0)
             self._leases_of[client] += 1
         elif number < lease.number:
             self._leases[lease_id] = lease
@@ -260,7 +262,7 @@ class LeaseTable:
             # This lease has resent the same text. If another process has overwritten the entry in the meantime,
             # resending does not take the entry back.
             return None
-        why = self._no_room(lease, before is None, of_service, len(text), entry)
+        why = self._exceeded_limit(lease, before is None, of_service, len(text), entry)
         if why:
             return Refusal(key, False, Code.RESOURCE_EXHAUSTED, why)
         if before is None:
@@ -270,7 +272,7 @@ class LeaseTable:
         self._put(now, lease, text, registration)
         return None
 
-    def _no_room(
+    def _exceeded_limit(
         self,
         lease: Lease,
         is_new: bool,
@@ -338,13 +340,14 @@ class LeaseTable:
 
     def _claim(self, now: float, lease: Lease, claim: Claim) -> Refusal | None:
         name = claim.name
-        lost = lease.lost.get(name)
-        # Clients resend all claims with each request. Only a new claim, with another number, may take a name back.
-        if lost is not None and lost[0] == claim.number:
-            return lost_name(name, lost[1])
-        binding = self._names.get(name)
-        if lease.claims.get(name) == claim and binding is not None and binding.lease is lease:
+        if name in lease.lost:
+            lost_number, reason = lease.lost[name]
+            # Clients resend all claims with each request. Only a new claim, with another number, may take a name back.
+            if claim.number == lost_number:
+                return lost_name(name, reason)
+        if lease.claims.get(name) == claim:
             return None
+        binding = self._names.get(name)
         if binding is not None and binding.lease is not lease and not claim.replace:
             message = f"{name!r} is already bound to {_shown(binding.registration)}; use rebind or choose another name"
             return Refusal(name, True, Code.ALREADY_EXISTS, message)
@@ -356,7 +359,7 @@ class LeaseTable:
             message = f"{lease.client} has reached the per-client limit of {share:,} names"
             return Refusal(name, True, Code.RESOURCE_EXHAUSTED, message)
         if binding is not None and binding.lease is not lease:
-            self._take(name, binding, f"{name!r} was rebound to {_shown(claim.registration)}")
+            self._revoke_name(name, binding, f"{name!r} was rebound to {_shown(claim.registration)}")
         if name not in lease.claims:
             self._names_of[lease.client] += 1
         lease.lost.pop(name, None)
@@ -364,7 +367,7 @@ class LeaseTable:
         self._names[name] = NameEntry(claim.registration, now, lease)
         return None
 
-    def _take(self, name: str, binding: NameEntry, message: str) -> None:
+    def _revoke_name(self, name: str, binding: NameEntry, message: str) -> None:
         """Remove a name binding. The previous owner is notified when it next renews its lease."""
         lease = binding.lease
         claim = lease.claims[name]
@@ -374,8 +377,7 @@ class LeaseTable:
     def _release(self, lease: Lease, name: str) -> None:
         del lease.claims[name]
         self._names_of[lease.client] -= 1
-        if (binding := self._names.get(name)) is not None and binding.lease is lease:
-            del self._names[name]
+        del self._names[name]
 
     def _drop_counters(self, client: str) -> None:
         """Delete a client's quota counters once the client has nothing left in the registry."""

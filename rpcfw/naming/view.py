@@ -111,6 +111,7 @@ class View:
             self._changed.update(state.former)
             state.former.clear()
         for state in self._sources.values():
+            # An unreachable registry's entries are better than none, so only a complete list can displace them.
             is_used = state.is_up or not complete or now < state.trusted_until
             if is_used != state.is_used:
                 state.is_used = is_used

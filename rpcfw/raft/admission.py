@@ -77,12 +77,14 @@ class Admission:
         # The node stops if it sees two leaders in one term, because within one cluster that proves data loss. The
         # leader of another cluster must not stop the node, so reject a second leader that lacks this cluster's ID.
         is_second_leader = from_leader and message.term == node.term and node.leader not in (None, sender)
-        if is_second_leader and not (claim and claim.cluster and claim.cluster == identity.current.cluster):
+        has_our_id = claim is not None and claim.cluster != "" and claim.cluster == identity.current.cluster
+        if is_second_leader and not has_our_id:
             self._reject(
                 sender, f"{sender} claims to be the leader of term {node.term}, but {node.leader} is"
             )
         if claim is not None:
             identity.on_request(claim, from_leader and message.term >= node.term)
+            # The reply can only acknowledge a newly adopted cluster ID once it is on disk (see `reply_token`).
             if not identity.is_saved:
                 await identity.flush()
 

@@ -76,7 +76,7 @@ class Application:
         self.state_bytes = 0
         self.snapshot_error = ""
         self.loads = 0
-        self._is_held = False
+        self._is_saving = False
         self.proposals = Proposals(options)
         self.reads = PendingReads()
         self.is_paused = False
@@ -95,16 +95,18 @@ class Application:
         # The clock of uvloop stands still during a callback, and a simulation must not depend on real time.
         # Only simulated loops have `new_rng`.
         self.clock = loop.time if hasattr(loop, "new_rng") else time.monotonic
-        self._outcome_errors: tuple[type[Exception], ...] = (
-            (Exception,) if options.raises is None else (rpcfw.RpcError, *options.raises)
-        )
         self._is_service = hasattr(machine, "__rpcfw_service_machine__")
-        # The machine of a `@replicated` service returns a command's error as a value, so any exception is fatal.
+        self._nonfatal_errors: tuple[type[Exception], ...]
         if self._is_service:
-            self._outcome_errors = ()
-        # The indexes of the commands that raised an exception. The list is complete after entry `_raised_after`.
-        self._raised: deque[int] = deque()
-        self._raised_after = self.applied
+            # The machine of a `@replicated` service returns a command's error as a value, so any exception is fatal.
+            self._nonfatal_errors = ()
+        elif options.raises is None:
+            self._nonfatal_errors = (Exception,)
+        else:
+            self._nonfatal_errors = (rpcfw.RpcError, *options.raises)
+        # The indexes of the commands that raised an exception. The list is complete after entry `_tracked_after`.
+        self._raised_indexes: deque[int] = deque()
+        self._tracked_after = self.applied
         # The entry after which `Audit` requires a checksum of the state, or 0 if none was requested.
         self._checksum_at = 0
         self._checksum: int | None = None
@@ -116,8 +118,8 @@ class Application:
         # if it is newer.
         if snapshot.index > self.skips_until:
             self.adopt(snapshot.index, state)
-        self.applied = self._raised_after = snapshot.index
-        self._raised.clear()
+        self.applied = self._tracked_after = snapshot.index
+        self._raised_indexes.clear()
         self.reads.on_applied(self.applied)
 
     def adopt(self, index: int, state: bytes) -> None:
@@ -159,11 +161,11 @@ class Application:
 
         Unlike `pause`, this does not stop the member from serving read calls.
         """
-        self._is_held = True
+        self._is_saving = True
         try:
             yield
         finally:
-            self._is_held = False
+            self._is_saving = False
             if self.backlog and self._next_slice is None:
                 self._next_slice = asyncio.get_running_loop().call_soon(
                     self._apply_backlog, context=self._context
@@ -180,7 +182,7 @@ class Application:
         """Apply committed entries. A large backlog is spread over several event loop iterations."""
         if entries:
             self.backlog += entries
-            if self._next_slice is None and not (self.is_paused or self._is_held):
+            if self._next_slice is None and not (self.is_paused or self._is_saving):
                 # This may run inside a call from the leader. In that call's context, a command's access rules would
                 # treat the leader as the caller, so switch to this member's own context.
                 self._context.copy().run(self._apply)
@@ -194,9 +196,9 @@ class Application:
 
     def report(self, outvoted_at: int = 0) -> StateReport:
         """Return a summary of the state machine for comparison with other members."""
-        raised = tuple(self._raised)
+        raised = tuple(self._raised_indexes)
         return StateReport(
-            self._raised_after, self.applied, raised, self._checksum_at, self._checksum, outvoted_at
+            self._tracked_after, self.applied, raised, self._checksum_at, self._checksum, outvoted_at
         )
 
     def request_checksum(self, index: int) -> None:
@@ -232,7 +234,7 @@ class Application:
     def _apply_backlog(self) -> None:
         self._next_slice = None
         try:
-            if self.backlog and not (self.is_paused or self._is_held):
+            if self.backlog and not (self.is_paused or self._is_saving):
                 self._apply()
         except Exception as error:
             self._fail(error)
@@ -279,7 +281,7 @@ class Application:
     def _as_outcome(self, error: Exception, index: int) -> Exception:
         """Return the exception for the proposer of a failed command, or raise it if it must stop the member."""
         # The three errors below are specific to this member. Other members may have applied the command successfully.
-        is_outcome = isinstance(error, self._outcome_errors) and not isinstance(
+        is_outcome = isinstance(error, self._nonfatal_errors) and not isinstance(
             error, MemoryError | UnknownCommand | Diverged
         )
         if isinstance(error, StopIteration):
@@ -287,7 +289,7 @@ class Application:
         if not is_outcome:
             error.add_note(f"while Raft member {self._node.id} applied entry {index}")
             raise error
-        if len(self._raised) == _MAX_RAISED:
-            self._raised_after = self._raised.popleft()
-        self._raised.append(index)
+        if len(self._raised_indexes) == _MAX_RAISED:
+            self._tracked_after = self._raised_indexes.popleft()
+        self._raised_indexes.append(index)
         return error

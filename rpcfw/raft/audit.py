@@ -52,9 +52,10 @@ class Audit:
                 known.clear()
         elif now - self._reported_at >= _REPORT_S:
             self._reported_at = now
-            self.due = {*node.log.configuration.members} - {node.id}
-            self.diverged &= self.due
-            if self.due and self._compare_state_s and now - self._compared_at >= self._compare_state_s:
+            followers = {*node.log.configuration.members} - {node.id}
+            self.due = followers
+            self.diverged &= followers  # drop the members that were removed
+            if followers and self._compare_state_s and now - self._compared_at >= self._compare_state_s:
                 self._compared_at = now
                 self._application.request_checksum(node.log.last_index)  # no member is past this entry
 

@@ -37,7 +37,7 @@ async def restore(storage: Storage, state: bytes, voters: Iterable[str]) -> None
     """
     if found := await storage.list_files():
         raise FileExistsError(f"cannot restore the backup because the storage is not empty: found {found[0]}")
-    # The backup becomes the first snapshot. Its index must be above 0, which stands for "no snapshot".
+    # The backup becomes the first snapshot. Its index must be above 0, which means "no snapshot".
     snapshot = Snapshot(index=1, term=1, configuration=Configuration(tuple(sorted(set(voters)))))
     await save_backup_digest(storage, state)
     journal, _ = await Journal.open(storage)
@@ -81,7 +81,7 @@ async def salvage(storage: Storage, machine: Any, *, force: bool = False) -> byt
 async def replay(storage: Storage, machine: Any, force: bool) -> tuple[bytes, int, int]:
     """Return the salvaged state, and the term and index of its last log entry."""
     cls = machine if isinstance(machine, type) else type(machine)
-    if machine is cls or is_replicated(cls):
+    if isinstance(machine, type) or is_replicated(cls):
         machine = ServiceMachine(cls, verifies=not force)
     stored = await _read(storage, force)
     # `Journal.open` would rewrite the last segment. This journal only reads the snapshot, so it needs no segments.
@@ -138,15 +138,13 @@ async def _read(storage: Storage, force: bool) -> Stored:
         log = JournalContents(Stored())
         await log.read(storage, force=True)
         logger.warning("%s; dropped all later commands", error)
-    # `held[0]` is the oldest snapshot file. A forced salvage uses this file in two cases:
-    # - The journal names an older snapshot, whose file is therefore gone.
-    # - The journal names no snapshot (index 0), and its readable entries end before the file's index.
-    if (
-        force
-        and (held := await snapshots_in(storage))
-        and held[0].index > (log.snapshot.index or log.last_index)
-    ):
-        log.snapshot = held[0]  # the record of this snapshot is lost, but its file remains
+    if force and (snapshot_files := await snapshots_in(storage)):
+        # The dropped records may have included that of a snapshot whose file remains.
+        oldest = snapshot_files[0]
+        recorded_file_is_gone = 0 < log.snapshot.index < oldest.index
+        log_ends_earlier = log.snapshot.index == 0 and log.last_index < oldest.index
+        if recorded_file_is_gone or log_ends_earlier:
+            log.snapshot = oldest
     if log.hard_state.recovery:
         logger.warning("this member had not caught up, so acknowledged commands may be missing")
     return log.stored()

@@ -81,15 +81,15 @@ class Driver:
         # Timers and callbacks run in this context, instead of the context of the request that schedules them.
         self._context = contextvars.copy_context()
         self.failed: asyncio.Future[None] = self._loop.create_future()
-        self._now = self._loop.time()
-        self._audit = Audit(node, self.application, options.compare_state_s, self._now)
-        self.monitor = Monitor(node, self.application, self._audit, self._now, self._election_ticks)
+        self._node_time = self._loop.time()  # the time up to which the node has received its ticks
+        self._audit = Audit(node, self.application, options.compare_state_s, self._node_time)
+        self.monitor = Monitor(node, self.application, self._audit, self._node_time, self._election_ticks)
         self._timer: asyncio.TimerHandle | None = None
-        self._due = self._now
-        self._writes = 0
-        self._disk_since = self._now  # start of the current period without a completed write
-        self._pumping: asyncio.Handle | None = None
-        self._state = b""  # application state of the snapshot being processed
+        self._timer_due = self._node_time
+        self._pending_writes = 0
+        self._disk_wait_since = self._node_time  # start of the current period without a completed write
+        self._scheduled_pump: asyncio.Handle | None = None
+        self._snapshot_state = b""  # application state of the snapshot being processed
         # The term in which this member was the leader at the last check, or 0. A change reveals a lost leadership.
         self._term_led = 0
         # False once the log is known not to be new, so that `propose` can skip `_wait_for_voters`.
@@ -99,19 +99,19 @@ class Driver:
 
     def start(self) -> None:
         """Start the timer that triggers the Raft node's elections and heartbeats."""
-        self._now = self._loop.time()
+        self._node_time = self._loop.time()
         self._set_timer()
 
     def _tick(self) -> None:
         self._timer = None
-        self._guard(self._catch_up)
-        if self._writes and self._loop.time() - self._disk_since > _SLOW_DISK_S:
+        self._guard(self._advance_clock)
+        if self._pending_writes and self._loop.time() - self._disk_wait_since > _SLOW_DISK_S:
             # Move the start forward, so that the same stuck write triggers the next attempt only after this interval.
-            self._disk_since += _HAND_OVER_S
+            self._disk_wait_since += _HAND_OVER_S
             self.hand_over()
-        self._audit.tick(self._now)
+        self._audit.tick(self._node_time)
         if not self.is_removed:
-            self.monitor.tick(self._now)
+            self.monitor.tick(self._node_time)
         self._pump()
 
     def _set_timer(self) -> None:
@@ -119,27 +119,27 @@ class Driver:
         if self.is_removed:
             self.monitor.set_ready(False)
             return
-        due = self._now + self.node.quiet_ticks * TICK_S
+        due = self._node_time + self.node.quiet_ticks * TICK_S
         if self._timer is not None:
-            if self._due <= due:
+            if self._timer_due <= due:
                 return
             self._timer.cancel()
-        self._due = due
+        self._timer_due = due
         self._timer = self._loop.call_at(due, self._tick, context=self._context)
 
-    def _catch_up(self) -> None:
+    def _advance_clock(self) -> None:
         """Advance the Raft node's clock to the current time. Call this before passing input to the node."""
         # If the process was paused, an outdated clock could make a leader serve reads after its lease has expired, or
         # make a follower time out right after receiving a heartbeat.
         now = self._loop.time()
-        ticks = int((now - self._now) / TICK_S + _EARLY)
+        ticks = int((now - self._node_time) / TICK_S + _EARLY)
         if ticks > 0:
-            self._now += ticks * TICK_S
+            self._node_time += ticks * TICK_S
             # If the timer is overdue by more than a tick, assume that the process was paused for that time.
-            late = min(ticks, int((now - self._due) / TICK_S))
+            late = min(ticks, int((now - self._timer_due) / TICK_S))
             if late > 1:
                 self.node.skip(late)
-                self._disk_since += late * TICK_S  # the write may have completed during the pause
+                self._disk_wait_since += late * TICK_S  # the write may have completed during the pause
                 ticks -= late
             for _ in range(ticks):
                 self.node.tick()
@@ -152,19 +152,19 @@ class Driver:
             raise TypeError(
                 f"command must be bytes, not {type(command).__name__}; encode it, e.g. with json.dumps(...).encode()"
             )
-        self._check()
+        self._check_running()
         self.application.proposals.check(len(command))
         while True:
             if self._may_be_new and self.node.role is Role.LEADER:
                 await self._wait_for_voters()
-                self._check()
+                self._check_running()
             try:
                 entry = self.node.propose(command)
                 break
             except NotLeader:
-                self._guard(self._catch_up)
+                self._guard(self._advance_clock)
             await self._redirects.find()
-            self._check()
+            self._check_running()
         waiter = self.application.proposals.add(entry, len(command))
         self.schedule()
         return await waiter
@@ -176,15 +176,16 @@ class Driver:
         node, until = self.node, self._loop.time() + _FOUNDING_S
         while node.role is Role.LEADER and node.log.is_new:
             if node.takes_commands:
-                matches = node.matches
-                if all(map(matches.get, node.log.configuration.voters)) or self._loop.time() >= until:
+                stored_indexes = node.matches
+                all_have_entry = all(stored_indexes.get(voter) for voter in node.log.configuration.voters)
+                if all_have_entry or self._loop.time() >= until:
                     return
             await asyncio.sleep(TICK_S)
         self._may_be_new = node.log.is_new
 
     async def read(self) -> None:
         """Wait until the state machine can serve a linearizable read."""
-        self._guard(self._catch_up)
+        self._guard(self._advance_clock)
         await self.lead()
         ticket = self.node.read()
         waiter = self.application.reads.add(ticket)
@@ -193,20 +194,20 @@ class Driver:
 
     async def lead(self) -> None:
         """Raise `Redirect` unless this member is the leader, or soon becomes it."""
-        self._check()
+        self._check_running()
         if self.node.role is not Role.LEADER:
             await self._redirects.find()
-            self._check()
+            self._check_running()
 
     def learn_commit(self, term: int, index: int) -> None:
         """Apply the entries that another member has applied, without waiting for the leader's next message."""
-        self._check()
+        self._check_running()
         if index > self.node.commit:
             self.node.learn_commit(term, index)
             # This runs inside a peer's call, whose context the node's work must not inherit.
-            self._context.copy().run(self._guard, self._do_all)
+            self._context.copy().run(self._guard, self._process_all)
 
-    def _check(self) -> None:
+    def _check_running(self) -> None:
         if self.failed.done():
             raise rpcfw.Redirect(message=f"{self.node.id} has stopped; try another member", retry_after_s=0.1)
 
@@ -227,28 +228,28 @@ class Driver:
             message: the request.
             state: the application state, if the request is a snapshot.
         """
-        self._check()
+        self._check_running()
         if not self._is_plausible_term(message.term):
             why = f"invalid Raft term {message.term}: too far ahead of {self.node.id}'s current term {self.node.term}"
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, why)
         self.is_removed = False  # only members are sent requests
-        self._state = state
-        done = self._guard(self._step, message)
-        self._state = b""
+        self._snapshot_state = state
+        done = self._guard(self._step_request, message)
+        self._snapshot_state = b""
         if done is None:
-            return _NO_ANSWER
+            return _NO_REPLY
         ready, written = done
         for _, reply in ready.messages:
             if type(reply) is HeartbeatReply and type(message) is Heartbeat and message.report is not None:
                 report = self._guard(self._audit.answer, message.report)
                 return PeerReply(heartbeat=replace(reply, report=report))
-            if type(reply) in _ANSWERS:
-                return _ANSWERS[type(reply)](reply)
+            if type(reply) in _REPLY_WRAPPERS:
+                return _REPLY_WRAPPERS[type(reply)](reply)
         for _, reply in ready.messages_after_sync:
-            if type(reply) in _ANSWERS:
+            if type(reply) in _REPLY_WRAPPERS:
                 await self._until_synced(written)
-                return _ANSWERS[type(reply)](reply)
-        return _NO_ANSWER
+                return _REPLY_WRAPPERS[type(reply)](reply)
+        return _NO_REPLY
 
     async def _until_synced(self, written: asyncio.Future[None] | None) -> None:
         """Wait until a write is synced to disk. The write is shielded from cancellation."""
@@ -259,15 +260,15 @@ class Driver:
             why = f"{self.node.id} has stopped because its disk failed"
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, why) from error
 
-    def _step(self, message: Message) -> tuple[Ready, asyncio.Future[None] | None] | None:
-        self._catch_up()
+    def _step_request(self, message: Message) -> tuple[Ready, asyncio.Future[None] | None] | None:
+        self._advance_clock()
         self.node.step(message)
         ready = self.node.ready()  # called immediately, so any reply in it belongs to this message
         self._set_timer()
         # If the leader has changed, wake the calls that wait for a leader, and log the change.
         self._redirects.look()
         self.monitor.look()
-        return None if ready is None else (ready, self._do(ready))
+        return None if ready is None else (ready, self._process_ready(ready))
 
     def take(self, answer: PeerReply) -> None:
         """Process the reply to a message that this node sent."""
@@ -276,7 +277,7 @@ class Driver:
             self.is_removed = True
         reply = answer.append or answer.heartbeat or answer.vote
         if reply is not None and self._is_plausible_term(reply.term) and not self.failed.done():
-            self._guard(self._take, reply)
+            self._guard(self._step_reply, reply)
 
     def _is_plausible_term(self, term: int) -> bool:
         """Return False if a peer's election term is implausibly far ahead of this node's term.
@@ -285,8 +286,8 @@ class Driver:
         """
         return term <= self.node.term + _MAX_TERM_GAP
 
-    def _take(self, reply: Message) -> None:
-        self._catch_up()
+    def _step_reply(self, reply: Message) -> None:
+        self._advance_clock()
         self.node.step(reply)
         if type(reply) is HeartbeatReply and reply.report is not None and self.node.role is Role.LEADER:
             self._audit.compare(reply.sender, reply.report)
@@ -315,30 +316,31 @@ class Driver:
 
     def schedule(self) -> None:
         """Schedule the Raft node's pending writes and messages, at most once per event loop iteration."""
-        if self._pumping is None:
-            self._pumping = self._loop.call_soon(self._pump, context=self._context)
+        if self._scheduled_pump is None:
+            self._scheduled_pump = self._loop.call_soon(self._pump, context=self._context)
 
     def _pump(self) -> None:
-        self._pumping = None
+        self._scheduled_pump = None
         if not self.failed.done():
-            self._guard(self._do_all)
+            self._guard(self._process_all)
 
-    def _do_all(self) -> None:
+    def _process_all(self) -> None:
         while (ready := self.node.ready()) is not None:
-            self._do(ready)
+            self._process_ready(ready)
         self._set_timer()
         self._redirects.look()
         self.monitor.look()
         led, node = self._term_led, self.node
         self._term_led = node.term if node.role is Role.LEADER else 0
-        if led and led != self._term_led and self.application.proposals.waiting:
+        lost_leadership = led != 0 and led != self._term_led
+        if lost_leadership and self.application.proposals.waiting:
             # The next leader usually commits or replaces these entries soon, so do not fail their calls yet. An
             # election timeout lasts up to twice `election_ticks`, so this delay allows for two of them.
             delay_s = 4 * self._election_ticks * TICK_S
             why = f"{node.id} is no longer the leader"
             self._loop.call_later(delay_s, partial(self.application.proposals.give_up, why, last_term=led))
 
-    def _do(self, ready: Ready) -> asyncio.Future[None] | None:
+    def _process_ready(self, ready: Ready) -> asyncio.Future[None] | None:
         """Carry out the writes, messages and commits that the Raft node requested.
 
         Returns a future for the disk sync, if one is needed.
@@ -346,15 +348,15 @@ class Driver:
         for to, message in ready.messages:
             if type(message) is Heartbeat and to in self._audit.due:
                 self._send(to, replace(message, report=self._audit.report_for(to)))
-            elif type(message) not in _ANSWERS:
+            elif type(message) not in _REPLY_WRAPPERS:
                 self._send(to, message)
         if ready.snapshot is not None:
-            self.application.load(ready.snapshot, self._state)
+            self.application.load(ready.snapshot, self._snapshot_state)
         written = None
         if ready.must_sync or ready.messages_after_sync:
-            if not self._writes:
-                self._disk_since = self._loop.time()
-            self._writes += 1
+            if not self._pending_writes:
+                self._disk_wait_since = self._loop.time()
+            self._pending_writes += 1
             written = self._journal.write(ready)
             written.add_done_callback(partial(self._synced, ready), context=self._context)
         self.application.take(ready.committed)
@@ -365,14 +367,14 @@ class Driver:
     def _synced(self, ready: Ready, written: asyncio.Future[None]) -> None:
         if written.cancelled() or self.failed.done():
             return
-        self._writes -= 1
-        self._disk_since = self._loop.time()
+        self._pending_writes -= 1
+        self._disk_wait_since = self._loop.time()
         error = written.exception()
         if error is not None:
             self.fail(error)
             return
         for to, message in ready.messages_after_sync:
-            if type(message) not in _ANSWERS:
+            if type(message) not in _REPLY_WRAPPERS:
                 self._send(to, message)
         self._guard(self.node.advance, ready)
         self.schedule()
@@ -403,10 +405,10 @@ class Driver:
         self._redirects.release()
 
 
-_NO_ANSWER = PeerReply()
+_NO_REPLY = PeerReply()
 # The messages that are replies. `Driver.answer` returns them as the result of the peer's call, so they are never sent
 # as calls of their own.
-_ANSWERS: dict[type, Callable[[Any], PeerReply]] = {
+_REPLY_WRAPPERS: dict[type, Callable[[Any], PeerReply]] = {
     VoteReply: lambda reply: PeerReply(vote=reply),
     AppendReply: lambda reply: PeerReply(append=reply),
     HeartbeatReply: lambda reply: PeerReply(heartbeat=reply),

@@ -38,7 +38,8 @@ class StoredIdentity(msgspec.Struct, frozen=True):
     cluster: str = ""
     final: bool = False
     format: int = _FORMAT
-    moving: bool | msgspec.UnsetType = msgspec.UNSET  # set while a single member changes its address
+    # True while the only member of a cluster changes its address. Otherwise, the file omits this field.
+    moving: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class Claim(NamedTuple):
@@ -157,11 +158,11 @@ def conflict(sender: Claim, receiver: Claim) -> str:
     """Return the reason why two members cannot belong to the same cluster, or an empty string."""
     if sender.cluster and sender.cluster == receiver.cluster:
         return ""
-    sent, own = (claim.cluster.partition(_BACKUP_SEPARATOR)[2] for claim in (sender, receiver))
-    if sent and own and sent != own:
+    their_backup, our_backup = (claim.cluster.partition(_BACKUP_SEPARATOR)[2] for claim in (sender, receiver))
+    if their_backup and our_backup and their_backup != our_backup:
         return (
-            f"{sender.member} and {receiver.member} were restored from different backups ({sent} and {own}); "
-            "restore every member from the same backup"
+            f"{sender.member} and {receiver.member} were restored from different backups "
+            f"({their_backup} and {our_backup}); restore every member from the same backup"
         )
     for one, other in ((sender, receiver), (receiver, sender)):
         if one.final and (other.final or other.has_log):
@@ -211,7 +212,8 @@ class Identity:
         self._storage = storage
         self._rng = rng
         self._fail = fail
-        self._claim: tuple[object, Claim] | None = None
+        self._cached_claim: Claim | None = None
+        self._cache_key: object = None
         self._saving: asyncio.Task[None] | None = None
         self._acknowledged: dict[str, int] = {}  # the term in which each member reported this ID
 
@@ -220,11 +222,12 @@ class Identity:
         """The identity to send to a peer."""
         current, log = self.current, self._node.log
         has_log = log.last_index > 0
-        source = current, log.configuration, has_log
-        if self._claim is None or self._claim[0] != source:
+        key = current, log.configuration, has_log
+        if self._cached_claim is None or self._cache_key != key:
             members = frozenset(log.configuration.members)
-            self._claim = source, Claim(current.member, current.cluster, current.final, has_log, members)
-        return self._claim[1]
+            self._cache_key = key
+            self._cached_claim = Claim(current.member, current.cluster, current.final, has_log, members)
+        return self._cached_claim
 
     @property
     def is_saved(self) -> bool:

@@ -83,8 +83,14 @@ def encode_outcome(method: MethodSpec, outcome: Outcome) -> bytes:
     error = outcome.error
     try:
         if isinstance(error, RpcError):
-            flags = error.origin.value, error.executed, error.names_nodes
-            fields["error"] = int(error.code), error.message, encode_value(error.details), *flags
+            fields["error"] = (
+                int(error.code),
+                error.message,
+                encode_value(error.details),
+                error.origin.value,
+                error.executed,
+                error.names_nodes,
+            )
             if view := public_view(error):  # release 0.4.0 ignores this key
                 fields["public"] = view._asdict()
         elif error is not None:

@@ -63,7 +63,7 @@ class Run:
         is_shared: Whether another request has waited for it, so that each needs its own copy of the outcome.
     """
 
-    __slots__ = ("_owner", "digest", "is_shared", "state", "task")
+    __slots__ = ("_first_context", "digest", "is_shared", "state", "task")
 
     def __init__(
         self, run: Callable[[RunState], Coroutine[Any, Any, Any]], call: Call, digest: bytes
@@ -72,17 +72,17 @@ class Run:
         self.state = RunState(call, loop.create_future())
         self.digest = digest
         self.is_shared = False
-        self._owner = context_of(call)
+        self._first_context = context_of(call)
         # `after_exit` is None unless an `around` middleware encloses the cache (see `whole_call.py`).
-        if self._owner is not None and self._owner.after_exit is not None:
+        if self._first_context is not None and self._first_context.after_exit is not None:
             self.state.commit = OuterCommit()
-            self._owner.after_exit += (self._on_exit,)
+            self._first_context.after_exit += (self._on_exit,)
         self.task: asyncio.Task[Any] = loop.create_task(run(self.state), name=call.method.path)
         self.task.add_done_callback(_retrieve_exception)
 
     def commit_of(self, call: Call) -> OuterCommit | None:
         """Return the exit code that the outcome depends on, if a request is the one that runs it."""
-        return self.state.commit if self.state.commit and context_of(call) is self._owner else None
+        return self.state.commit if self.state.commit and context_of(call) is self._first_context else None
 
     async def _on_exit(self, error: BaseException | None) -> None:
         """Pass the outcome of the exit code to the task, and wait until it is stored."""
@@ -108,7 +108,7 @@ class Run:
         state.waiting.append(call)
         self.is_shared |= call is not state.call
         try:
-            await self._until_ended(call)
+            await self._wait_for_handler(call)
         except asyncio.CancelledError:
             await self._outlive_connection(call)
             # Remove the call by identity, because `list.remove` would compare the fields of the calls.
@@ -122,8 +122,8 @@ class Run:
             while task is not None and task.uncancel():
                 pass
 
-    async def _until_ended(self, call: Call, timeout_s: float | None = None) -> None:
-        """Wait until a request can continue."""
+    async def _wait_for_handler(self, call: Call, timeout_s: float | None = None) -> None:
+        """Wait for the task. The request that runs the exit code only waits until the handler has returned."""
         commit = self.commit_of(call)
         ends: list[asyncio.Future[Any]] = [self.task, commit.returned] if commit else [self.task]
         await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -133,39 +133,37 @@ class Run:
 
         If other requests still wait for the handler, return at once, unless the handler depends on this request.
         """
-        state, owner = self.state, self._owner
+        state, context = self.state, self._first_context
         if self.task.done():
             return None
         is_first = call is state.call
-        if is_first and owner is not None:
+        if is_first and context is not None:
             # The request is ending, but the handler may still succeed. The cache then starts its `after_reply` work.
-            owner.pending_work().is_held = True
-        # `is_needed` means that this request must stay until the handler ends. The first request owns the remote
-        # objects that the handler uses, and runs the exit code that commits the result.
-        is_needed = is_first and (state.commit is not None or codec_of(call.method).has_references)
-        if state.waiting and not is_needed:
+            context.pending_work().is_held = True
+        # The first request owns the remote objects that the handler uses, and runs the exit code that commits.
+        must_stay = is_first and (state.commit is not None or codec_of(call.method).has_references)
+        if state.waiting and not must_stay:
             return None
-        # The context's `shielded` is nonzero while exit code runs. `owner` is None for a call without a context.
-        is_shielded = state.is_storing or getattr(owner, "shielded", False)
-        # The end of the grace period always cancels the handler. Before that, it continues if a retry waits for it, if
-        # it is already cleaning up after a cancellation, or if its result is being committed or stored.
-        if self._is_stopped or not (state.waiting or self.task.cancelling() or is_shielded):
+        is_in_exit_code = context is not None and context.shielded
+        is_finishing = self.task.cancelling() or is_in_exit_code or state.is_storing
+        is_unneeded = not state.waiting and not is_finishing
+        if self._grace_has_ended or is_unneeded:
             self.task.cancel()
         while True:
             try:
-                return await self._until_ended(call)
+                return await self._wait_for_handler(call)
             except asyncio.CancelledError:
                 # A timeout and a lost connection can cancel one call twice, which must not affect its retry.
-                if self._is_stopped or not state.waiting:
+                if self._grace_has_ended or not state.waiting:
                     self.task.cancel()
                     raise
 
     @property
-    def _is_stopped(self) -> bool:
+    def _grace_has_ended(self) -> bool:
         """Whether the server's grace period has ended."""
-        if self._owner is None:
+        if self._first_context is None:
             return False
-        _, dispatcher = self._owner.locate()
+        _, dispatcher = self._first_context.locate()
         return getattr(dispatcher, "stopped", False)
 
     async def _outlive_connection(self, call: Call) -> None:
@@ -180,7 +178,7 @@ class Run:
             return
         left_s = None if call.deadline == math.inf else max(0.0, call.remaining_s(loop))
         try:
-            await self._until_ended(call, left_s)
+            await self._wait_for_handler(call, left_s)
         except asyncio.CancelledError:
             return  # `wait()` cancels the handler and re-raises the first cancellation
 

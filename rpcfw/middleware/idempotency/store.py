@@ -101,27 +101,27 @@ class MemoryIdempotencyStore:
         # Key -> (start time, whether the call is a retry).
         self._running: dict[bytes, tuple[float, bool]] = {}
         self._running_retries = 0
-        self._ended = _Outcomes(max_entries - max_entries // 2, max_bytes - max_bytes // 2)
-        self._ended_retries = _Outcomes(max_entries // 2, max_bytes // 2)
-        self._forgotten_at: float | None = None  # start time of the most recent evicted call
+        self._first_outcomes = _Outcomes(max_entries - max_entries // 2, max_bytes - max_bytes // 2)
+        self._retry_outcomes = _Outcomes(max_entries // 2, max_bytes // 2)
+        self._evicted_until: float | None = None  # the latest start time of any evicted call
 
     def __len__(self) -> int:
-        return len(self._ended.entries) + len(self._ended_retries.entries)
+        return len(self._first_outcomes.entries) + len(self._retry_outcomes.entries)
 
     async def begin(self, key: bytes, method: MethodSpec, since: float | None) -> Outcome | None:
         """Return the stored outcome for an idempotency key, or reserve the key and return `None` if there is none."""
         now = asyncio.get_running_loop().time()
-        retry_outcomes = self._ended_retries
-        for outcomes in (self._ended, retry_outcomes):
+        retry_outcomes = self._retry_outcomes
+        for outcomes in (self._first_outcomes, retry_outcomes):
             while (oldest := outcomes.oldest()) is not None and oldest.ended_at + self._keep_s <= now:
-                self._forget_oldest(outcomes)
-        known = self._ended.entries.get(key) or retry_outcomes.entries.get(key)
+                self._evict_oldest(outcomes)
+        known = self._first_outcomes.entries.get(key) or retry_outcomes.entries.get(key)
         if known is not None:
             return known.outcome
         if key in self._running:
             return unknown(method, "another call with the same idempotency key is still running")
         if since is not None:
-            if self._forgotten_at is not None and since <= self._forgotten_at:
+            if self._evicted_until is not None and since <= self._evicted_until:
                 return unknown(
                     method, "the stored outcome may have been evicted; increase max_entries or keep_s"
                 )
@@ -137,27 +137,30 @@ class MemoryIdempotencyStore:
         begun_at, is_retry = self._running.pop(key, (now, False))
         if is_retry:
             self._running_retries -= 1
-        outcomes = self._ended_retries if is_retry else self._ended
+        outcomes = self._retry_outcomes if is_retry else self._first_outcomes
         size = _ENTRY_BYTES + len(outcome.result) + len(outcome.response)
         # The outcome of a retry must fit in the free space, because it cannot evict others.
-        if size > (outcomes.max_bytes - outcomes.bytes if is_retry else outcomes.max_bytes):
+        available_bytes = outcomes.max_bytes - outcomes.bytes if is_retry else outcomes.max_bytes
+        if size > available_bytes:
             why = f"the call ran, but its result of {len(outcome.result):,} bytes was too large to store"
             outcome = msgspec.structs.replace(unknown(method, why), digest=outcome.digest)
             size = _ENTRY_BYTES
         outcomes.add(key, _Entry(now, begun_at, size, outcome))
-        while not is_retry and outcomes.is_over:
-            self._forget_oldest(outcomes)
+        while not is_retry and outcomes.is_over_limit:
+            self._evict_oldest(outcomes)
 
     async def forget(self, key: bytes, method: MethodSpec) -> None:
         """Release an idempotency key that was reserved with `begin()`, without storing an outcome."""
         # This method is optional for a store. The cache calls it if a request was rejected before its handler ran.
-        _, is_retry = self._running.pop(key, (0.0, False))
+        if key not in self._running:
+            return
+        _, is_retry = self._running.pop(key)
         if is_retry:
             self._running_retries -= 1
 
-    def _forget_oldest(self, outcomes: _Outcomes) -> None:
+    def _evict_oldest(self, outcomes: _Outcomes) -> None:
         begun_at = outcomes.pop_oldest().begun_at
-        self._forgotten_at = begun_at if self._forgotten_at is None else max(self._forgotten_at, begun_at)
+        self._evicted_until = begun_at if self._evicted_until is None else max(self._evicted_until, begun_at)
 
 
 class _Entry(NamedTuple):
@@ -179,7 +182,7 @@ class _Outcomes:
         self.bytes = 0
 
     @property
-    def is_over(self) -> bool:
+    def is_over_limit(self) -> bool:
         return len(self.entries) > self.max_entries or self.bytes > self.max_bytes
 
     def oldest(self) -> _Entry | None:

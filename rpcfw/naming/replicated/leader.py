@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 POLL_INTERVAL_S = 0.1
 """The polling interval for leader changes and expired leases."""
-_PAUSE_S = 0.2
+_MAX_LATENESS_S = 0.2
 """If a check is late by more than this many seconds, the process is assumed to have been paused or blocked."""
 _NO_TERM = -1
 
@@ -76,9 +76,9 @@ class Leader(RegistryLeader):
         self._clock = clock
         self._lease_s = lease_s
         self._bounds = bounds
-        self._term = _NO_TERM  # the term in which this member is ready to lead
-        self._beginning = asyncio.Lock()
-        self._ends: dict[str, float] = {}  # in expiry order, since all leases have the same duration
+        self._ready_term = _NO_TERM  # the term in which this member's `Lead` command was applied
+        self._begin_lock = asyncio.Lock()
+        self._expires_at: dict[str, float] = {}  # in expiry order, since all leases have the same duration
         # The leases whose `Expire` command is being proposed. A renewal in memory could not stop that command, so
         # requests for these leases go through the log.
         self._expiring: set[str] = set()
@@ -92,21 +92,21 @@ class Leader(RegistryLeader):
 
         If a client sends the same request to several members, it is written to the Raft log only once.
         """
-        await self._lead()
+        await self._ensure_leading()
         lease = request.lease
         number = request.number
         texts = request.registrations
         names = request.names
-        if lease not in self._expiring and self._machine.table.is_kept(lease, number, texts, names):
-            self._grant(lease)
+        if lease not in self._expiring and self._machine.table.is_unchanged(lease, number, texts, names):
+            self._extend_lease(lease)
             return Granted(self._lease_s)
         command = Register(self._clock.now(), request.client, lease, number, texts, names)
-        refused = await self._share((lease, number, *texts, *names), command)
+        refused = await self._propose_once((lease, number, *texts, *names), command)
         return Granted(self._lease_s, refused)
 
     async def renew(self, renewals: list[Renewal]) -> list[Granted | None]:
         """Renew several leases and return the result for each lease."""
-        await self._lead()
+        await self._ensure_leading()
         return await asyncio.gather(*(self._renew(one.lease, one.number) for one in renewals))
 
     async def _renew(self, lease: str, number: int) -> Granted | None:
@@ -114,25 +114,25 @@ class Leader(RegistryLeader):
         refused: list[Refusal] | None = self._machine.table.taken_from(lease, number)
         if refused is None:
             return None
-        if lease not in self._expiring and self._machine.table.is_whole(lease):
-            self._grant(lease)
+        if lease not in self._expiring and self._machine.table.has_all_registrations(lease):
+            self._extend_lease(lease)
         else:
             # Only a log command can restore a missing registration, or be ordered after a pending `Expire`.
-            refused = await self._share((lease, number), Renew(self._clock.now(), lease, number))
+            refused = await self._propose_once((lease, number), Renew(self._clock.now(), lease, number))
         return Granted(self._lease_s, refused) if refused is not None else None
 
     async def unbind(self, name: str, lease: str, number: int) -> None:
         """Remove a name binding, but only if its lease ID and sequence number match the given values."""
-        await self._lead()
+        await self._ensure_leading()
         await self._propose(Unbind(name, lease, number))
 
     async def position(self) -> Position:
         """Return the current Raft log position, after confirming that this member is still the leader."""
-        await self._lead()
+        await self._ensure_leading()
         await self._member.read()
         return Position(self._machine.count, self._clock.now())
 
-    async def _share(self, key: tuple[Any, ...], command: Command) -> Any:
+    async def _propose_once(self, key: tuple[Any, ...], command: Command) -> Any:
         """Append a command to the Raft log and return its result.
 
         If an identical command is already in progress, wait for that command instead of appending a duplicate.
@@ -159,33 +159,33 @@ class Leader(RegistryLeader):
         status = self._member.status
         return status.leader == status.address
 
-    async def _lead(self) -> None:
+    async def _ensure_leading(self) -> None:
         """Ensure that this member is the leader and is ready for requests. Raises `Redirect` otherwise."""
         while True:
             status = self._member.status
             if status.leader != status.address:
                 raise Redirect(status.leader, retry_after_s=POLL_INTERVAL_S)
-            if self._term == status.term:
+            if self._ready_term == status.term:
                 return
-            async with self._beginning:
-                if self._term != self._member.status.term:
-                    await self._begin(status.term)
+            async with self._begin_lock:
+                if self._ready_term != self._member.status.term:
+                    await self._begin_term(status.term)
 
-    async def _begin(self, term: int) -> None:
+    async def _begin_term(self, term: int) -> None:
         # Once this command is applied, everything that earlier leaders confirmed is applied too.
         await self._propose(Lead(self._clock.now(), self._lease_s, self._bounds, FORMAT))
-        self._ends = dict.fromkeys(self._machine.table.leases, self._end_of_lease())
+        self._expires_at = dict.fromkeys(self._machine.table.leases, self._end_of_lease())
         self._expiring.clear()
-        self._term = term
+        self._ready_term = term
 
     def granted(self, lease: str) -> None:
         """Reset the expiry time of a lease that has just been granted or renewed through the Raft log."""
-        if self._term != _NO_TERM:
-            self._grant(lease)
+        if self._ready_term != _NO_TERM:
+            self._extend_lease(lease)
 
-    def _grant(self, lease: str) -> None:
-        self._ends.pop(lease, None)
-        self._ends[lease] = self._end_of_lease()
+    def _extend_lease(self, lease: str) -> None:
+        self._expires_at.pop(lease, None)
+        self._expires_at[lease] = self._end_of_lease()
 
     def _end_of_lease(self) -> float:
         return asyncio.get_running_loop().time() + self._lease_s
@@ -195,22 +195,24 @@ class Leader(RegistryLeader):
     async def expire_leases(self) -> None:
         """Remove expired leases whenever this member is the leader. Runs until cancelled."""
         loop = asyncio.get_running_loop()
-        is_lenient = False
+        extends_leases = False
         try:
             while True:
                 due = loop.time() + POLL_INTERVAL_S
                 await asyncio.sleep(POLL_INTERVAL_S)
                 if not self.leads():
-                    self._term = _NO_TERM
-                    self._ends.clear()
+                    self._ready_term = _NO_TERM
+                    self._expires_at.clear()
                     continue
                 # After this process was paused, renewals are still unread, so all leases are extended. That never
                 # happens twice in a row, or a leader that is always late would never expire a lease.
-                is_lenient = loop.time() - due > _PAUSE_S and not is_lenient
+                was_paused = loop.time() - due > _MAX_LATENESS_S
+                extended_last_time = extends_leases
+                extends_leases = was_paused and not extended_last_time
                 with contextlib.suppress(RpcError):  # retried by the next check or the next leader
-                    await self._lead()
-                    if is_lenient:
-                        self._ends = dict.fromkeys(self._ends, self._end_of_lease())
+                    await self._ensure_leading()
+                    if extends_leases:
+                        self._expires_at = dict.fromkeys(self._expires_at, self._end_of_lease())
                     await self._expire(loop.time())
         finally:
             for task in self._in_progress.values():
@@ -220,23 +222,22 @@ class Leader(RegistryLeader):
     async def _expire(self, now: float) -> None:
         # Skip the leases with a pending `Register` or `Renew` command, which is about to extend them.
         busy = {key[0] for key in self._in_progress}
-        ended = [lease for lease in self._ended(now) if lease not in busy]
+        ended = [lease for lease in self._expired_leases(now) if lease not in busy]
         if not ended:
             return
         for lease in ended:
-            del self._ends[lease]
+            del self._expires_at[lease]
         self._expiring.update(ended)
         try:
             await self._propose(Expire(ended))
         except RpcError:
             # Track these leases again, so that a later check expires them. A lease that was renewed keeps its new time.
-            # The others go to the end of `_ends`, out of order. `_ended` only reaches them once all earlier leases have
-            # been renewed or have expired, which can take up to `lease_s`.
+            # The others go to the end of `_expires_at`, out of order, which can delay their expiry by up to `lease_s`.
             for lease in ended:
-                self._ends.setdefault(lease, now)
+                self._expires_at.setdefault(lease, now)
             raise
         finally:
             self._expiring.difference_update(ended)
 
-    def _ended(self, now: float) -> Iterator[str]:
-        return itertools.takewhile(lambda lease: self._ends[lease] <= now, self._ends)
+    def _expired_leases(self, now: float) -> Iterator[str]:
+        return itertools.takewhile(lambda lease: self._expires_at[lease] <= now, self._expires_at)

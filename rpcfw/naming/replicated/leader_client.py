@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 _POLL_S = 0.05
 """The polling interval for leader changes, in case the leader hangs and is replaced during a request."""
-_FOR_CLIENTS = (
+_REQUEST_ERRORS = (
     Code.ABORTED,
     Code.FAILED_PRECONDITION,
     Code.INVALID_ARGUMENT,
@@ -70,7 +70,7 @@ class LeaderClient:
                         return asking.result()
                 except RpcError as error:
                     # Any other error, such as a redirect or a lost connection, is retried until `ends_at`.
-                    if error.code in _FOR_CLIENTS:
+                    if error.code in _REQUEST_ERRORS:
                         raise RpcError(error.code, error.message) from None
                 finally:
                     asking.cancel()
@@ -101,30 +101,30 @@ class Renewals:
     def __init__(self, leader_client: LeaderClient, patience_s: float) -> None:
         self._leader_client = leader_client
         self._patience_s = patience_s
-        self._next: list[Renewal] = []
-        self._sending: asyncio.Task[list[Granted | None]] | None = None
+        self._batch: list[Renewal] = []
+        self._batch_task: asyncio.Task[list[Granted | None]] | None = None
         self._tasks: set[asyncio.Task[list[Granted | None]]] = set()
 
     async def renew(self, lease: str, number: int) -> Granted | None:
         """Renew a lease as part of the next batch. Raises `RpcError` if no leader responds."""
-        if self._sending is None or len(self._next) >= _MAX_BATCH:
-            self._next = []
+        if self._batch_task is None or len(self._batch) >= _MAX_BATCH:
+            self._batch = []
             with outside_call():  # the batch must not inherit one caller's deadline
-                self._sending = asyncio.create_task(self._send(self._next))
-            self._tasks.add(self._sending)
-            self._sending.add_done_callback(self._ended)
-        place, sending = len(self._next), self._sending
-        self._next.append(Renewal(lease, number))
+                self._batch_task = asyncio.create_task(self._send(self._batch))
+            self._tasks.add(self._batch_task)
+            self._batch_task.add_done_callback(self._on_batch_done)
+        place, sending = len(self._batch), self._batch_task
+        self._batch.append(Renewal(lease, number))
         return (await shielded(sending))[place]
 
     async def _send(self, renewals: list[Renewal]) -> list[Granted | None]:
         await asyncio.sleep(_BATCH_S)
         # Close this batch to further renewals, unless it became full and `renew` has already started another.
-        if self._next is renewals:
-            self._sending = None
+        if self._batch is renewals:
+            self._batch_task = None
         return await self._leader_client.ask(lambda leader: leader.renew(renewals), self._patience_s)
 
-    def _ended(self, task: asyncio.Task[list[Granted | None]]) -> None:
+    def _on_batch_done(self, task: asyncio.Task[list[Granted | None]]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()  # mark the exception as retrieved

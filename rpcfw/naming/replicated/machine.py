@@ -32,7 +32,8 @@ class RegistryMachine:
 
     Attributes:
         changed: called with each service that has changed.
-        applied: called after each command, with the ID of the granted lease, or an empty string if none was granted.
+        applied: called after each command, with the lease ID of a `Register` (even a rejected one) or a successful
+            `Renew`, or else with an empty string.
         table: the leases, registrations and names.
         count: the number of applied commands. Members with the same count have the same table.
         clock: the time of the latest command, in seconds since the first leader started.
@@ -62,7 +63,7 @@ class RegistryMachine:
         try:
             change = decode(command)
             if isinstance(change, Lead):
-                _check(change.format)
+                _check_format(change.format)
         except ValueError as error:
             self.fault = str(error)
             raise UnknownCommand(self.fault) from error
@@ -74,17 +75,17 @@ class RegistryMachine:
                     granted = change.lease
                     return self._register(change)
                 case Renew():
-                    # `kept` is None if the lease was not renewed. Otherwise it has a refusal for each lost name.
-                    kept = self.table.renew(self._advance_clock(change.at), change.lease, change.number)
-                    granted = change.lease if kept is not None else ""
-                    return kept
+                    # `renew` returns None if the lease or its sequence number is unknown.
+                    lost_names = self.table.renew(self._advance_clock(change.at), change.lease, change.number)
+                    granted = change.lease if lost_names is not None else ""
+                    return lost_names
                 case Expire():
                     self.table.end(change.leases)
                 case Unbind():
                     self.table.unbind_from(change.name, change.lease, change.number)
                 case Lead():
                     self._advance_clock(change.at)
-                    self._govern(change.lease_s, change.bounds)
+                    self._configure(change.lease_s, change.bounds)
             return []
         finally:
             self.applied(granted)
@@ -108,9 +109,9 @@ class RegistryMachine:
     def load(self, state: bytes) -> None:
         """Replace the state with a snapshot. Raises `ValueError` if the snapshot cannot be read."""
         saved = msgspec.msgpack.decode(state, type=_Saved)
-        _check(saved.format)
+        _check_format(saved.format)
         self.count, self.clock = saved.count, saved.clock
-        self._govern(saved.lease_s, saved.bounds)
+        self._configure(saved.lease_s, saved.bounds)
         self.table.restore(saved.table)
         self.applied("")
 
@@ -118,9 +119,9 @@ class RegistryMachine:
         """Call the current `changed` callback, which `RegistryMember` sets after the table has been created."""
         self.changed(service)
 
-    def _govern(self, lease_s: float, bounds: RegistryLimits) -> None:
+    def _configure(self, lease_s: float, bounds: RegistryLimits) -> None:
         self._bounds = bounds
-        self.table.govern(lease_s, bounds)
+        self.table.configure(lease_s, bounds)
 
     def _advance_clock(self, at: float) -> float:
         """Advance the clock. It never moves backwards, even if a new leader's clock is slightly behind."""
@@ -128,7 +129,7 @@ class RegistryMachine:
         return self.clock
 
 
-def _check(number: int) -> None:
+def _check_format(number: int) -> None:
     if number > FORMAT:
         raise ValueError(
             f"the registry's data was written by a newer version of rpcfw (format version {number}, but the latest "

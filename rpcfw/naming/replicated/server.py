@@ -27,13 +27,13 @@ from rpcfw.naming.streams import RegistryStatus, Streams
 if TYPE_CHECKING:
     from rpcfw.raft import Member
 
-_CHANGING_S = 4.0
+_WRITE_TIMEOUT_S = 4.0
 """How long a change waits for a leader. An election takes about two seconds, and clients wait five."""
-_READING_S = 3.0
+_READ_TIMEOUT_S = 3.0
 """How long a name lookup waits for a leader before it uses this member's local data."""
-_ALONE_S = 3.0
+_ISOLATED_AFTER_S = 3.0
 """After this time without a leader, a member's data may be incomplete."""
-_LONG_AGO_S = 86_400.0
+_AGE_PENALTY_S = 86_400.0
 """Added to the age of registrations at a member without a leader, so that clients prefer those of other members."""
 
 
@@ -64,7 +64,7 @@ class RegistryMember(NameService):
         self._clock = RegistryClock()
         self.leader = Leader(member, machine, self._clock, lease_s, bounds)
         self._leader_client = LeaderClient(member, self.leader, clients)
-        self._renewals = Renewals(self._leader_client, _CHANGING_S)
+        self._renewals = Renewals(self._leader_client, _WRITE_TIMEOUT_S)
         self._streams = Streams(f"{new_rng().getrandbits(64):016x}", bounds, self._status)
         self._applied = asyncio.Event()
         self._is_current = False
@@ -78,7 +78,7 @@ class RegistryMember(NameService):
         """Validate a registration request and forward it to the leader. See `NameService.register`."""
         checked(lease, registrations, names)
         request = Request(client_of_call(), lease, number, registrations, names)
-        return await self._leader_client.ask(lambda leader: leader.register(request), _CHANGING_S)
+        return await self._leader_client.ask(lambda leader: leader.register(request), _WRITE_TIMEOUT_S)
 
     async def renew(self, lease: str, number: int) -> Granted | None:
         """Forward a lease renewal to the leader. Returns None if the lease or sequence number is unknown."""
@@ -93,10 +93,10 @@ class RegistryMember(NameService):
 
         If the request to the leader is retried, a newer binding of the same name is not removed.
         """
-        await self._catch_up(_CHANGING_S)
+        await self._catch_up(_WRITE_TIMEOUT_S)
         holder = self._machine.table.holder(name)
         if holder is not None:
-            await self._leader_client.ask(lambda leader: leader.unbind(name, *holder), _CHANGING_S)
+            await self._leader_client.ask(lambda leader: leader.unbind(name, *holder), _WRITE_TIMEOUT_S)
         return holder is not None
 
     # ------------------------------------------------------------------------------------------------ reading
@@ -115,35 +115,36 @@ class RegistryMember(NameService):
 
     async def find(self, name: str) -> Answer:
         """Find the server that a name is bound to."""
-        status = await self._read()
+        status = await self._synced_status()
         binding = self._machine.table.names.get(name)
         return Answer(bound(name, binding, status.now) if binding else None, status.settling_s)
 
     async def names(self) -> list[Bound]:
         """Return all bound names with their servers."""
-        now = (await self._read()).now
+        now = (await self._synced_status()).now
         return [bound(name, binding, now) for name, binding in sorted(self._machine.table.names.items())]
 
-    async def _read(self) -> RegistryStatus:
+    async def _synced_status(self) -> RegistryStatus:
         """Synchronize with the leader if it is reachable, and return this member's status."""
         try:
-            await self._catch_up(_READING_S)
+            await self._catch_up(_READ_TIMEOUT_S)
         except RpcError:
-            return self._alone()
+            return self._isolated_status()
         return self._status()
 
     # ------------------------------------------------------------------------------------------------ status
 
     def _status(self) -> RegistryStatus:
         if not self._is_current:
-            return self._alone()
+            return self._isolated_status()
         now = self._clock.now()  # time since the first leader started and servers began to register
-        # The second value, `settling_s`, is how much longer the data may be incomplete. Servers get one lease duration
-        # to register with a new registry. `_alone` always reports a full lease duration.
-        return RegistryStatus(now, max(0.0, self._machine.table.lease_s - now))
+        # A new registry's data may be incomplete until servers have had one lease duration to register.
+        return RegistryStatus(now, settling_s=max(0.0, self._machine.table.lease_s - now))
 
-    def _alone(self) -> RegistryStatus:
-        return RegistryStatus(self._clock.now() + _LONG_AGO_S, self._machine.table.lease_s, is_alone=True)
+    def _isolated_status(self) -> RegistryStatus:
+        return RegistryStatus(
+            self._clock.now() + _AGE_PENALTY_S, settling_s=self._machine.table.lease_s, is_alone=True
+        )
 
     async def _catch_up(self, patience_s: float) -> None:
         """Wait until this member has applied all committed changes. Raises `RpcError` on failure or timeout."""
@@ -191,20 +192,20 @@ class RegistryMember(NameService):
             if self._member.status.leader is not None:
                 last_contact_at = now
                 if not was_current:
-                    self._is_current = await self._is_up_to_date()
-            elif now - last_contact_at > _ALONE_S:
+                    self._is_current = await self._try_catch_up()
+            elif now - last_contact_at > _ISOLATED_AFTER_S:
                 self._is_current = False
             # Clients treat the list of an isolated member as incomplete for only one lease duration. The member
-            # therefore resends its status every `lasts_s`, before clients would consider the list complete.
-            lasts_s = self._machine.table.lease_s / 2
-            if self._is_current != was_current or (not self._is_current and now - notified_at > lasts_s):
+            # therefore resends its status every `resend_s`, before clients would consider the list complete.
+            resend_s = self._machine.table.lease_s / 2
+            if self._is_current != was_current or (not self._is_current and now - notified_at > resend_s):
                 notified_at = now
                 self._streams.refresh()
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _is_up_to_date(self) -> bool:
+    async def _try_catch_up(self) -> bool:
         try:
-            await self._catch_up(_CHANGING_S)
+            await self._catch_up(_WRITE_TIMEOUT_S)
         except RpcError:
             return False
         return True

@@ -61,7 +61,7 @@ class SavedTable(msgspec.Struct):
 class ReplicatedTable(LeaseTable):
     """The leases, registrations and names of a replicated registry, changed only by Raft log commands."""
 
-    def govern(self, lease_s: float, bounds: RegistryLimits) -> None:
+    def configure(self, lease_s: float, bounds: RegistryLimits) -> None:
         """Set the lease duration and resource limits to those of a newly elected leader."""
         self._lease_s, self._bounds = lease_s, bounds
 
@@ -95,7 +95,7 @@ class ReplicatedTable(LeaseTable):
 
     # ------------------------------------------------------------------------------------ checks for the leader
 
-    def is_kept(
+    def is_unchanged(
         self, lease_id: str, number: int, registrations: Sequence[str], names: Sequence[Claim]
     ) -> bool:
         """Return whether the table already contains exactly these registrations and names for the lease.
@@ -110,10 +110,10 @@ class ReplicatedTable(LeaseTable):
             and not lease.lost
             and {text for text, _ in lease.declared.values()} == {*registrations}
             and lease.claims == {claim.name: claim for claim in names}
-            and self.is_whole(lease_id)
+            and self.has_all_registrations(lease_id)
         )
 
-    def is_whole(self, lease_id: str) -> bool:
+    def has_all_registrations(self, lease_id: str) -> bool:
         """Return whether all of a lease's registrations are still present in the table."""
         by_service = self._by_service
         return all(

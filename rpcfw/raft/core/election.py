@@ -23,8 +23,7 @@ class Election:
         # Votes are stored as 1 or 0, so that `Configuration.reached` returns 1 if they form a majority.
         self._granted: dict[str, int] = {}
         self._recovering: dict[str, int] = {}
-        # A voter's entry is 1 until it rejects the request.
-        self._open: dict[str, int] = {}
+        self._not_rejected: dict[str, int] = {}
         if not pre_vote:
             replica.enter_term(replica.term + 1)
             replica.vote = replica.id
@@ -32,7 +31,7 @@ class Election:
         term = replica.term + 1 if pre_vote else replica.term
         request = RequestVote(term, replica.id, log.last_index, log.last_term, pre_vote, transfer)
         for voter in sorted({*log.configuration.voters, *log.configuration.outgoing}):
-            self._open[voter] = 1
+            self._not_rejected[voter] = 1
             if voter != replica.id:
                 replica.send(voter, request)
         if pre_vote:
@@ -47,7 +46,7 @@ class Election:
         elif granted:
             self._granted[voter] = 1
         else:
-            self._open[voter] = 0
+            self._not_rejected[voter] = 0
 
     @property
     def won(self) -> bool:
@@ -84,13 +83,13 @@ class Election:
         """A human-readable reason why the election has not been won yet."""
         configuration, recovering = self._replica.log.configuration, self._recovering.keys()
         voters = {*configuration.voters, *configuration.outgoing}
-        # The voters that have replied: with a rejection, a vote, or a vote while recovering.
-        heard = {voter for voter in voters if not self._open[voter]} | self._granted.keys() | recovering
-        silent = ", ".join(sorted(voters - heard))
+        rejecting = {voter for voter in voters if not self._not_rejected[voter]}
+        replied = rejecting | self._granted.keys() | recovering
+        silent = ", ".join(sorted(voters - replied))
         # If every voter that replied is recovering, this looks like a new cluster, whose disks all start empty.
-        if silent and voters & heard <= recovering:
+        if silent and (voters & replied) <= recovering:
             return f"a new cluster needs all of its voters to start; no response from {silent}"
-        if silent and configuration.reached(dict.fromkeys(heard, 1)) == 0:
+        if silent and configuration.reached(dict.fromkeys(replied, 1)) == 0:
             return f"a majority of the members cannot be reached; no response from {silent}"
         # All voters have replied, but those that still have their data are not a majority.
         if not silent and recovering and configuration.reached(dict.fromkeys(voters - recovering, 1)) == 0:
@@ -100,7 +99,7 @@ class Election:
     @property
     def lost(self) -> bool:
         """Whether this node can no longer get enough votes to win the election."""
-        return self._replica.log.configuration.reached(self._open) == 0
+        return self._replica.log.configuration.reached(self._not_rejected) == 0
 
 
 def answer(replica: Replica, request: RequestVote, hears_leader: bool) -> bool:

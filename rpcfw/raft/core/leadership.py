@@ -39,7 +39,7 @@ class Leadership:
         self._lease_from: int | None = None
         self._reads = ReadQueue()
         self.successor: str | None = None
-        self._successor_until = 0
+        self._transfer_deadline = 0
         self.asked: str | None = None
         self._may_be_replaced = False
         self._first_index = replica.log.last_index + 1
@@ -61,7 +61,7 @@ class Leadership:
         """
         self._now += 1
         options = self._replica.options
-        if self.successor is not None and self._now >= self._successor_until:
+        if self.successor is not None and self._now >= self._transfer_deadline:
             self.successor = None
         if self._now % options.heartbeat_ticks:
             return True
@@ -81,7 +81,7 @@ class Leadership:
         # The leader's read lease may expire as a result, but followers are not considered unresponsive because of the
         # pause.
         self._now += ticks
-        self._successor_until += ticks
+        self._transfer_deadline += ticks
         for progress in self.progress.values():
             progress.heard_at += ticks
         self._begin_round()
@@ -118,7 +118,7 @@ class Leadership:
     def _end_rounds(self) -> None:
         """Release the pending reads for which a majority has confirmed that this node is still the leader."""
         confirmed = self._reached({peer: progress.round for peer, progress in self.progress.items()})
-        if confirmed in self._round_began:
+        if confirmed in self._round_began:  # otherwise, no new round has been confirmed
             self._lease_from = self._round_began[confirmed]
             for number in [number for number in self._round_began if number <= confirmed]:
                 del self._round_began[number]
@@ -141,7 +141,8 @@ class Leadership:
 
         The leader of a new cluster only accepts commands once its first log entry has been committed.
         """
-        self._is_founding = self._is_founding and not self._knows_commit
+        if self._is_founding and self._knows_commit:
+            self._is_founding = False
         return not self._is_founding
 
     def _append(self, data: bytes | None = None, configuration: Configuration | None = None) -> Entry:
@@ -152,7 +153,7 @@ class Leadership:
 
     def flush(self) -> None:
         """Send each follower the log entries it is missing, unless too many messages are still unacknowledged."""
-        if self._reads.wants_round and self._knows_commit:
+        if self._reads.needs_round and self._knows_commit:
             self._begin_round()
         replica, last = self._replica, self._replica.log.last_index
         for peer, progress in self.progress.items():
@@ -160,7 +161,7 @@ class Leadership:
             if (progress.next <= last or progress.flow is not Flow.PIPELINE) and peer != replica.id:
                 progress.send(peer, replica, self._now, self._round)
 
-    def _hear(self, reply: AppendReply | HeartbeatReply, to_round: int = 0) -> Progress | None:
+    def _record_reply(self, reply: AppendReply | HeartbeatReply, to_round: int = 0) -> Progress | None:
         """Record a follower's reply and return that follower's replication progress.
 
         Return None if the follower has been removed, or has lost its stored data since it sent the reply.
@@ -183,7 +184,7 @@ class Leadership:
 
     def on_append_reply(self, reply: AppendReply) -> None:
         """Handle a follower's reply to an `AppendEntries` or `InstallSnapshot` request."""
-        progress = self._hear(reply)
+        progress = self._record_reply(reply)
         if progress is None:
             return
         if reply.accepted:
@@ -194,7 +195,7 @@ class Leadership:
 
     def on_heartbeat_reply(self, reply: HeartbeatReply) -> None:
         """Handle a follower's reply to a heartbeat."""
-        progress = self._hear(reply, reply.round)
+        progress = self._record_reply(reply, reply.round)
         if progress is None:
             return
         progress.replied(reply)
@@ -373,7 +374,7 @@ class Leadership:
                 f"cannot transfer leadership to {successor}: the target must be another voting member"
             )
         self.successor, self.asked = successor, None
-        self._successor_until = self._now + replica.options.election_ticks
+        self._transfer_deadline = self._now + replica.options.election_ticks
         self._hand_over()
 
     def _hand_over(self) -> None:

@@ -32,7 +32,7 @@ class Log:
 
     def __init__(self, snapshot: Snapshot, entries: Sequence[Entry] = ()) -> None:
         self.truncations = 0
-        self._begin(snapshot)
+        self._reset_to(snapshot)
         # Entries from before the snapshot were kept for lagging followers. The oldest one only supplies the term at
         # `start_index`, because the term of its predecessor is unknown.
         if entries and entries[0].index <= snapshot.index:
@@ -43,12 +43,13 @@ class Log:
         # After a snapshot was received from the leader, the disk may still hold the old log. Discard that log if it
         # ends before the snapshot's index, or has another term at that index.
         if self.term_at(snapshot.index) != snapshot.term:
-            self._begin(snapshot)
-        self.synced = self._written = self.last_index
+            self._reset_to(snapshot)
+        # `_submitted` is the last index that was passed to the driver for writing. It may not be on disk yet.
+        self.synced = self._submitted = self.last_index
 
-    def _begin(self, snapshot: Snapshot) -> None:
+    def _reset_to(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
-        self.start_index = self.last_index = self.synced = self._written = snapshot.index
+        self.start_index = self.last_index = self.synced = self._submitted = snapshot.index
         self.start_term = self.last_term = snapshot.term
         self._entries: list[Entry] = []
         self._configurations = [(snapshot.index, snapshot.configuration)]
@@ -159,8 +160,8 @@ class Log:
 
         Returns None if the log already contains all of the entries.
         """
-        if not entries or entries[0].index > self.last_index:
-            return 0 if entries else None
+        if entries and entries[0].index > self.last_index:  # the usual case: all entries are new
+            return 0
         for position, entry in enumerate(entries):
             if entry.index > self.start_index and self.term_at(entry.index) != entry.term:
                 return position
@@ -174,12 +175,12 @@ class Log:
         while self._configurations[-1][0] >= index:
             self._configurations.pop()
         self.synced = min(self.synced, self.last_index)
-        self._written = min(self._written, self.last_index)
+        self._submitted = min(self._submitted, self.last_index)
         self.truncations += 1
 
     def restore(self, snapshot: Snapshot) -> None:
         """Reset the log to a snapshot received from the leader."""
-        self._begin(snapshot)
+        self._reset_to(snapshot)
         self.synced = 0  # the snapshot itself is yet to be written
         self.truncations += 1
 
@@ -210,10 +211,10 @@ class Log:
 
     def take_unwritten(self) -> tuple[Entry, ...]:
         """Return the log entries that still have to be written to disk. Each entry is returned only once."""
-        if self._written == self.last_index:
+        if self._submitted == self.last_index:
             return ()
-        entries = self.between(self._written + 1, self.last_index)
-        self._written = self.last_index
+        entries = self.between(self._submitted + 1, self.last_index)
+        self._submitted = self.last_index
         return entries
 
     def mark_synced(self, index: int, truncations: int) -> None:

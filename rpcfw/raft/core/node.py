@@ -66,7 +66,8 @@ class Node:
         self._tickets = 0
         self._obstacle = ""
         self._leader_pause = 0
-        # Before a restart, the node may have promised a leader not to vote for others (see `answer`).
+        # A restarted node may have just acknowledged a heartbeat, on which the leader's read lease depends. It must
+        # not vote for `election_ticks`, so it starts as if it had just heard the leader. A new node can vote at once.
         self._silence = 0 if self._replica.term else self._replica.options.election_ticks
         self._reset_timer()
 
@@ -155,7 +156,7 @@ class Node:
         Raises:
             NotLeader: if this node is not the leader.
         """
-        return self._lead().propose(data)
+        return self._require_leadership().propose(data)
 
     def read(self) -> int:
         """Request a linearizable read. The result appears in `Ready.reads`.
@@ -168,7 +169,7 @@ class Node:
         Raises:
             NotLeader: if this node is not the leader.
         """
-        leadership = self._lead()
+        leadership = self._require_leadership()
         self._tickets += 1
         leadership.read(self._tickets)
         return self._tickets
@@ -182,7 +183,7 @@ class Node:
             NotLeader: if this node is not the leader.
             ChangeRefused: if the change is invalid or another one is in progress.
         """
-        return self._lead().change_members(voters, learners)
+        return self._require_leadership().change_members(voters, learners)
 
     def transfer(self, successor: str) -> None:
         """Transfer leadership to another voter. The transfer is abandoned after an election timeout.
@@ -191,9 +192,9 @@ class Node:
             NotLeader: if this node is not the leader.
             ChangeRefused: if the successor is not another voter.
         """
-        self._lead().transfer(successor)
+        self._require_leadership().transfer(successor)
 
-    def _lead(self) -> Leadership:
+    def _require_leadership(self) -> Leadership:
         if self._leadership is None:
             raise NotLeader(self.id, self.leader)
         return self._leadership
@@ -267,9 +268,9 @@ class Node:
         if self._replica.log.may_lead(self.id, self.commit):
             self._replica.leader = None
             self._election = Election(self._replica, pre_vote=not transfer, transfer=transfer)
-            self._conclude()
+            self._conclude_election()
 
-    def _conclude(self) -> None:
+    def _conclude_election(self) -> None:
         """Change this node's role if the election has been won or lost."""
         election = self._election
         if election is None:
@@ -323,6 +324,7 @@ class Node:
             hears_leader = False  # the leader itself is campaigning, so it has stepped down
         if not request.pre_vote:
             if hears_leader and request.term >= self.term:
+                # Do not even adopt the term, or a disconnected or removed node could depose a healthy leader.
                 return
             if request.term > self.term:
                 self._follow(request.term, None)
@@ -338,9 +340,9 @@ class Node:
             asked_for = self.term + 1 if reply.pre_vote and reply.granted else self.term
             if reply.term == asked_for:
                 election.count(reply.sender, reply.granted, reply.recovery)
-                self._conclude()
+                self._conclude_election()
 
-    def _hear(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> Following | None:
+    def _accept_leader(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> Following | None:
         """Record a message from a leader. If the message has an outdated term, reject it and return None."""
         if message.term < self.term:
             # Only the term of this reply matters: it makes the outdated leader step down.
@@ -359,7 +361,7 @@ class Node:
         return self._following
 
     def _on_leader(self, message: AppendEntries | Heartbeat | InstallSnapshot) -> None:
-        following = self._hear(message)
+        following = self._accept_leader(message)
         if following is not None:
             following.take(message)
 
@@ -403,6 +405,7 @@ class Node:
         if last > replica.handed_out:
             committed = log.between(replica.handed_out + 1, last)
             replica.handed_out = last
+        # A received snapshot needs no check here, because it always comes with a reply to the leader.
         if not (
             replica.messages
             or entries
@@ -437,7 +440,7 @@ class Node:
             self._leave_if_removed()
         elif self._election is not None and not self._election.pre_vote and self._replica.is_durable:
             self._election.count(self.id, granted=True, recovery=self._replica.recovery)
-            self._conclude()
+            self._conclude_election()
 
 
 _STEPS: dict[type, Callable[[Node, Any], None]] = {

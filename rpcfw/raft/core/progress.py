@@ -38,8 +38,8 @@ class Progress:
 
     __slots__ = (
         "_in_flight",
-        "_resend_at",
         "_sent_in_round",
+        "_snapshot_deadline",
         "flow",
         "heard_at",
         "match",
@@ -57,7 +57,7 @@ class Progress:
         self.round = 0
         self._in_flight: deque[int] = deque()  # last index of each unacknowledged message
         self._sent_in_round = 0
-        self._resend_at = 0
+        self._snapshot_deadline = 0
 
     # ------------------------------------------------------------------------------------------------- sending
 
@@ -73,7 +73,7 @@ class Progress:
                 self.flow = Flow.SNAPSHOT
                 self._in_flight.clear()
                 self.next = log.snapshot.index + 1
-                self._resend_at = now + replica.options.snapshot_ticks
+                self._snapshot_deadline = now + replica.options.snapshot_ticks
                 replica.send(peer, InstallSnapshot(replica.term, replica.id, log.snapshot))
                 return
             entries = log.batch(self.next, replica.options.max_batch_bytes)
@@ -90,9 +90,9 @@ class Progress:
         if self.flow is Flow.PIPELINE:
             return self.next <= log.last_index and len(self._in_flight) < max_in_flight
         if self.flow is Flow.SNAPSHOT:
-            if now < self._resend_at:
+            if now < self._snapshot_deadline:
                 return False
-            self.probe(self.match + 1)
+            self.probe(self.match + 1)  # the snapshot was not acknowledged in time, so start again
         return not self._in_flight
 
     def probe(self, next_index: int) -> None:
@@ -118,7 +118,7 @@ class Progress:
         # that it has received or that are still on their way.
         elif received >= self.next - 1:
             self.flow = Flow.PIPELINE
-            self.next = max(received, *self._in_flight, 0) + 1
+            self.next = max(received, max(self._in_flight, default=0)) + 1
 
     def refused(self, reply: AppendReply, log: Log) -> None:
         """Handle a follower's rejection of log entries, by retrying from an earlier position in the log."""

@@ -57,21 +57,21 @@ class Recoveries:
 
     def __init__(self, numbers: Mapping[str, int], first_index: int) -> None:
         self.pending = {member: Recovery(number, first_index) for member, number in numbers.items()}
-        self._over: dict[str, Recovery] = {}
+        self._completed: dict[str, Recovery] = {}
 
     def is_new(self, member: str, number: int) -> bool:
         """Return whether a member's report of possible data loss is new to the leader."""
-        known = self.pending.get(member) or self._over.get(member)
+        known = self.pending.get(member) or self._completed.get(member)
         return number != 0 and (known is None or known.number != number)
 
     def begin(self, member: str, number: int, ends_at: int, heard_in: int) -> None:
         """Record that a member may have lost its data and must catch up before it counts towards a majority."""
-        self._over.pop(member, None)
+        self._completed.pop(member, None)
         self.pending[member] = Recovery(number, ends_at, heard_in)
 
     def forget_others(self, members: Container[str]) -> None:
         """Discard the recovery records of nodes that are no longer in `members`."""
-        for known in (self.pending, self._over):
+        for known in (self.pending, self._completed):
             for gone in [member for member in known if member not in members]:
                 del known[gone]
 
@@ -81,16 +81,19 @@ class Recoveries:
         Return False if the reply is outdated, because it was sent before the member lost its data.
         """
         # `number` is the recovery number in the reply, or 0 if the member is not recovering.
+        # `to_round` is the heartbeat round that the reply answers, or 0 for other replies.
         recovery = self.pending.get(member)
         if number:
             if recovery is None:  # the member missed the notification that its recovery is complete
-                self.pending[member] = self._over.pop(member)
-        elif recovery is not None:
-            # Before the member is notified, a 0 normally predates the data loss, and is ignored. But a 0 that answers a
-            # heartbeat sent after `heard_in` is newer than the record. The record then came from a delayed reply, for
-            # example from an earlier disk, and the member has recovered since. End the recorded recovery, because the
-            # leader would otherwise wait for it forever.
-            if not recovery.is_notified and to_round <= recovery.heard_in:
-                return False
-            self._over[member] = self.pending.pop(member)
+                self.pending[member] = self._completed.pop(member)
+            return True
+        if recovery is None:
+            return True
+        # The reply says that the member is not recovering, but the leader's record says that it is.
+        may_predate_loss = to_round <= recovery.heard_in
+        if may_predate_loss and not recovery.is_notified:
+            return False
+        # Usually, the member has received its notification. Otherwise, the record came from a delayed reply and the
+        # member has recovered since. Keeping that record would make the leader wait forever.
+        self._completed[member] = self.pending.pop(member)
         return True

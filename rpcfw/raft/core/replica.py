@@ -47,7 +47,7 @@ class Replica:
 
     @property
     def is_durable(self) -> bool:
-        """Whether the current term and vote are on disk."""
+        """Whether the current term, vote and recovery number are on disk."""
         return self._matches(self._synced)
 
     def _matches(self, state: HardState) -> bool:
