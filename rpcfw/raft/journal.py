@@ -33,6 +33,7 @@ class JournalContents:
         self.hard_state = stored.hard_state
         self.snapshot = stored.snapshot
         self.entries = [*stored.entries]
+        # The last log index at the start of each segment, by segment number.
         self.segments: dict[int, int] = {}
 
     async def read(self, storage: Storage, *, force: bool = False) -> tuple[str, bytes, int]:
@@ -48,7 +49,7 @@ class JournalContents:
         for name in names:
             number = int(name.removeprefix(_SEGMENT))
             if self.segments and number - 1 not in self.segments:
-                raise JournalDamaged(f"journal file {_name(number - 1)} is missing")
+                raise JournalDamaged(f"journal file {_segment_file(number - 1)} is missing")
             content = await storage.read(name)
             records, end = decode(content, name, force=force)
             self.segments[number] = self.last_index
@@ -109,7 +110,7 @@ class Journal:
         self._hard_state, self._snapshot = stored.hard_state, stored.snapshot
         self._last_index = stored.entries[-1].index if stored.entries else stored.snapshot.index
         self._queue: list[Record] = []
-        self._queued: asyncio.Future[None] | None = None
+        self._queue_synced: asyncio.Future[None] | None = None
         self._writing: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
 
@@ -140,11 +141,11 @@ class Journal:
         log = JournalContents(first or Stored())
         name, content, end = await log.read(storage)
         stored = log.stored()
+        # A segment without a complete record is deleted below.
         kept = content[:end] if end > len(HEADER) else b""
-        # Acknowledged data may be lost in two cases: the file ends with damage that a crash cannot cause, or the
-        # journal ends before the entry `acknowledged`. `is_torn` is true for both an intact file and a partial write.
-        # `name` is empty if there is no journal file.
-        if not is_torn(content, end) or (name and max(log.last_index, log.snapshot.index) < acknowledged):
+        is_corrupt = end < len(content) and not is_torn(content, end)
+        is_truncated = bool(log.segments) and max(log.last_index, log.snapshot.index) < acknowledged
+        if is_corrupt or is_truncated:
             damage = (
                 f"journal file {name} is damaged at byte {end}, in a write that may have been acknowledged"
             )
@@ -193,23 +194,23 @@ class Journal:
     def _add(self, records: Iterable[Record]) -> asyncio.Future[None]:
         if self._failure is not None:
             raise RuntimeError("the journal must be reopened after a write error") from self._failure
-        if self._queued is None:
-            self._queued = asyncio.get_running_loop().create_future()
+        if self._queue_synced is None:
+            self._queue_synced = asyncio.get_running_loop().create_future()
         self._queue += records
         if self._writing is None:
             self._writing = asyncio.create_task(self._write_queue())
-        return shielded(self._queued)
+        return shielded(self._queue_synced)
 
     async def _write_queue(self) -> None:
-        while self._queued is not None:
-            records, done = self._queue, self._queued
-            self._queue, self._queued = [], None
+        while self._queue_synced is not None:
+            records, done = self._queue, self._queue_synced
+            self._queue, self._queue_synced = [], None
             try:
                 if records:
                     await self._sync(records)
             except BaseException as error:
                 self._failure = error
-                for waiting in (done, self._queued):
+                for waiting in (done, self._queue_synced):
                     if waiting is not None and isinstance(error, asyncio.CancelledError):
                         waiting.cancel()
                     elif waiting is not None:
@@ -226,16 +227,16 @@ class Journal:
             await asyncio.wait([self._writing])
 
     async def _sync(self, records: list[Record]) -> None:
-        begins = self._size >= self._segment_bytes
-        if begins:
+        starts_segment = self._size >= self._segment_bytes
+        if starts_segment:
             number = max(self._segments, default=0) + 1
             self._segments[number] = self._last_index
             self._size = 0
             # Each segment repeats these two records, because compaction deletes the earlier segments.
             records = [self._hard_state, self._snapshot, *records]
-        name = _name(max(self._segments))
+        name = _segment_file(max(self._segments))
         encoded = [encode(record, self._size) for record in records]
-        data = b"".join([HEADER, *encoded] if begins else encoded)
+        data = b"".join([HEADER, *encoded] if starts_segment else encoded)
         await self._storage.append(name, data, sync=True)
         self._size += len(data)
         for record in records:
@@ -257,7 +258,7 @@ class Journal:
         a crash could leave the file incomplete.
         """
         # The state is written in chunks so that log writes can proceed in between.
-        name, checksum = _state(snapshot), await asyncio.to_thread(zlib.crc32, state)
+        name, checksum = _state_file(snapshot), await asyncio.to_thread(zlib.crc32, state)
         await self._storage.replace(name, checksum.to_bytes(4, "big") + state[:_PIECE_BYTES])
         for start in range(_PIECE_BYTES, len(state), _PIECE_BYTES):
             await self._storage.append(name, state[start : start + _PIECE_BYTES])
@@ -272,12 +273,12 @@ class Journal:
         if not snapshot.index:
             return None
         try:
-            content = await self._storage.read(_state(snapshot))
+            content = await self._storage.read(_state_file(snapshot))
         except FileNotFoundError:
-            raise JournalDamaged(f"snapshot file {_state(snapshot)} is missing") from None
+            raise JournalDamaged(f"snapshot file {_state_file(snapshot)} is missing") from None
         state = await asyncio.to_thread(_verified, content)
         if state is None:
-            raise JournalDamaged(f"snapshot file {_state(snapshot)} is damaged")
+            raise JournalDamaged(f"snapshot file {_state_file(snapshot)} is damaged")
         return state
 
     async def compact(self, snapshot: Snapshot, state: bytes, first: int) -> None:
@@ -294,13 +295,13 @@ class Journal:
         first = min(first, snapshot.index + 1)
         while len(self._segments) > 1:
             oldest, next_one = sorted(self._segments)[:2]
-            # This is the index at which the oldest segment ends.
-            if self._segments[next_one] >= first:
+            oldest_ends_at = self._segments[next_one]
+            if oldest_ends_at >= first:
                 break
-            await self._storage.remove(_name(oldest))
+            await self._storage.remove(_segment_file(oldest))
             del self._segments[oldest]
         for name in await self._storage.list_files():
-            if name.startswith(_STATE) and name < _state(snapshot):
+            if name.startswith(_STATE) and name < _state_file(snapshot):
                 await self._storage.remove(name)
 
 
@@ -314,11 +315,11 @@ def _verified(content: bytes) -> bytes | None:
     return state.getvalue() if checksum.to_bytes(4, "big") == content[:4] else None
 
 
-def _name(segment: int) -> str:
+def _segment_file(segment: int) -> str:
     return f"{_SEGMENT}{segment:010}"
 
 
-def _state(snapshot: Snapshot) -> str:
+def _state_file(snapshot: Snapshot) -> str:
     return f"{_STATE}{snapshot.index:020}-{snapshot.term}"
 
 

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import rpcfw
 from rpcfw._core.text.logs import get_logger
@@ -67,6 +67,14 @@ class Status:
     cluster: str | None = None
     problem: str = ""
     snapshot_error: str = ""
+
+
+class _Parts(NamedTuple):
+    """The components that only exist once a member has started."""
+
+    driver: Driver
+    snapshots: Snapshots
+    peers: Peers
 
 
 class Member:
@@ -131,7 +139,7 @@ class Member:
         self._acknowledged = 0
         self._options = options or MemberOptions()
         self._stack = AsyncExitStack()
-        self._parts: tuple[Driver, Snapshots, Peers] | None = None
+        self._parts: _Parts | None = None
         self.service = PeerService(self)
 
     # ------------------------------------------------------------------------------------------------- public API
@@ -230,7 +238,7 @@ class Member:
     # -------------------------------------------------------------------------------------------------- lifecycle
 
     @property
-    def _running(self) -> tuple[Driver, Snapshots, Peers]:
+    def _running(self) -> _Parts:
         if self._parts is None:
             message = f"{self._address} has not been started; start the member with rpcfw.serve(..., lifespan=member)"
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, message, executed=False)
@@ -238,7 +246,7 @@ class Member:
 
     @property
     def _driver(self) -> Driver:
-        return self._running[0]
+        return self._running.driver
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
@@ -275,7 +283,7 @@ class Member:
             stack.push_async_callback(snapshots.close)
             tasks = await stack.enter_async_context(asyncio.TaskGroup())
             tasks.create_task(_raise_on_failure(driver.failed))
-            self._parts = driver, snapshots, peers
+            self._parts = _Parts(driver, snapshots, peers)
             driver.start()
             self._stack = stack.pop_all()
         return self
@@ -308,7 +316,7 @@ class Member:
     def _on_applied(self) -> None:
         self._identity.lead()
         self._stale_reads.update()
-        self._running[1].on_applied()
+        self._running.snapshots.on_applied()
 
     def _fail(self, error: BaseException) -> None:
         self._driver.fail(error)
@@ -328,7 +336,7 @@ class PeerService(Peer):
         metrics.
         """
         parts = self._member._parts
-        return None if parts is None else parts[0].monitor
+        return None if parts is None else parts.driver.monitor
 
     async def request_vote(self, message: RequestVote) -> PeerReply:
         driver = self._member._driver
@@ -347,7 +355,7 @@ class PeerService(Peer):
         return await self._answer(message)
 
     async def install_snapshot(self, message: InstallSnapshot, state: AsyncIterator[bytes]) -> PeerReply:
-        snapshots, admission = self._member._running[1], self._member._admission
+        snapshots, admission = self._member._running.snapshots, self._member._admission
         await admission.check_request(message)
         token = admission.reply_token(message.sender)
         return replace(await snapshots.receive(message, state), token=token)

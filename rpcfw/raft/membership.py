@@ -13,12 +13,12 @@ from rpcfw.raft.peers import Peers
 
 _MAX_LAG_ENTRIES = 100
 """A new voter counts as caught up when it is at most this many entries behind."""
-_SILENT_S = 8.0
+_NO_PROGRESS_S = 8.0
 """How long a membership change may go without progress, in seconds.
 
 This is shorter than the default client timeout of 10 seconds, so that the client receives the error.
 """
-# The minimum time to retry the final change, even if catching up has used all of `_SILENT_S`.
+# The minimum time to retry the final change, even if catching up has used all of `_NO_PROGRESS_S`.
 _CHANGE_S = 1.0
 _TRANSFER_S = 1.0
 _HAND_OVER_TICKS = 20
@@ -29,19 +29,19 @@ async def change_members(driver: Driver, voters: Iterable[str], learners: Iterab
 
     New voters are first added as learners, because a voter without the log would delay commits.
     """
-    wanted, others = tuple(sorted(set(voters))), tuple(sorted(set(learners)))
-    for address in (*wanted, *others):
+    final_voters, final_learners = tuple(sorted(set(voters))), tuple(sorted(set(learners)))
+    for address in (*final_voters, *final_learners):
         rpcfw.Endpoint.parse(address)
     loop = asyncio.get_running_loop()
-    end = loop.time() + _SILENT_S
+    end = loop.time() + _NO_PROGRESS_S
     current = driver.node.log.configuration
-    new = [address for address in wanted if address not in current.voters]
+    new = [address for address in final_voters if address not in current.voters]
     if new:
-        # The learners of the intermediate step. A voter that is being demoted keeps its vote until the final step.
-        known = tuple(sorted({*current.learners, *others, *new} - {*current.voters}))
-        await _change(driver, current.voters, known, end)
+        # A voter that is being demoted keeps its vote until the final step.
+        interim_learners = tuple(sorted({*current.learners, *final_learners, *new} - {*current.voters}))
+        await _change(driver, current.voters, interim_learners, end)
         await _catch_up(driver, new, end)
-    await _change(driver, wanted, others, max(end, loop.time() + _CHANGE_S))
+    await _change(driver, final_voters, final_learners, max(end, loop.time() + _CHANGE_S))
 
 
 async def check_new(driver: Driver, peers: Peers, members: Iterable[str]) -> None:
@@ -94,11 +94,9 @@ async def _change(driver: Driver, voters: tuple[str, ...], learners: tuple[str, 
 def _is_committed(driver: Driver, voters: tuple[str, ...], learners: tuple[str, ...]) -> bool:
     log, commit = driver.node.log, driver.node.commit
     found = log.configuration
-    return log.configuration_index <= commit and (found.voters, found.outgoing, found.learners) == (
-        voters,
-        (),
-        learners,
-    )
+    # `outgoing` has the previous voters while a change is in progress.
+    is_reached = found.voters == voters and found.learners == learners and not found.outgoing
+    return is_reached and log.configuration_index <= commit
 
 
 async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
@@ -108,19 +106,19 @@ async def _catch_up(driver: Driver, new: list[str], end: float) -> None:
     def matches() -> dict[str, int]:
         return {address: node.matches.get(address, 0) for address in new}
 
-    def lacks(address: str) -> bool:
+    def is_behind(address: str) -> bool:
         match = node.matches.get(address, 0)
         # With a short log, even a member that has never answered (0) would be within the allowed lag.
         return not match or match < node.log.last_index - _MAX_LAG_ENTRIES
 
     before = matches()
-    while any(map(lacks, new)):
+    while any(map(is_behind, new)):
         if node.role is not Role.LEADER:
             raise rpcfw.Redirect(node.leader)
         if matches() != before:
-            before, end = matches(), loop.time() + _SILENT_S
+            before, end = matches(), loop.time() + _NO_PROGRESS_S
         elif loop.time() > end:
-            late = ", ".join(filter(lacks, new))
+            late = ", ".join(filter(is_behind, new))
             why = (
                 f"{late} is not catching up and remains a learner (a non-voting member); "
                 "check that it is running and was created without the voters argument (`rpcfw run --join`)"

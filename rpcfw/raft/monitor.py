@@ -13,6 +13,8 @@ logger = get_logger("rpcfw_raft")
 
 _NO_LEADER_S = 1.0
 """How long a member may be without a leader before it is no longer ready. This covers an ordinary election."""
+_CLUSTER_START_S = 10.0
+"""How long a new cluster may wait for its first election before a warning is logged."""
 _BEHIND_S = 10.0
 """How long a follower may take to store the entries that the leader has committed."""
 
@@ -43,7 +45,7 @@ class Monitor:
         self._on_ready: Callable[[bool], None] | None = None
         self._leader: str | None = None
         self._term = 0
-        self._led_at = now
+        self._leader_seen_at = now
         self._has_warned = False
         self._goals: dict[str, tuple[int, float]] = {}  # the index that each follower must reach, and when
         self._behind: set[str] = set()
@@ -97,7 +99,7 @@ class Monitor:
             return
         node, leader = self._node, self._live_leader
         if leader is not None:
-            self._led_at = now
+            self._leader_seen_at = now
             self.set_ready(True)
             if self._has_warned:
                 self._has_warned = False
@@ -105,14 +107,15 @@ class Monitor:
             for follower, match in node.matches.items():
                 if follower != node.id:
                     self._check_follower(follower, match, now)
-        elif now - self._led_at >= _NO_LEADER_S:
+        elif now - self._leader_seen_at >= _NO_LEADER_S:
             self.set_ready(False)
-            if not self._has_warned and node.log.configuration.members:  # a new member waits to be added
-                # While a new cluster starts, a missing leader is normal.
-                self._has_warned = node.term > 0 or now - self._led_at >= _BEHIND_S
-                if self._has_warned:
-                    why = node.obstacle or "no leader has contacted it"
-                    logger.warning("Raft member %s has no leader: %s", node.id, why)
+            # A missing leader is normal while a new member waits to be added, or while a new cluster starts.
+            is_joining = not node.log.configuration.members
+            is_cluster_starting = node.term == 0 and now - self._leader_seen_at < _CLUSTER_START_S
+            if not (self._has_warned or is_joining or is_cluster_starting):
+                self._has_warned = True
+                why = node.obstacle or "no leader has contacted it"
+                logger.warning("Raft member %s has no leader: %s", node.id, why)
 
     def _check_follower(self, follower: str, match: int, now: float) -> None:
         node = self._node

@@ -74,7 +74,7 @@ def decode(segment: bytes, name: str, *, force: bool = False) -> tuple[list[Reco
     end = 0
     if segment.startswith(HEADER):
         end = len(HEADER)
-        while (found := _find(segment, end)) is not None:
+        while (found := _record_at(segment, end)) is not None:
             kind, payload, _ = found
             records.append(_decode(kind, payload))
             end += _HEAD.size + len(payload)
@@ -85,11 +85,12 @@ def decode(segment: bytes, name: str, *, force: bool = False) -> tuple[list[Reco
     # Look for an intact record after the unreadable bytes. Its synced offset shows whether they had reached the disk.
     at = segment.find(_MARKER, end)
     while at >= 0 and not force:
-        later = _find(segment, at)
-        if later is not None and later[2] > end:
-            raise JournalDamaged(
-                f"journal file {name} is damaged at byte {end}, in data that was already synced to disk"
-            )
+        if later := _record_at(segment, at):
+            _, _, synced = later
+            if synced > end:
+                raise JournalDamaged(
+                    f"journal file {name} is damaged at byte {end}, in data that was already synced to disk"
+                )
         at = segment.find(_MARKER, at + 1)
     return records, end
 
@@ -140,7 +141,7 @@ def _is_one_bit(mismatch: int, size: int) -> bool:
     return False
 
 
-def _find(segment: bytes, at: int) -> tuple[int, bytes, int] | None:
+def _record_at(segment: bytes, at: int) -> tuple[int, bytes, int] | None:
     """Read the journal record at offset `at`, and return a tuple `(kind, payload, synced_offset)`.
 
     Returns None if the record is incomplete or corrupt.

@@ -69,8 +69,9 @@ class Sessions:
         self._machine = machine
         self._decoder = msgspec.msgpack.Decoder(GenericAlias(tuple, (str, returns)))
         self._raises = {error.__name__: error for error in raises}
-        # The exception classes that `_run` catches and stores as a command's outcome.
-        self._outcomes: tuple[type[Exception], ...] = (rpcfw.RpcError, *raises) if strict else (Exception,)
+        self._stored_error_types: tuple[type[Exception], ...] = (
+            (rpcfw.RpcError, *raises) if strict else (Exception,)
+        )
         self._max_bytes = max_bytes
         self._bytes = 0
         self._last_client = 0
@@ -109,19 +110,19 @@ class Sessions:
             self._last_client += 1
             self._clients[self._last_client] = _Client()
             self._bytes += _SESSION_BYTES
-            self._forget()
+            self._evict_sessions()
             return self._last_client
         if kind != _ONCE or len(command) <= _CLIENT_AND_NUMBER.size:
             raise ValueError("invalid session command; build commands with Sessions.once or Sessions.plain")
         client, number = _CLIENT_AND_NUMBER.unpack_from(command, 1)
         known = self._clients.pop(client, None)
         if known is None:
-            raise _forgotten(f"client {client} is unknown or its session has expired")
-        self._clients[client] = known
-        if number <= known.forgotten:
-            raise _forgotten(f"the result of command {number} from client {client} is no longer stored")
+            raise _evicted_error(f"client {client} is unknown or its session has expired")
+        self._clients[client] = known  # it is now last, as the most recently used
+        if number <= known.discarded_until:
+            raise _evicted_error(f"the result of command {number} from client {client} is no longer stored")
         if number in known.outcomes:
-            return self._outcome(known.outcomes[number])
+            return self._decode_outcome(known.outcomes[number])
         return self._run(known, number, command[1 + _CLIENT_AND_NUMBER.size :])
 
     def _run(self, client: _Client, number: int, command: bytes) -> Any:
@@ -131,7 +132,7 @@ class Sessions:
         # These depend on the member and not on the command, so they must not be stored as its outcome.
         except (MemoryError, UnknownCommand):
             raise
-        except self._outcomes as error:
+        except self._stored_error_types as error:
             failure = error
         try:
             outcome = msgspec.msgpack.encode(("", result) if failure is None else self._encode_error(failure))
@@ -144,14 +145,14 @@ class Sessions:
             outcome = msgspec.msgpack.encode(self._encode_error(failure))
         client.outcomes[number] = outcome
         self._bytes += _OUTCOME_BYTES + len(outcome)
-        if number - self.WINDOW > client.forgotten:
+        if number - self.WINDOW > client.discarded_until:
             self._bytes -= client.forget(number - self.WINDOW)
-        self._forget()
+        self._evict_sessions()
         if failure is not None:
             raise failure
         return result
 
-    def _forget(self) -> None:
+    def _evict_sessions(self) -> None:
         # Never evict the last session, which is the one that has just been used.
         while self._bytes > self._max_bytes and len(self._clients) > 1:
             least_recent = self._clients.pop(next(iter(self._clients)))
@@ -168,7 +169,7 @@ class Sessions:
             return name, {field.name: getattr(error, field.name) for field in fields}
         return "RpcError", [rpcfw.Code.UNKNOWN, f"{name}: {error}", {}]
 
-    def _outcome(self, outcome: bytes) -> Any:
+    def _decode_outcome(self, outcome: bytes) -> Any:
         """Return a stored result, or raise a stored error. An outcome is `(error name, value)`, or `("", result)`."""
         kind, value = msgspec.msgpack.decode(outcome)
         if not kind:
@@ -182,7 +183,9 @@ class Sessions:
 
     def save(self) -> bytes:
         """Serialize the sessions and the wrapped state machine."""
-        clients = [(number, client.forgotten, client.outcomes) for number, client in self._clients.items()]
+        clients = [
+            (number, client.discarded_until, client.outcomes) for number, client in self._clients.items()
+        ]
         return msgspec.msgpack.encode((_FORMAT, self._last_client, clients, self._machine.save()))
 
     def load(self, state: bytes) -> None:
@@ -198,7 +201,9 @@ class Sessions:
             )
         kind = tuple[int, int, list[tuple[int, int, dict[int, bytes]]], bytes]
         _, self._last_client, clients, machine = msgspec.msgpack.decode(state, type=kind)
-        self._clients = {number: _Client(forgotten, outcomes) for number, forgotten, outcomes in clients}
+        self._clients = {
+            number: _Client(discarded_until, outcomes) for number, discarded_until, outcomes in clients
+        }
         self._bytes = sum(client.size for client in self._clients.values())
         self._machine.load(machine)
 
@@ -207,9 +212,7 @@ class Sessions:
 class _Client:
     """The stored results of one client's commands, used to answer retries."""
 
-    # `forgotten` is the highest command number whose result has been discarded.
-
-    forgotten: int = 0
+    discarded_until: int = 0  # the highest command number whose result has been discarded
     outcomes: dict[int, bytes] = dataclasses.field(default_factory=dict)
 
     @property
@@ -218,7 +221,7 @@ class _Client:
 
     def forget(self, last: int) -> int:
         """Discard the stored results of this client's commands up to number `last`, and return the bytes freed."""
-        first, self.forgotten = self.forgotten + 1, last
+        first, self.discarded_until = self.discarded_until + 1, last
         gone = (
             range(first, last + 1)  # usually a single number
             if last - first < len(self.outcomes)
@@ -228,7 +231,7 @@ class _Client:
         return sum(_OUTCOME_BYTES + len(outcome) for outcome in found)
 
 
-def _forgotten(what: str) -> rpcfw.RpcError:
+def _evicted_error(what: str) -> rpcfw.RpcError:
     message = (
         f"{what}, so the command may or may not have been applied. Open a new session and check the state"
     )

@@ -26,7 +26,7 @@ _LARGE_BYTES = 1024 * 1024
 _PAUSE_TICKS = 300
 _PIECE_BYTES = 128 * 1024
 _TRANSFER_S = 600.0
-_SILENT_S = 5.0
+_PIECE_TIMEOUT_S = 5.0
 _MAX_POSTPONE_FACTOR = 4
 """While a snapshot is being sent, compaction is postponed until the log reaches this multiple of its size limit."""
 
@@ -56,7 +56,7 @@ class Snapshots:
         self._options = options
         self._disk = asyncio.Lock()  # prevents deleting a state file while it is being read
         self._saving = asyncio.Lock()
-        self._compacted_bytes = 0
+        self._compacted_bytes = 0  # `application.applied_bytes` when the last compaction began
         self._compacting = False
         self._pauses = 0
         self._errors: dict[str, str] = {}  # the last logged transfer error for each member
@@ -77,7 +77,7 @@ class Snapshots:
         """Start to take a snapshot, unless one is being taken."""
         if not self._compacting:
             self._compacting = True
-            self._begin(self.compact())
+            self._start_task(self.compact())
 
     async def compact(self) -> None:
         """Take a snapshot, and discard the entries that it replaces."""
@@ -129,7 +129,7 @@ class Snapshots:
     def send(self, to: str, message: InstallSnapshot) -> None:
         """Send the latest snapshot to a member, unless a transfer is already in progress."""
         if to not in self._sending:
-            self._sending[to] = self._begin(self._send(to, message))
+            self._sending[to] = self._start_task(self._send(to, message))
 
     async def latest(self) -> tuple[Snapshot, bytes]:
         """Read the latest snapshot from disk."""
@@ -185,9 +185,9 @@ class Snapshots:
         size, most = 0, self._options.max_state_bytes
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(_SILENT_S) as limit:
+            async with asyncio.timeout(_PIECE_TIMEOUT_S) as limit:
                 async for piece in pieces:
-                    limit.reschedule(loop.time() + _SILENT_S)
+                    limit.reschedule(loop.time() + _PIECE_TIMEOUT_S)
                     received.append(piece)
                     size += len(piece)
                     if size > most:
@@ -201,7 +201,7 @@ class Snapshots:
 
     # --------------------------------------------------------------------------------------------------- tasks
 
-    def _begin(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    def _start_task(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._ended)

@@ -6,7 +6,7 @@ keeps a checksum of each entry's outcome in its `Ledger`. A vote is the checksum
 an entry is confirmed once a majority has the same one. The leader later records confirmed checksums in the log.
 
 The leader also logs entries whose checksum covers a part of the state. A pass is a series of those that covers all of
-it.
+it. An obstacle is an error that pauses a member until `Repair` has replaced its state.
 """
 
 from __future__ import annotations
@@ -51,14 +51,14 @@ class OutcomeAgreement:
         # For each held reply: the entry that must be confirmed, the future, and its result.
         self._held: deque[tuple[int, asyncio.Future[Any], Any]] = deque()
         self._due = asyncio.Event()
-        self._code = rpcfw.Code.UNAVAILABLE
+        self._rejection_code = rpcfw.Code.UNAVAILABLE
         self._last_error = "they are behind"
         self.awaited_pass = 0  # the number of a pass over the state that the leader should not delay
         self._generation = 0  # `give_up` increments it, which invalidates the comparisons in progress
         # The last entry for which a voter reported another checksum, or 0.
         self._contradicted_at = 0
         # The partner is a voter that forms a majority with this member, so it is asked first and alone.
-        self._partner, self._partner_s = "", 0.0
+        self._partner, self._partner_timeout_s = "", 0.0
         driver.failed.add_done_callback(lambda _: self.give_up(f"{driver.node.id} has stopped"))
 
     def hold(self, waiter: asyncio.Future[Any], result: Any) -> None:
@@ -80,24 +80,24 @@ class OutcomeAgreement:
 
         Call this before passing the state on. Two members with the same wrong state could outvote a correct one.
         """
-        machine = self._machine
-        generation = self._generation
-        end = self._loop.time() + _STALLED_S
-        commands = machine.commands_run
-        # `is_compared` is true while a comparison is worth waiting for. None will happen if comparisons are disabled,
-        # the service has no attributes, or the leader runs rpcfw 0.3.
-        is_compared = self.compares_state and bool(machine.attributes.types)
-        while (
-            is_compared
-            and machine.commands_compared < commands
-            and self._driver.node.leader not in self._roster.legacy
-        ):
-            await asyncio.sleep(TICK_S)
-            if generation != self._generation or (self._loop.time() > end and not self._driver.node.leader):
-                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "the state of this member is not verified")
-            # After the deadline, stop waiting for a comparison of the state, and only require confirmed outcomes.
-            is_compared = self._loop.time() <= end
+        if self.compares_state and self._machine.attributes.types:
+            await self._wait_for_state_comparison()
         await self.wait()
+
+    async def _wait_for_state_comparison(self) -> None:
+        """Wait up to `_STALLED_S` for a `CompareState` entry that follows all commands so far."""
+        machine, node = self._machine, self._driver.node
+        generation = self._generation
+        deadline = self._loop.time() + _STALLED_S
+        commands = machine.commands_run
+        # A leader on rpcfw 0.3 never logs such an entry.
+        while machine.commands_compared < commands and node.leader not in self._roster.legacy:
+            await asyncio.sleep(TICK_S)
+            is_overdue = self._loop.time() > deadline
+            if generation != self._generation or (is_overdue and not node.leader):
+                raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "the state of this member is not verified")
+            if is_overdue:
+                return
 
     async def verify_follower(self, address: str) -> None:
         """Run a full comparison of the state. Raises `RpcError` unless the follower matches this leader."""
@@ -116,7 +116,7 @@ class OutcomeAgreement:
             await asyncio.sleep(TICK_S)
         # The follower has already checked the earlier checksums against those in the log.
         # Ask about at least one entry, because an empty range would match even if the follower did not answer.
-        start = min(self._ledger.unrecorded, machine.applied - 1)
+        start = min(self._ledger.unrecorded_after, machine.applied - 1)
         ours = self._ledger.between(start, machine.applied)
         theirs = await self._ask(address, start, ours, _PASS_S)
         if matching(ours, theirs) < len(ours) // SIZE or self._roster.starts != starts:
@@ -127,10 +127,10 @@ class OutcomeAgreement:
     @property
     def may_save(self) -> bool:
         """Whether nothing suggests that the state is wrong."""
-        return self.keeps_history and not self._driver.monitor.problem
+        return self.matches_replies and not self._driver.monitor.problem
 
     @property
-    def keeps_history(self) -> bool:
+    def matches_replies(self) -> bool:
         """Whether the state agrees with all replies that this member knows of."""
         return self._driver.application.is_current and not self._votes.contradiction()
 
@@ -161,7 +161,7 @@ class OutcomeAgreement:
 
     def rejection(self) -> rpcfw.RpcError:
         """Return the error for a call that arrives while the members disagree."""
-        return rpcfw.RpcError(self._code, self._driver.monitor.problem, executed=False)
+        return rpcfw.RpcError(self._rejection_code, self._driver.monitor.problem, executed=False)
 
     def give_up(self, why: str, code: rpcfw.Code = rpcfw.Code.UNAVAILABLE) -> None:
         """Fail all held replies, and abandon the comparison in progress."""
@@ -180,18 +180,15 @@ class OutcomeAgreement:
         self._driver.learn_commit(term, index)
         if self._machine.applied < end:
             await application.reads.wait_for(index, application.applied)
-        # Abstain if an error has paused this member, or if it is still behind. Also abstain if it has discarded the
-        # first checksum and the log already records that checksum. A discarded checksum that the log lacks is reported
-        # as `UNKNOWN`, which matches any checksum.
-        if (
-            application.obstacle
-            or self._machine.applied < end
-            or start < min(self._ledger.start, self._ledger.recorded)
-        ):
+        is_behind = self._machine.applied < end
+        # A discarded checksum is reported as `UNKNOWN`, which would confirm even a wrong outcome. If the log has the
+        # real checksum, abstain, so that the caller is checked against the log instead.
+        is_only_in_log = start < self._ledger.start and start < self._ledger.recorded
+        if application.obstacle or is_behind or is_only_in_log:
             return b""
         ours = self._votes.between(start, end)
         if agreed := matching(ours, theirs):
-            await self._keep(start + agreed)
+            await self._store_votes(start + agreed)
         # The two members differ, so ask the voters whether it is this member that has diverged.
         if start + agreed < end:
             self.request()
@@ -214,9 +211,12 @@ class OutcomeAgreement:
                     _, waiter, result = held.popleft()
                     if not waiter.done():
                         waiter.set_result(result)
-                if ledger.confirmed > before or before >= ledger.last:
+                has_progressed = ledger.confirmed > before
+                was_all_confirmed = before >= ledger.last
+                if has_progressed or was_all_confirmed:
                     progressed_at = self._loop.time()
                     driver.monitor.problem = ""
+                    # Loading another member's state resets `ledger.last`, so `goal` may no longer apply.
                     if not held and ledger.confirmed >= min(goal, ledger.last):
                         break
                     continue
@@ -239,25 +239,28 @@ class OutcomeAgreement:
         answers = {node.id: self._votes.between(start, end)}
         matches, applied = node.matches, self._driver.application.applied
         # If the partner has not stored these entries yet, switch to the member that has stored the most.
-        if self._partner and matches.get(self._partner, applied) < applied:
+        # Only a leader knows that; on a follower, `matches` is empty.
+        if self._partner in matches and matches[self._partner] < applied:
             self._partner = max(self._roster.others, key=matches.__getitem__)
         if self._partner in self._roster.profiles and node.log.configuration.has_voter(self._partner):
-            answers[self._partner] = await self._ask(self._partner, start, ours, self._partner_s)
-        agreed = self._agreed(ours, answers) or await self._ask_all(start, ours, answers)
+            answers[self._partner] = await self._ask(self._partner, start, ours, self._partner_timeout_s)
+        agreed = self._count_agreed(ours, answers) or await self._ask_all(start, ours, answers)
         if agreed and generation == self._generation:
-            await self._keep(start + agreed)
-        if generation == self._generation:
-            if agreed:
-                ledger.confirm(start + agreed)
-            elif start == ledger.confirmed:
-                self._judge(start + 1, ours[:SIZE], {at: each[:SIZE] for at, each in answers.items()})
+            await self._store_votes(start + agreed)
+        if generation != self._generation:  # `give_up` was called while this method waited
+            return
+        if agreed:
+            ledger.confirm(start + agreed)
+        elif start == ledger.confirmed:  # otherwise, checksums in the log have confirmed the entry meanwhile
+            first_checksums = {address: each[:SIZE] for address, each in answers.items()}
+            self._judge(start + 1, ours[:SIZE], first_checksums)
 
-    def _keep(self, end: int) -> Awaitable[None]:
+    def _store_votes(self, end: int) -> Awaitable[None]:
         """Store this member's votes up to entry `end`, so that it repeats them after a crash."""
         # The index must be both committed and on disk, because the next start requires it to be in the journal.
         return self._votes.keep(end, min(self._driver.application.applied, self._driver.node.log.synced))
 
-    def _agreed(self, ours: bytes, answers: dict[str, bytes]) -> int:
+    def _count_agreed(self, ours: bytes, answers: dict[str, bytes]) -> int:
         """Return the number of checksums that a majority of the voters shares."""
         return self._driver.node.log.configuration.reached(
             {at: matching(ours, each) for at, each in answers.items()}
@@ -278,12 +281,12 @@ class OutcomeAgreement:
                     answers[address] = theirs = call.result()
                     if theirs and not matching(ours, theirs):
                         self._contradicted_at = start + 1
-                    if agreed := self._agreed(ours, answers):
+                    if agreed := self._count_agreed(ours, answers):
                         # Check whether these two members alone are a majority, as in a cluster of three.
-                        if self._agreed(ours, {node.id: ours, address: ours}):
+                        if self._count_agreed(ours, {node.id: ours, address: ours}):
                             self._partner = address
                             # Round the timeout, because `Roster.urgent` caches one stub for each value.
-                            self._partner_s = round(_PARTNER_S + 2 * (self._loop.time() - began), 1)
+                            self._partner_timeout_s = round(_PARTNER_S + 2 * (self._loop.time() - began), 1)
                         return agreed
             return 0
         finally:
@@ -293,13 +296,13 @@ class OutcomeAgreement:
     def _judge(self, number: int, ours: bytes, answers: dict[str, bytes]) -> None:
         """Handle an entry that no majority has confirmed."""
         driver = self._driver
-        others = {at: each for at, each in answers.items() if each and not matching(ours, each)}
-        for theirs in others.values():
-            if self._agreed(theirs, others):
+        dissenting = {at: each for at, each in answers.items() if each and not matching(ours, each)}
+        for theirs in dissenting.values():
+            if self._count_agreed(theirs, dissenting):
                 self.give_up("this member has diverged from the others")
                 driver.application.obstruct(self._ledger.diverged(number))
                 return
-        if others:
+        if dissenting:
             problem = (
                 f"the members have diverged, and no majority agrees on {self._ledger.describe(number)}. Start any "
                 "stopped members, or restart all members with the previous or with deterministic code, "
@@ -310,8 +313,10 @@ class OutcomeAgreement:
             driver.monitor.problem = problem
             driver.monitor.set_ready(False)
             # A voter that has not answered could still form a majority. If all have answered, a retry cannot help.
-            self._code = rpcfw.Code.FAILED_PRECONDITION if all(answers.values()) else rpcfw.Code.UNAVAILABLE
-            self.give_up(problem, self._code)
+            self._rejection_code = (
+                rpcfw.Code.FAILED_PRECONDITION if all(answers.values()) else rpcfw.Code.UNAVAILABLE
+            )
+            self.give_up(problem, self._rejection_code)
 
     async def _ask(self, address: str, start: int, ours: bytes, timeout_s: float) -> bytes:
         """Return a voter's checksums of the same entries, or b"" if it cannot provide them."""

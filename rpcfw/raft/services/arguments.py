@@ -14,12 +14,13 @@ from rpcfw.raft.machine import UnknownCommand
 from rpcfw.raft.services.values import LIST_HEADS, MAP_HEADS, items_of
 
 Command = tuple[str, bytes, bytes, float, list[str]]
-"""A command in the log: `(name, arguments, key, age_s, defaulted)`.
+"""A command in the log: `(name, arguments, key, age_s, notes)`.
 
-`key` is the idempotency key, and `age_s` is the time since an earlier attempt, or 0. `defaulted` names the parameters
-that have their default values. During a rolling upgrade, a member whose version lacks one of these parameters can still
-apply the command. Earlier releases ignore unknown names in `defaulted`, so the list also carries notes that start with
-a colon, such as the caller.
+`key` is the idempotency key, and `age_s` is the time since an earlier attempt, or 0. There are two kinds of `notes`:
+
+- The name of a parameter that has its default value. During a rolling upgrade, a member whose version lacks that
+  parameter can still apply the command.
+- Text that starts with a colon, such as the caller. Releases that do not know it ignore it, like an unknown name.
 """
 DIGEST = ":digest="
 """The prefix of the note with a digest of the arguments, which detects a key that is reused for another call.
@@ -31,7 +32,7 @@ _Entries = dict[str | bytes, tuple[msgspec.Raw, msgspec.Raw]]
 decode_names = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
 
 
-def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str]) -> tuple[Any, ...]:
+def decode_arguments(codec: MethodCodec, arguments: bytes, notes: list[str]) -> tuple[Any, ...]:
     """Decode the arguments of a command. Raise `UnknownCommand` if they do not match the method's signature."""
     plan = codec.arguments
     try:
@@ -40,7 +41,7 @@ def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str])
         # and the map has exactly that many entries, it cannot contain an unknown name.
         if arguments[0] - 0x80 == len(values) < 16 and not plan.type.__struct_defaults__:
             return values
-        unknown = set(decode_names(arguments)).difference(plan.names, defaulted)
+        unknown = set(decode_names(arguments)).difference(plan.names, notes)
     except (MemoryError, RecursionError):  # these depend on the process, not on the signature
         raise
     except Exception as error:
@@ -55,16 +56,16 @@ def decode_arguments(codec: MethodCodec, arguments: bytes, defaulted: list[str])
     )
 
 
-def with_defaulted(defaulted: list[str], name: str) -> list[str]:
-    """Return `defaulted` with a name or note added. A digest stays last, where `ServiceMachine` expects it."""
-    if defaulted and DIGEST in defaulted[-1]:
-        return [*defaulted[:-1], name, defaulted[-1]]
-    return [*defaulted, name]
+def with_note(notes: list[str], note: str) -> list[str]:
+    """Return `notes` with another note added. A digest stays last, where `ServiceMachine` expects it."""
+    if notes and DIGEST in notes[-1]:
+        return [*notes[:-1], note, notes[-1]]
+    return [*notes, note]
 
 
 def completed(codec: MethodCodec, command: Command, *, adds_parameters: bool = True) -> Command:
     """Add this version's defaults for the parameters and fields that a command lacks, and change nothing else."""
-    name, arguments, key, age_s, defaulted = command
+    name, arguments, key, age_s, notes = command
     given = decode_names(arguments)
     own = decode_names(codec.encode_arguments(codec.arguments.decode_stored(arguments)))
     for parameter, value in own.items():
@@ -72,8 +73,8 @@ def completed(codec: MethodCodec, command: Command, *, adds_parameters: bool = T
             given[parameter] = _merger_of(codec).merge(given[parameter], value)
         elif adds_parameters:
             given[parameter] = value
-            defaulted = with_defaulted(defaulted, parameter)
-    return name, msgspec.msgpack.encode(given), key, age_s, defaulted
+            notes = with_note(notes, parameter)
+    return name, msgspec.msgpack.encode(given), key, age_s, notes
 
 
 class _Merger:
@@ -86,7 +87,7 @@ class _Merger:
         shapes = [
             part.shape for node in codec.arguments.nodes for part in node.walk() if isinstance(part, Record)
         ]
-        self._names = {
+        self._field_names = {
             name for shape in shapes for field in shape.fields for name in (field.name, field.attribute)
         }
         self._has_positional_fields = any(shape.layout == "array" for shape in shapes)
@@ -109,7 +110,7 @@ class _Merger:
                 given_key, given_value = given[name]
                 given[name] = given_key, self.merge(given_value, value)
             # Only add fields. Any other key belongs to a dict, in which a validator may have renamed it.
-            elif name in self._names:
+            elif name in self._field_names:
                 given[name] = key, value
         # 0xDF starts a msgpack map with a 32-bit length.
         return msgspec.Raw(b"".join(chain([b"\xdf", len(given).to_bytes(4)], *given.values())))

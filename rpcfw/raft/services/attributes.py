@@ -69,10 +69,11 @@ class Attributes:
     Attributes:
         types: the declared type of each attribute.
         origins: the origin of each column, by its path.
-        kept: the attributes that this version lacks.
+        removed: the stored attributes that this version lacks.
         stale: the attributes for which another member may have a newer value, because only this version or only the
             last loaded snapshot's version declares them. Each maps to the last log entry that its value reflects, or 0.
-        is_outdated: whether the last loaded snapshot has other attributes or types.
+        needs_snapshot: whether `Checkpoints` should take a snapshot, for example because the last loaded one has other
+            attributes or types.
         is_lenient: whether a snapshot may differ from the state.
     """
 
@@ -88,12 +89,13 @@ class Attributes:
         self.clock: Callable[[], float] = time.time
         self.layouts = {name: Column(name, declared) for name, declared in self.types.items()}
         self.origins = {column.path: Origin(column.kind) for each in self.layouts.values() for column in each}
-        self.kept: dict[str, RemovedAttribute] = {}
+        self.removed: dict[str, RemovedAttribute] = {}
         self.stale: dict[str, int] = {}
-        self.is_outdated = self.is_lenient = False
-        self._kept_corrections: list[Correction] = []
+        self.needs_snapshot = self.is_lenient = False
+        self._corrections_of_removed: list[Correction] = []
         seen: dict[int, Any] = {}
-        for name, restored in self._round_trip(vars(self.instance))[1].items():
+        _, restored_state = self._round_trip(vars(self.instance))
+        for name, restored in restored_state.items():
             check_restored(f"{cls.__name__}.{name}", getattr(self.instance, name), restored, seen)
 
     def columns(self, name: str) -> dict[int, str]:
@@ -135,15 +137,15 @@ class Attributes:
 
         This method and the function raise `ValueError` if the state cannot be stored.
         """
-        for name in changed_constants(self._cls):
+        if changed := changed_constants(self._cls):
             raise ValueError(
-                f"{self._cls.__name__}.{name} has changed, but is not part of the state; annotate it"
+                f"{self._cls.__name__}.{changed[0]} has changed, but is not part of the state; annotate it"
             )
-        self.kept = {name: kept for name, kept in self.kept.items() if kept.expires_at > self.clock()}
+        self.removed = {name: kept for name, kept in self.removed.items() if kept.expires_at > self.clock()}
         live = {name: getattr(self.instance, name) for name in self.types}
-        removed = {name: kept.encoded for name, kept in self.kept.items()}
-        kept_notes = {name: (kept.last_entry, kept.expires_at) for name, kept in self.kept.items()}
-        notes = _Notes({**self.origins}, kept_notes, self._kept_corrections)
+        removed = {name: kept.encoded for name, kept in self.removed.items()}
+        kept_notes = {name: (kept.last_entry, kept.expires_at) for name, kept in self.removed.items()}
+        notes = _Notes({**self.origins}, kept_notes, self._corrections_of_removed)
 
         def encode() -> dict[str, Any]:
             encoded, corrections = self._encode_exactly(live)
@@ -153,7 +155,7 @@ class Attributes:
         return encode
 
     def _encode_exactly(self, live: dict[str, Any]) -> tuple[dict[str, Any], list[Correction]]:
-        collects = gc.isenabled()
+        was_gc_enabled = gc.isenabled()
         gc.disable()  # the collector would traverse the state repeatedly while its temporary copy is built
         try:
             encoded, restored = self._round_trip(live)
@@ -161,7 +163,7 @@ class Attributes:
             for name, declared in self.types.items():
                 values.discard(declared, restored.pop(name))
         finally:
-            if collects:
+            if was_gc_enabled:
                 gc.enable()
         if losses and not self.is_lenient:
             raise ValueError(f"{self._cls.__name__}.{losses[0]}; correct the value or its annotation")
@@ -201,11 +203,13 @@ class Attributes:
         now = self.clock()
         self.stale = {}
         vars(self.instance).update(known if len(known) == len(self.types) else vars(self._cls()) | known)
-        self._kept_corrections = notes.corrections
+        self._corrections_of_removed = notes.corrections
         for name, layout in self.layouts.items():
-            if name in notes.kept or name not in known:
-                # An added attribute reflects no entry (0). `Repair` looks for a member with a more recent value.
-                self.stale[name] = notes.kept.get(name, (0,))[0]
+            if name in notes.kept:  # the snapshot's version had removed it, and stopped updating it
+                last_entry, _ = notes.kept[name]
+                self.stale[name] = last_entry
+            elif name not in known:  # this version adds it
+                self.stale[name] = 0
             for column in layout:
                 # A snapshot of rpcfw 0.3 has no origins, and may not restore values exactly, so its columns count as
                 # new.
@@ -216,12 +220,12 @@ class Attributes:
         for name, encoded in unknown.items():
             number, expires_at = notes.kept.get(name, (applied, now + _KEEP_S))
             # This member may already keep a more recent value than the one in the snapshot.
-            if name not in self.kept or number >= self.kept[name].last_entry:
-                self.kept[name] = RemovedAttribute(number, expires_at, encoded)
+            if name not in self.removed or number >= self.removed[name].last_entry:
+                self.removed[name] = RemovedAttribute(number, expires_at, encoded)
             if name not in notes.kept:
                 # The snapshot's version still had this attribute, so another member may have a more recent value.
                 self.stale[name] = number
-        self.is_outdated = self.origins != notes.origins
+        self.needs_snapshot = self.origins != notes.origins
 
     def _warn_about_removed_fields(self, stored_origins: dict[str, Origin]) -> None:
         # A "?" in a path marks an optional value. Making a value optional does not remove its fields.

@@ -56,17 +56,16 @@ class Checkpoints:
         self._snapshots.save = self._save
         self._loop = asyncio.get_running_loop()
         self._started_at = machine.attributes.clock()
-        self._posted = 0, 0  # the term and index of this leader's last entry
+        self._last_control_entry = 0, 0  # its term and index
         # The next part to log, and the number of parts in the pass. They are equal if no pass is in progress.
-        self._part = self._parts = 0
-        self._covered: _Events | None = None  # the events before the current pass over the state
-        # The time at which the last part was logged, and `machine.comparing_s` at that time.
-        self._stepped_at = -math.inf
-        self._spent_s = 0.0
-        # `machine.commands_run` at the previous call of `_lead`, which shows whether the service is idle.
-        self._commands = 0
+        self._next_part = self._parts = 0
+        self._events_before_pass: _Events | None = None
+        self._part_logged_at = -math.inf
+        self._comparing_s_before_part = 0.0
+        # `machine.commands_run` at the previous tick as leader, which shows whether the service is idle.
+        self._commands_seen = 0
         # Whether `run` should stop asking for the first snapshot. `_save` resets this if a retry may succeed.
-        self._has_tried = False
+        self._has_tried_snapshot = False
 
     async def run(self) -> None:
         """Do the work that is due, ten times per second."""
@@ -82,26 +81,37 @@ class Checkpoints:
                 self._agreement.request()
             if not driver.application.is_current or driver.failed.done() or driver.monitor.problem:
                 continue
-            node, applied = driver.node, driver.application.applied
-            # Once a leader has applied an entry of its own term, it has applied those of all earlier leaders.
-            is_leading = node.takes_commands and node.log.term_at(applied) == node.term
-            # `_lead` logs control entries: `RecordChecksums` and `CompareState`. They are encoded as expired retries of
-            # a command, so that rpcfw 0.3 skips them. The service must therefore have at least one command. The last
-            # condition waits until this leader's previous control entry has been applied.
-            if (
-                is_leading
-                # Voters with empty disks can elect a leader while `Log.is_new` is true. A control entry makes it false,
-                # so a new cluster must not log one before all members have caught up.
-                and (machine.applied or self._is_founded)
-                and machine.commands
-                and (node.term, applied) >= self._posted
-            ):
-                self._lead()
-            # Take the first snapshot early, because until then the state depends on the defaults in the code.
-            is_first = ledger.recorded and not (node.log.snapshot.index or self._has_tried)
-            is_outdated = machine.attributes.is_outdated and applied > node.log.snapshot.index
-            if (is_first or is_outdated) and not self._keeps_log:
+            if self._may_log_control_entries:
+                self._log_control_entries()
+            if self._is_snapshot_due and not self._keeps_log:
                 self._snapshots.begin()
+
+    @property
+    def _may_log_control_entries(self) -> bool:
+        """Whether this member is the leader, and can log `RecordChecksums` and `CompareState` entries now."""
+        node, applied = self._driver.node, self._driver.application.applied
+        # Once a leader has applied an entry of its own term, it has applied those of all earlier leaders.
+        if not (node.takes_commands and node.log.term_at(applied) == node.term):
+            return False
+        # Voters with empty disks can elect a leader while `Log.is_new` is true. A control entry makes it false, so a
+        # new cluster must not log one before all members have caught up.
+        if not (self._machine.applied or self._is_founded):
+            return False
+        # A control entry is encoded as an expired retry, which rpcfw 0.3 skips. That requires the name of a command.
+        if not self._machine.commands:
+            return False
+        # Wait until the previous control entry has been applied.
+        return (node.term, applied) >= self._last_control_entry
+
+    @property
+    def _is_snapshot_due(self) -> bool:
+        """Whether a snapshot is needed although the log may still be short."""
+        snapshot_index = self._driver.node.log.snapshot.index
+        # Until the first snapshot, the state depends on the defaults in the code, so take it as soon as the log has
+        # confirmed an entry.
+        if snapshot_index == 0 and self._machine.ledger.recorded and not self._has_tried_snapshot:
+            return True
+        return self._machine.attributes.needs_snapshot and self._driver.application.applied > snapshot_index
 
     @property
     def _keeps_log(self) -> bool:
@@ -112,7 +122,7 @@ class Checkpoints:
         is kept if the last affected command predates this process, and is less than `_ROLLBACK_S` old.
         """
         machine = self._machine
-        return machine.attributes.clock() - _ROLLBACK_S < machine.unmaintained_at < self._started_at
+        return machine.attributes.clock() - _ROLLBACK_S < machine.missed_update_at < self._started_at
 
     @property
     def _is_founded(self) -> bool:
@@ -120,50 +130,52 @@ class Checkpoints:
         matches = self._driver.node.matches
         return all(matches.get(each) and each in self._roster.profiles for each in self._roster.others)
 
-    def _lead(self) -> None:
+    def _log_control_entries(self) -> None:
         """Log the confirmed checksums, and the next part of the comparison if it is due."""
         machine = self._machine
         ledger = self._machine.ledger
         now = self._loop.time()
-        if ledger.confirmed > (start := ledger.unrecorded):
+        if ledger.confirmed > (start := ledger.unrecorded_after):
             self._post(RecordChecksums(start, ledger.between(start, ledger.confirmed)))
         if ledger.confirmed < ledger.last:
             self._agreement.request()
-        share = IDLE_SHARE if machine.commands_run == self._commands else BUSY_SHARE
+        share = IDLE_SHARE if machine.commands_run == self._commands_seen else BUSY_SHARE
         events = _Events(machine.commands_run, self._driver.node.term, self._roster.starts)
-        # A new leader does not count the time that the previous leader's passes took. It also marks any pass in
-        # progress as finished, by setting `_part` to `_parts`, so that a new pass starts below.
-        if self._covered is None or self._covered.term != events.term:
-            self._spent_s, self._part = machine.comparing_s, self._parts
-        self._commands = machine.commands_run
+        # A new leader starts a new pass, and does not count the time that the previous leader's passes took.
+        if self._events_before_pass is None or self._events_before_pass.term != events.term:
+            self._comparing_s_before_part = machine.comparing_s
+            self._next_part = self._parts
+        self._commands_seen = machine.commands_run
         if not self._interval_s:
             return
         awaited_pass = self._agreement.awaited_pass
         is_urgent = awaited_pass > machine.last_complete_pass
         # Wait long enough after the previous part that comparisons take only `share` of the time.
-        if not is_urgent and now < self._stepped_at + (machine.comparing_s - self._spent_s) / share:
+        last_part_s = machine.comparing_s - self._comparing_s_before_part
+        if not is_urgent and now < self._part_logged_at + last_part_s / share:
             return
         # Start a new pass if the previous one is complete, or if `verify_follower` is waiting for a new one.
-        if self._part == self._parts or awaited_pass > machine.passes_begun:
-            if not is_urgent and events == self._covered and now < self._stepped_at + self._interval_s:
+        if self._next_part == self._parts or awaited_pass > machine.passes_begun:
+            is_unchanged = events == self._events_before_pass
+            if is_unchanged and not is_urgent and now < self._part_logged_at + self._interval_s:
                 return
             parts = max(machine.pass_s / _PART_S, machine.attributes.size() / _PART_VALUES)
-            self._covered = events
-            self._part = 0
+            self._events_before_pass = events
+            self._next_part = 0
             self._parts = min(int(parts) + 1, _MAX_PARTS)
         # Each part also compares the recently changed items. That is unnecessary if the pass has only one part.
         keys = machine.recent_keys() if self._parts > 1 else []
         for at, name in enumerate(machine.attributes.types):
             columns = [*machine.attributes.columns(name)]
-            is_first = at == 0 and self._part == 0
-            self._post(CompareState(name, self._part, self._parts, is_first, columns, keys))
-        self._part = self._part + 1
-        self._stepped_at = now
-        self._spent_s = machine.comparing_s
+            is_first = at == 0 and self._next_part == 0
+            self._post(CompareState(name, self._next_part, self._parts, is_first, columns, keys))
+        self._next_part += 1
+        self._part_logged_at = now
+        self._comparing_s_before_part = machine.comparing_s
 
     def _post(self, request: RecordChecksums | CompareState) -> None:
-        entry = self._driver.node.propose(self._machine.entry_for(request))
-        self._posted = entry.term, entry.index
+        entry = self._driver.node.propose(self._machine.control_entry(request))
+        self._last_control_entry = entry.term, entry.index
         self._driver.schedule()
 
     async def finish(self) -> None:
@@ -171,7 +183,7 @@ class Checkpoints:
         self._saver.is_stopping = True
         self._driver.monitor.is_stopping = True
         self._agreement.give_up("this member is stopping")
-        if (self._machine.commands_run or self._machine.attributes.is_outdated) and not self._keeps_log:
+        if (self._machine.commands_run or self._machine.attributes.needs_snapshot) and not self._keeps_log:
             await self._snapshots.compact()
             if error := self._driver.application.snapshot_error:
                 self._driver.monitor.fail_stop(
@@ -184,8 +196,8 @@ class Checkpoints:
         attributes = self._machine.attributes
         if not self._agreement.may_save:
             return None
-        self._has_tried = True
-        attributes.is_outdated = False
+        self._has_tried_snapshot = True
+        attributes.needs_snapshot = False
         saved = None
         try:
             saved = await self._saver.save()
@@ -197,7 +209,7 @@ class Checkpoints:
             # The state cannot be stored, so another attempt would fail too. After any other failure, `run` retries.
             if saved is None and error.code is Code.FAILED_PRECONDITION:
                 return None
-        # Make `run` retry. It starts a snapshot if `is_outdated` is set, even if the attributes have not changed.
-        self._has_tried = False
-        attributes.is_outdated = True
+        # Make `run` retry.
+        self._has_tried_snapshot = False
+        attributes.needs_snapshot = True
         return None

@@ -151,7 +151,7 @@ class LogClock:
 
     def next(self, logged: float) -> float:
         """Return the time for a new entry, given that of the last applied one."""
-        if logged > self._latest:
+        if logged > self._latest:  # `follow` tests this too, but most commands can skip the call
             self.follow(logged)
         timer = self._timer()
         chosen = self._system()

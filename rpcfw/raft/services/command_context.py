@@ -1,7 +1,6 @@
 """The `Call` that a replicated command sees. It comes from the log entry, so it is the same on every member.
 
-A log entry lists the parameters that have their default values (`defaulted`). Earlier releases ignore unknown names
-in that list, so it also carries notes such as the caller, without a change of format.
+The caller is stored in the command's `notes`, a list of strings that `arguments.Command` describes.
 """
 
 from __future__ import annotations
@@ -49,11 +48,11 @@ def _storable(claim: Any) -> Any:
         return ascii(claim)
 
 
-def call_of(method: MethodSpec, arguments: tuple[Any, ...], defaulted: list[str]) -> Call:
+def call_of(method: MethodSpec, arguments: tuple[Any, ...], notes: list[str]) -> Call:
     """Return the call of a log entry. Raises `LookupError` if the entry has no caller."""
-    if not (defaulted and defaulted[0].startswith(CALLER)):
+    if not (notes and notes[0].startswith(CALLER)):
         raise LookupError("current_call() is not available in a command that rpcfw 0.3 received")
-    encoded = base64.b64decode(defaulted[0].removeprefix(CALLER))
+    encoded = base64.b64decode(notes[0].removeprefix(CALLER))
     principal = msgspec.msgpack.decode(encoded, type=Principal) if encoded else NOBODY
     return _CommandCall(method, arguments, exchange=_Context(principal))
 
@@ -74,7 +73,7 @@ class _CommandCall(Call, frozen=True, eq=False):
 
 @dataclasses.dataclass
 class _Context:
-    """Stands in for the server's context of a call, because a replicated command has no connection."""
+    """Replaces the server's context of a call, because a replicated command has no connection."""
 
     principal: Principal
     peer = ""

@@ -33,7 +33,7 @@ from rpcfw._core.custom_types import custom_of
 from rpcfw._core.hints.shape import class_kind_of
 from rpcfw._core.tree.classes import is_secret_class
 from rpcfw._core.tree.reader import SCALAR_KINDS
-from rpcfw.raft.services.initial_state import field_names, is_mutable
+from rpcfw.raft.services.initial_state import field_names, is_unhashable
 
 Place = list[Any]
 """An attribute's name, and the keys, indexes and field names that lead to a value."""
@@ -81,15 +81,16 @@ def _instance_mask(values: list[Any], classes: set[Any]) -> list[bool]:
 
 
 def _is_mutable(cls: Any) -> bool:
+    """Return whether instances can change, so that it matters whether two places share one."""
     params = getattr(cls, "__dataclass_params__", None) or getattr(cls, "__struct_config__", None)
     is_model = class_kind_of(cls) == "model" and not cls.model_config.get("frozen")
-    return is_mutable(cls) or is_model or bool(custom_of(cls) or (params and not params.frozen))
+    return is_unhashable(cls) or is_model or bool(custom_of(cls) or (params and not params.frozen))
 
 
-def _key(key: Any) -> Any:
+def _place_key(key: Any) -> Any:
     """Return the form in which a `Place` stores a dict key."""
     if isinstance(key, enum.Enum):
-        return _key(key.value)
+        return _place_key(key.value)
     return key if type(key) in (str, int, bytes) else repr(key)
 
 
@@ -112,19 +113,19 @@ class _Column:
     @property
     def is_cyclic(self) -> bool:
         """Whether the values refer back to their containers, as an excluded `parent` field can."""
-        above = self._parent
-        while above is not None:
-            # There is a cycle if an object with fields also appears in an ancestor column. `_holds` compares the IDs of
-            # the restored objects. The two cheaper tests of the classes run first.
-            if above.classes & self.classes and any(map(field_names, self.classes)) and above._holds(self):
+        ancestor = self._parent
+        while ancestor is not None:
+            # Comparing the classes is much cheaper than comparing the objects.
+            may_share = ancestor.classes & self.classes and any(map(field_names, self.classes))
+            if may_share and self._shares_record_with(ancestor):
                 return True
-            above = above._parent
+            ancestor = ancestor._parent
         return False
 
-    def _holds(self, other: _Column) -> bool:
-        return not {id(each) for each in other.restored if field_names(each.__class__)}.isdisjoint(
-            map(id, self.restored)
-        )
+    def _shares_record_with(self, other: _Column) -> bool:
+        """Return whether the same restored object with fields is in both columns."""
+        record_ids = {id(each) for each in self.restored if field_names(each.__class__)}
+        return not record_ids.isdisjoint(map(id, other.restored))
 
     def mutable_ids(self) -> Iterator[int]:
         mutable = set(filter(_is_mutable, self.classes))
@@ -159,12 +160,12 @@ class _Column:
         if self._parent is None:
             return [self._step]
         owner, key = self._slots[at]
-        return [*self._parent.place(owner), _key(key)]
+        return [*self._parent.place(owner), _place_key(key)]
 
     def _route(self) -> list[str]:
         return [*(self._parent._route() if self._parent else ()), self._step]
 
-    def _in_bulk(self) -> Iterator[Correction]:
+    def _bulk_correction(self) -> Iterator[Correction]:
         """Yield one correction for a whole long column, with a byte for each value (see `_converted`).
 
         It restores integers that were decoded as floats or decimals, and datetimes that lost their zone's name.
@@ -194,7 +195,7 @@ class _Column:
             yield "column", (steps, zones, mask), [[name]]
 
     def corrections(self) -> Iterator[Correction]:
-        yield from self._in_bulk()
+        yield from self._bulk_correction()
         for at, (kind, data) in self._changes():
             yield kind, data, [self.place(at)]
         yield from self._key_corrections()
@@ -205,16 +206,20 @@ class _Column:
         A `Place` cannot refer to a key itself. The keys are therefore passed to `corrections_for` as a list, in a
         temporary state whose only attribute is "keys".
         """
-        dicts = (
-            [*map(isinstance, self.live, repeat(dict))]
-            if any(issubclass(cls, dict) for cls in self.classes)
-            else []
-        )
-        ours, theirs = ([*chain.from_iterable(compress(side, dicts))] for side in (self.live, self.restored))
-        # Equal keys can still need a correction, as 1 and 1.0 do.
-        if ours == theirs and not (ours and any(corrections_for({"keys": ours}, {"keys": theirs}))):
+        if not any(issubclass(cls, dict) for cls in self.classes):
             return
-        for at in compress(range(len(dicts)), dicts):
+        dict_mask = [*map(isinstance, self.live, repeat(dict))]
+        live_keys = [*chain.from_iterable(compress(self.live, dict_mask))]
+        restored_keys = [*chain.from_iterable(compress(self.restored, dict_mask))]
+        if not live_keys and not restored_keys:
+            return
+        # Usually nothing differs, so first check the keys of all dicts at once.
+        if live_keys == restored_keys:
+            # Equal keys can still need a correction, as 1 and 1.0 do.
+            changes, losses = corrections_for({"keys": live_keys}, {"keys": restored_keys})
+            if not changes and not losses:
+                return
+        for at in compress(range(len(dict_mask)), dict_mask):
             live = self.live[at]
             restored = self.restored[at]
             if len(live) != len(restored):
@@ -224,7 +229,7 @@ class _Column:
             order = [held[key] for key in live] if live.keys() == held.keys() else [*held]
             changes, losses = corrections_for({"keys": [*live]}, {"keys": order})
             if changes or order != [*held]:
-                keys = [*map(_key, order)], changes
+                keys = [*map(_place_key, order)], changes
                 # Correct `restored` in place, so that its values line up with the live ones in the child column.
                 _recreate("keys", keys, restored)
                 yield "keys", keys, [self.place(at)]
@@ -233,26 +238,27 @@ class _Column:
 
     def _changes(self) -> Iterator[tuple[int, tuple[str, Any]]]:
         """Yield the position and the correction of each value that differs."""
-        measures = {cls: _measure(cls) for cls in self.classes}
+        key_functions = {cls: _comparison_key(cls) for cls in self.classes}
         # Usually nothing differs, so first try to compare the whole column at once.
         if all(map(operator.is_, map(type, self.live), map(type, self.restored))):
             if self.classes <= _PLAIN and self.live == self.restored:
                 return
             if self.classes == {datetime.datetime} and self.live == self.restored:
                 # The values are equal, so only compare the details that `==` ignores.
-                measures = {datetime.datetime: operator.attrgetter("tzinfo", "fold")}
-            if len(used := {*measures.values()}) == 1:
-                measure = used.pop()
+                key_functions = {datetime.datetime: operator.attrgetter("tzinfo", "fold")}
+            if len(used := {*key_functions.values()}) == 1:
+                key_of = used.pop()
                 # The types have already been compared above.
-                if measure is type or [*map(measure, self.live)] == [*map(measure, self.restored)]:
+                if key_of is type or [*map(key_of, self.live)] == [*map(key_of, self.restored)]:
                     return
         for at, (live, restored) in enumerate(zip(self.live, self.restored, strict=True)):
-            measure = measures[type(live)]
-            is_other = type(live) is not type(restored) or measure(live) != measure(restored)
+            key_of = key_functions[type(live)]
+            is_other = type(live) is not type(restored) or key_of(live) != key_of(restored)
             if is_other and (found := self._correction(live, restored)):
-                # This replaces a whole container. Apply it now, so that the child columns have matching items.
-                if found[0] == "data":
-                    self.restored[at] = _recreate(*found, restored)
+                kind, data = found
+                # "data" replaces a whole container. Apply it now, so that the child columns have matching items.
+                if kind == "data":
+                    self.restored[at] = _recreate(kind, data, restored)
                 yield at, found
 
     def _correction(self, live: Any, restored: Any) -> tuple[str, Any] | None:
@@ -261,7 +267,7 @@ class _Column:
         if restored is _MISSING:
             raise ValueError(f"{self.path} is not a field of its class, so a snapshot omits it")
         if cls in _TIMES:
-            return cls.__name__, _moment(live)
+            return cls.__name__, _time_details(live)
         if cls in SCALAR_KINDS:
             return cls.__name__, msgspec.msgpack.encode(live)
         # If decoding loses the enum class, `_enum_member` finds it by name, which is impossible for a local class.
@@ -296,10 +302,10 @@ def _container_correction(live: Any, restored: Any) -> tuple[str, Any] | None:
     return None
 
 
-def _measure(cls: Any) -> Callable[[Any], Any]:
+def _comparison_key(cls: Any) -> Callable[[Any], Any]:
     """Return a function whose results are equal for identical values of a class, apart from their items and fields."""
-    measures: list[tuple[object, Callable[[Any], Any]]] = [
-        (cls in _TIMES, _moment),
+    key_functions: list[tuple[object, Callable[[Any], Any]]] = [
+        (cls in _TIMES, _time_details),
         (cls is float, float.hex),  # NaN differs from itself
         (cls in SCALAR_KINDS and cls is not decimal.Decimal, same),
         (cls in SCALAR_KINDS, str),  # Decimal("1.0") equals Decimal("1.00")
@@ -310,7 +316,7 @@ def _measure(cls: Any) -> Callable[[Any], Any]:
         (class_kind_of(cls) or field_names(cls) or hasattr(cls, "__array__"), type),
         (cls.__eq__ is object.__eq__, type if custom_of(cls) else _state),
     ]
-    return next((measure for applies, measure in measures if applies), same)
+    return next((key_of for applies, key_of in key_functions if applies), same)
 
 
 def _state(value: Any) -> Any:
@@ -322,7 +328,7 @@ def _state(value: Any) -> Any:
         return None
 
 
-def _moment(value: Any) -> tuple[str, str | None, int]:
+def _time_details(value: Any) -> tuple[str, str | None, int]:
     zone = value.tzinfo
     key = zone.key if isinstance(zone, zoneinfo.ZoneInfo) else None
     # A zone whose offset varies can only be restored by name. pytz's zones, which have `localize`, are exempt because
@@ -381,8 +387,8 @@ def argument_corrections(
     """Return the text for a log entry that undoes the second validation of its arguments, if that changes them.
 
     The server validated the arguments when it received the call, and validators run again when each member decodes the
-    entry. The result has at most one string, which starts with `CORRECTIONS`. The log entry stores that string among
-    the names of the command's defaulted parameters, where older releases ignore it.
+    entry. The result has at most one string, which starts with `CORRECTIONS`. It becomes one of the command's notes
+    (see `arguments.Command`).
     """
     try:
         if given == decoded:
@@ -428,7 +434,7 @@ class Corrector:
                 found.append((place, self._get(place)))
         for place, value in found:
             with contextlib.suppress(AttributeError, LookupError, TypeError, ValueError):
-                first, shared = found[0]
+                first_place, shared = found[0]
                 if kind != _SHARED:
                     self._put(place, _recreate(kind, data, value))
                 elif shared is not value and type(shared) is type(value):
@@ -436,7 +442,11 @@ class Corrector:
                     # also hold an old copy of the object, which the current object replaces. The exception is a path
                     # with an index, such as `orders[0]`, which may now lead to a different object.
                     is_outdated = place[0] in self._outdated
-                    if not self._outdated or shared == value or (is_outdated and not self._has_index(first)):
+                    if (
+                        not self._outdated
+                        or shared == value
+                        or (is_outdated and not self._has_index(first_place))
+                    ):
                         self._put(place, shared)
 
     def _has_index(self, place: Place) -> bool:
@@ -446,7 +456,7 @@ class Corrector:
         if not isinstance(owner, dict) or key in owner:
             return key
         if id(owner) not in self._keys:
-            self._keys[id(owner)] = owner, {_key(each): each for each in owner}
+            self._keys[id(owner)] = owner, {_place_key(each): each for each in owner}
         return self._keys[id(owner)][1][key]
 
     def _get(self, place: Place) -> Any:
@@ -535,7 +545,7 @@ def _as_builtin(kind: str, data: Any, restored: Any) -> Any:
 
 def _with_keys(mapping: Any, order: list[Any], changes: list[Correction]) -> Any:
     """Reorder and correct the keys of a dict in place, and return it."""
-    held = {_key(key): key for key in mapping}
+    held = {_place_key(key): key for key in mapping}
     keys = [held[name] for name in order if name in held]
     if changes and len(keys) == len(order):
         values = [*map(mapping.pop, keys)]

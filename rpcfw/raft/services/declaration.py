@@ -31,7 +31,7 @@ from rpcfw._core.tree import Custom, Entries, Model, Node, PydanticClass, Reach,
 from rpcfw._core.tree.classes import ADDRESSES_AND_PATHS
 from rpcfw._core.tree.traits import is_described
 from rpcfw.errors import InterfaceError
-from rpcfw.raft.services.initial_state import is_mutable, record_constants
+from rpcfw.raft.services.initial_state import is_unhashable, record_constants
 
 C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])
@@ -149,7 +149,7 @@ def _check_stored(node: Node) -> None:
     cls = node.cls
     match node:
         case Entries(key=key):
-            if key.cls in ARRAYS or is_mutable(key.cls):
+            if key.cls in ARRAYS or is_unhashable(key.cls):
                 raise TypeError(f"{key.inner} cannot be a dict key, because it is mutable")
         case Model():
             _check_arbitrary_types(cls)

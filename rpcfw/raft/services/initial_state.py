@@ -31,7 +31,7 @@ def record_constants(cls: type, annotated: Container[str]) -> None:
     attributes = {name: value for base in cls.__mro__[::-1] for name, value in vars(base).items()}
     for name, value in attributes.items():
         is_container = isinstance(value, MutableMapping | MutableSequence | MutableSet)
-        may_change = is_container or (is_mutable(value.__class__) and field_names(value.__class__))
+        may_change = is_container or (is_unhashable(value.__class__) and field_names(value.__class__))
         if may_change and name not in annotated and not name.startswith("__"):
             message = (
                 f"{cls.__name__}.{name} has no annotation, so snapshots do not store it; "
@@ -91,7 +91,7 @@ def _compare(value: Any, restored: Any, seen: dict[int, Any], root: tuple[str, A
             f"is a {kind.__name__}, but a snapshot restores it as a {other.__name__}; "
             f"assign a plain {other.__name__} instead"
         )
-    if is_mutable(kind):
+    if is_unhashable(kind):
         if id(value) in seen:
             first_root, first_copy = seen[id(value)]
             if first_copy is restored:
@@ -137,7 +137,7 @@ def _parts(value: Any) -> Iterable[tuple[Any, Any]] | None:
 
 
 @functools.lru_cache(maxsize=1024)
-def is_mutable(cls: Any) -> bool:
+def is_unhashable(cls: Any) -> bool:
     """Return whether the instances of a class are unhashable because they can change."""
     # A mutable msgspec Struct inherits a `__hash__` that raises an error, so check its options instead.
     config = getattr(cls, "__struct_config__", None)

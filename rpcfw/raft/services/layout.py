@@ -2,7 +2,7 @@
 
 Members compare checksums of their state to detect divergence. During a rolling upgrade, one may have a field that
 another lacks, so a checksum of the whole value would always differ. A column is all values at one path, such as
-`orders[].price`. In a path, `[]` stands for list items or dict values, `{}` for dict keys, and `?` for an optional
+`orders[].price`. In a path, `[]` means list items or dict values, `{}` means dict keys, and `?` means an optional
 value that is not None.
 
 The same tree of columns also divides a large value into pieces, so that checking it does not block the event loop.
@@ -154,7 +154,7 @@ class Column:
     def __iter__(self) -> Iterator[Column]:
         return chain([self], *self._children)
 
-    def _inside(self, value: Any) -> Column | None:
+    def _runtime_column(self, value: Any) -> Column | None:
         """Return a tree of columns for a value's actual class, or None if that class cannot be split.
 
         This divides a value whose declared type has no child columns, such as a large dict in an `Any` field.
@@ -172,14 +172,14 @@ class Column:
                 column.path, column._by_class = self.path, self._by_class
         return self._by_class[cls] if self._by_class[cls]._children else None
 
-    def _of(self, records: Iterable[Any]) -> list[Any]:
+    def _field_values(self, records: Iterable[Any]) -> list[Any]:
         """Return this column's field of each record."""
         assert self._field is not None
         return [*map(operator.attrgetter(self._field.attribute or self._field.name), records)]
 
-    def _within(self, parent: Any) -> Any:
+    def _value_in(self, parent: Any) -> Any:
         """Return this column's field of a record. If the parent column is optional, that is the value itself."""
-        return self._of([parent])[0] if self._field else parent
+        return self._field_values([parent])[0] if self._field else parent
 
     def _columns(self, values: list[Any]) -> Iterator[tuple[Column, list[Any]]]:
         """Yield this column and those inside it, each with its values."""
@@ -193,7 +193,7 @@ class Column:
             elif self.kind == "optional":
                 inside = [[each for each in values if each is not None]]
             else:
-                inside = [part._of(values) for part in self._children]
+                inside = [part._field_values(values) for part in self._children]
         except (AttributeError, TypeError):  # a value does not match its annotation
             yield Column(self.path, Any), values
             return
@@ -209,8 +209,8 @@ class Column:
                 sizes = [1 + self._children[-1].size(each, samples // len(last)) for each in last]
                 return len(value) * sum(sizes) / len(last)
             if self._children:
-                return sum(each.size(each._within(value), samples) for each in self._children)
-            inside = self._inside(value)
+                return sum(each.size(each._value_in(value), samples) for each in self._children)
+            inside = self._runtime_column(value)
             return inside.size(value, samples) if inside else 1 + operator.length_hint(value) / _VALUE_BYTES
         return 1
 
@@ -223,8 +223,8 @@ class Column:
             yield from self._slices(value, int(len(value) * _PIECE_VALUES / size))
         elif self._children:
             for each in self._children:
-                yield from each.pieces(each._within(value))
-        elif inside := self._inside(value):
+                yield from each.pieces(each._value_in(value))
+        elif inside := self._runtime_column(value):
             yield from inside.pieces(value)
         else:
             yield self.path, self._declared, value
@@ -262,7 +262,7 @@ class Column:
             return False
         # The default is a new instance of the record, which may have generated fields, so compare field by field.
         if self.kind == "record" and field.factory is self._type:
-            return any(part._is_used(part._of(values)) for part in self._children)
+            return any(part._is_used(part._field_values(values)) for part in self._children)
         default = field.factory() if isinstance(field.factory, type) else field.default
         if default is UNKNOWN:
             return False
@@ -318,8 +318,8 @@ class Column:
             yield self, dict(islice(value.items(), start, end)) if self.kind == "dict" else value[start:end]
         elif self._children:
             for each in self._children:
-                yield from each._part(each._within(value), part, parts)
-        elif inside := self._inside(value):
+                yield from each._part(each._value_in(value), part, parts)
+        elif inside := self._runtime_column(value):
             yield from inside._part(value, part, parts)
         # A value that cannot be divided belongs to the first part.
         elif not part:
@@ -331,7 +331,7 @@ class Column:
             return
         if self.kind == "dict":
             for key in dict.fromkeys(
-                [*self._children[0]._among(keys, value), *islice(reversed(value), _RECENT_ITEMS)]
+                [*self._children[0]._keys_present(keys, value), *islice(reversed(value), _RECENT_ITEMS)]
             ):
                 yield self._children[0], key
                 yield from self._children[1]._recent(value[key], paths, keys)
@@ -344,13 +344,13 @@ class Column:
                 yield from self._children[0]._recent(value[at], paths, keys)
         elif self._children:
             for each in self._children:
-                yield from each._recent(each._within(value), paths, keys)
-        elif inside := self._inside(value):
+                yield from each._recent(each._value_in(value), paths, keys)
+        elif inside := self._runtime_column(value):
             yield from inside._recent(value, paths, keys)
         elif operator.length_hint(value) < _RECENT_BYTES:
             yield self, value
 
-    def _among(self, keys: Sequence[Any], mapping: Container[Any]) -> Iterator[Any]:
+    def _keys_present(self, keys: Sequence[Any], mapping: Container[Any]) -> Iterator[Any]:
         """Yield the keys that a mapping contains, after converting them to this column's type."""
         for key in keys:
             with contextlib.suppress(Exception):

@@ -103,7 +103,7 @@ class Ledger:
             self.start += surplus
 
     @property
-    def unrecorded(self) -> int:
+    def unrecorded_after(self) -> int:
         """The entry after which this member has checksums that the log lacks."""
         return max(self.start, self.recorded)
 
@@ -166,6 +166,7 @@ class Votes:
     def between(self, start: int, end: int) -> bytes:
         """Return this member's votes for the entries after `start`, up to and including `end`."""
         votes = self._ledger.between(start, end)
+        # Where the two ranges overlap, the previous process's votes replace the ledger's. Offsets are in `votes`.
         offset = (self._start - start) * SIZE
         first = max(0, offset)
         last = min(len(votes), offset + len(self._earlier))
@@ -185,7 +186,7 @@ class Votes:
 
     async def keep(self, end: int, index: int) -> None:
         """Write the votes up to entry `end`, and a committed and synced log index that `load` restores as `index`."""
-        start = self._ledger.unrecorded
+        start = self._ledger.unrecorded_after
         if end <= max(self._end, start):
             return
         votes = self.between(start, end)
@@ -202,7 +203,7 @@ class Votes:
             self._file.write(content)
         else:
             async with self._writing:
-                if end > self._end:
+                if end > self._end:  # another call may have written later votes meanwhile
                     await self._storage.replace(_FILE, content)
         self._end = max(self._end, end)
 

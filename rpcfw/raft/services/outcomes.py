@@ -52,17 +52,17 @@ class StoredOutcomes:
         self.stored[key] = outcome
         self._bytes += _OUTCOME_BYTES + self.sizes.get(key, len(outcome[2]))
         while self._bytes > max_bytes:
-            key, (self.evicted_until, _, value) = self.stored.popitem(last=False)
-            self._bytes -= _OUTCOME_BYTES + self.sizes.pop(key, len(value))
+            oldest_key, (self.evicted_until, _, value) = self.stored.popitem(last=False)
+            self._bytes -= _OUTCOME_BYTES + self.sizes.pop(oldest_key, len(value))
             # Keys are hashes, so any 12 of their bits select one of the 4,096 buckets evenly.
-            at = key[-1] << 4 | key[0] & 15
+            at = oldest_key[-1] << 4 | oldest_key[0] & 15
             limit = _GENERATED_BYTES
-            if self.digests.pop(key, ""):
+            if self.digests.pop(oldest_key, ""):  # the caller chose or retried this key
                 at = at + _BUCKETS
                 limit = _CHOSEN_BYTES
             # `get` avoids creating a bytearray for each eviction.
             bucket = self.evicted.get(at) or self.evicted.setdefault(at, bytearray())
-            bucket += key[:_KEY_BYTES]
+            bucket += oldest_key[:_KEY_BYTES]
             if len(bucket) > limit:
                 del bucket[:_KEY_BYTES]
 

@@ -56,29 +56,33 @@ class Repair:
         self._driver, self._snapshots, _ = member._running
         self._application = self._driver.application
         self._due = asyncio.Event()
-        self._repaired = 0
+        self._repair_count = 0
         roster.started_from = machine.time
-        self._unusable: dict[str, float] = {}  # when to ask again after a failed copy
+        self._unusable_until: dict[str, float] = {}  # when to ask again after a failed copy
         self._declined: set[str] = set()  # the members whose state was disputed during the current decision
-        # The log's time can be ahead of the clock.
+        # Commands up to this time count as a replay. The log's time can be ahead of the clock, so include it.
         self._started_at = max(machine.attributes.clock(), machine.time, last_time_in(self._driver.node.log))
-        self._application.repairs = self._repairs
+        self._application.repairs = self._can_repair
         self._application.on_pause = self._on_pause
         self._application.pause()
+        # A snapshot from the leader may have other attributes, so it requires a new decision.
         machine.on_load = self._application.pause
 
     def _on_pause(self) -> None:
         self._agreement.give_up("this member is replacing its state")
         self._due.set()
 
-    def _repairs(self, error: Exception) -> bool:
+    def _can_repair(self, error: Exception) -> bool:
         """Return whether a copy of another member's state can correct an error.
 
         A command that was logged before this member started may diverge because the code has changed since. If a later
         command diverges, the service has a bug, and the member must stop.
         """
-        is_replay = self._machine.time <= self._started_at and self._repaired < _MAX_REPAIRS
-        return isinstance(error, UnknownCommand) or (isinstance(error, Diverged) and is_replay)
+        if isinstance(error, Diverged):
+            is_replay = self._machine.time <= self._started_at
+            if is_replay and self._repair_count < _MAX_REPAIRS:
+                return True
+        return isinstance(error, UnknownCommand)
 
     async def run(self) -> None:
         """Exchange profiles regularly, and copy the state when necessary."""
@@ -105,7 +109,7 @@ class Repair:
         self._declined.clear()
         while True:
             await self._roster.refresh()
-            sources = [at for at in self._sources() if loop.time() >= self._unusable.get(at, 0)]
+            sources = [at for at in self._sources() if loop.time() >= self._unusable_until.get(at, 0)]
             if not (sources or application.obstacle):
                 return
             for address in sources:
@@ -116,7 +120,7 @@ class Repair:
             # No copy has succeeded in time, but the current state is usable. Skip these sources for a few seconds, so
             # that the next iteration returns and the member applies entries again.
             if loop.time() >= end:
-                self._unusable |= dict.fromkeys(sources, loop.time() + _GIVE_UP_S)
+                self._unusable_until |= dict.fromkeys(sources, loop.time() + _GIVE_UP_S)
             await asyncio.sleep(_RETRY_S)
 
     def _sources(self) -> list[str]:
@@ -135,7 +139,8 @@ class Repair:
         # A starting member that has applied nothing would replay the log on top of the defaults in its own code, which
         # may have changed since the log began. If state comparisons are off, nothing would detect the difference, so
         # any snapshot is safer.
-        if not (self._agreement.compares_state or own.is_settled or self._machine.applied):
+        starts_from_defaults = not own.is_settled and self._machine.applied == 0
+        if starts_from_defaults and not self._agreement.compares_state:
             return ranked
         if better := [at for at in ranked if peers[at] in alike and rank(peers[at]) < rank(own)]:
             return better
@@ -158,15 +163,16 @@ class Repair:
         application, roster = self._application, self._roster
         application.pause()
         # The copy must include the entry that failed here, and must not be older than the current state.
-        index = max(application.failed_at, application.applied, application.skips_until)
+        min_index = max(application.failed_at, application.applied, application.skips_until)
         own = roster.own
         theirs = roster.profiles.get(address, own)
         # If the only aim is to skip old commands, ask for the stored snapshot. The other member's current state
         # includes a replay that may not have been verified yet.
-        stored = theirs.started_from > self._machine.time and theirs.origins == own.origins
-        stored = stored and not (application.obstacle or self._machine.attributes.stale)
+        has_later_snapshot = theirs.started_from > self._machine.time and theirs.origins == own.origins
+        needs_current_state = application.obstacle or self._machine.attributes.stale
+        stored = has_later_snapshot and not needs_current_state
         try:
-            async with contextlib.aclosing(roster.copy_state(address, index, stored)) as pieces:
+            async with contextlib.aclosing(roster.copy_state(address, min_index, stored)) as pieces:
                 index = int(await anext(pieces))
                 state = await self._snapshots.read_state(pieces)
             async with self._snapshots.pause(len(state)), self._machine.prepared(state) as unrecorded:
@@ -184,19 +190,18 @@ class Repair:
                         str(application.obstacle).split(". ")[0],
                     )
                 if isinstance(application.obstacle, Diverged):
-                    self._repaired += 1
+                    self._repair_count += 1
                 application.adopt(index, state)
         except (rpcfw.RpcError, ValueError) as error:
             if (code := getattr(error, "code", None)) is rpcfw.Code.ABORTED:
                 self._declined.add(address)
                 logger.info("declined the state of %s: %s", address, error)
             elif code is not rpcfw.Code.UNAVAILABLE:
-                self._unusable[address] = asyncio.get_running_loop().time() + _UNUSABLE_S
+                self._unusable_until[address] = asyncio.get_running_loop().time() + _UNUSABLE_S
                 logger.warning("failed to copy the state from %s: %s", address, error)
             return False
         logger.info("copied a state of %d bytes from %s", len(state), address)
-        # The copy is only in memory. This makes `Checkpoints` take a snapshot of it.
-        self._machine.attributes.is_outdated = True
+        self._machine.attributes.needs_snapshot = True  # the copy is only in memory
         return True
 
     async def send(self, index: int, stored: bool) -> AsyncIterator[bytes]:

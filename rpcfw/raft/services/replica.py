@@ -1,6 +1,7 @@
 """Handles the calls of a replicated service on one member, and forwards them to the leader if necessary.
 
-`arguments.Command` describes the form in which a call is logged, including the notes in its list `defaulted`.
+`arguments.Command` describes the form in which a call is logged, including its `notes`. During a rolling upgrade,
+members can run different versions of the service and of rpcfw. `Roster.legacy` has those that run rpcfw 0.3.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ from rpcfw.raft.services.repair import Repair
 from rpcfw.raft.services.roster import Profile, Roster
 from rpcfw.raft.services.saving import Saver
 from rpcfw.raft.services.state_machine import (
-    EXACT,
+    LOSSLESS_TYPES,
+    RESULT,
     RETRIED,
     TOO_LATE,
     Outcome,
@@ -58,8 +60,8 @@ class _Metadata(
 
     key: Any = b""
     age_s: float = 0.0
-    redirects: Any = None
-    chosen: Any = None
+    redirects: Any = None  # set if the client follows redirects itself
+    chosen: Any = None  # set if the caller chose a binary key, which could be mistaken for a generated one
 
 
 _decode_metadata = msgspec.msgpack.Decoder(_Metadata, strict=False).decode
@@ -75,7 +77,7 @@ class Replica:
     _repair: Repair
     _saver: Saver
     # Whether the server accepts tokens from several issuers. `rpcfw.raft.serve` sets this.
-    _has_issuers = False
+    _has_several_issuers = False
 
     def __init__(self, member: Member, machine: ServiceMachine, connect: Callable[..., rpcfw.Client]) -> None:
         self._member, self._machine = member, machine
@@ -84,13 +86,13 @@ class Replica:
 
     async def propose(self, command: bytes, token: str = "") -> tuple[str, bytes]:
         """Replicate a command that another member received, and return its outcome."""
-        # `legacy` is set if a member is known to run rpcfw 0.3, which sends no token. A call without a token may come
-        # from a member that was just rolled back to 0.3, so refresh the versions before rejecting the call.
-        if self._member._secret and not (token or self._roster.legacy):
+        if token:
+            self._member._admission.sender_of(token)  # raises if the token is invalid
+        elif self._member._secret and not self._roster.legacy:
+            # Only rpcfw 0.3 may omit the token. Check whether a member was just rolled back to that release.
             await self._roster.refresh()
-        # `sender_of` raises for an invalid token. With a secret, a token is required unless a member runs rpcfw 0.3.
-        if token or (self._member._secret and not self._roster.legacy):
-            self._member._admission.sender_of(token)
+            if not self._roster.legacy:
+                self._member._admission.sender_of(token)  # raises because the token is missing
         return await self._propose(self._machine.check(command))
 
     async def complete(self, command: bytes, adds_parameters: bool = False) -> bytes:
@@ -98,14 +100,13 @@ class Replica:
         # Defaults are always added for missing fields inside the arguments. A leader on rpcfw 0.4 does not accept
         # additional parameters, so missing parameters are only added if the caller passes `adds_parameters`.
         decoded = self._machine.check(command)
-        return _encode(
-            completed(self._machine.commands[decoded[0]], decoded, adds_parameters=adds_parameters)
-        )
+        name, _, _, _, _ = decoded
+        return _encode(completed(self._machine.commands[name], decoded, adds_parameters=adds_parameters))
 
     async def compare(self, token: str, term: int, index: int, start: int, checksums: bytes) -> bytes:
         """Return this member's checksums of the same entries. The caller has applied the log up to `index`."""
         # `checksums` has the caller's checksums of consecutive entries, beginning at position `start`. `term` and
-        # `index` tell this member how far the Raft log is committed, so that it can apply those entries first.
+        # `index` show how far the Raft log is committed, so that this member can apply those entries first.
         self._member._admission.sender_of(token)
         return await self._agreement.vote(term, index, start, checksums)
 
@@ -135,10 +136,9 @@ class Replica:
     @rpcfw.local
     def command(self, codec: MethodCodec) -> Callable[..., Awaitable[Any]]:
         """Return the method that handles calls of a command."""
-        name, record = codec.spec.name, codec.arguments.type
-        # Arguments of exactly these types survive encoding unchanged, so they can skip `_encode_arguments`.
-        # False stands for any other type, and matches no argument.
-        exact = [each.declared if each.declared in EXACT else False for each in node_of(record).children]
+        name, arguments_struct = codec.spec.name, codec.arguments.type
+        declared_types = [each.declared for each in node_of(arguments_struct).children]
+        has_lossless_types = all(each in LOSSLESS_TYPES for each in declared_types)
         optional = [
             (at, each) for at, each in enumerate(codec.spec.parameters) if each.default is not REQUIRED
         ]
@@ -148,16 +148,19 @@ class Replica:
             metadata = _decode_metadata(call.metadata_bytes or EMPTY_MAP)
             values = (*args, *kwargs.values()) if kwargs else args
             principal = call.principal
-            # Besides the names of parameters that have their defaults, `defaulted` carries notes for `ServiceMachine`.
-            # Their positions matter: the caller is first, any corrections are second, and a digest is last.
-            defaulted = [caller_text(principal)]
-            try:
-                arguments = _encode(record(*values)) if [*map(type, values)] == exact else b""
-            except (OverflowError, TypeError, UnicodeError):
-                arguments = b""
-            arguments = arguments or self._encode_arguments(codec, values, defaulted)
+            # `ServiceMachine` finds notes by position: the caller first, any corrections second, and a digest last.
+            notes = [caller_text(principal)]
+            arguments = None
+            # Values such as ints and strings survive encoding unchanged, so they need no trial decoding.
+            if has_lossless_types and [*map(type, values)] == declared_types:
+                try:  # noqa: SIM105  # faster than suppress()
+                    arguments = _encode(arguments_struct(*values))
+                except (OverflowError, TypeError, UnicodeError):
+                    pass  # such as an integer beyond 64 bits, which is left to the codec
+            if arguments is None:
+                arguments = self._encode_arguments(codec, values, notes)
             if optional:
-                defaulted += [each.name for at, each in optional if is_default(values[at], each.default)]
+                notes += [each.name for at, each in optional if is_default(values[at], each.default)]
             key = b""
             if metadata.key:
                 hasher = _KEY_HASHER.copy()  # much cheaper than creating one
@@ -165,25 +168,29 @@ class Replica:
                 key = hasher.digest()
                 # A caller that chooses its own key, such as "order-7", may reuse it with other arguments. Log a digest
                 # of the arguments to detect that. A stub never reuses its random keys, so they need no digest.
-                if metadata.chosen or type(metadata.key) is str or len(metadata.key) != _GENERATED_KEY_BYTES:
+                is_chosen_key = (
+                    metadata.chosen or type(metadata.key) is str or len(metadata.key) != _GENERATED_KEY_BYTES
+                )
+                if is_chosen_key:
                     # Users of different token issuers may have the same name and choose the same key, so add the
                     # issuer. Random keys do not collide, and with a single issuer, the name identifies the user.
-                    if self._has_issuers:
+                    if self._has_several_issuers:
                         key = blake2b(
                             key + ascii(principal.claims.get("iss")).encode(), digest_size=16
                         ).digest()
+                    # Omit generated defaults, such as a `uuid4` field, because they differ between attempts.
                     digest = digest_of((given_arguments(codec.spec, values),), generated=False)
-                    defaulted.append(DIGEST + digest.hex())
+                    notes.append(DIGEST + digest.hex())
                 elif metadata.age_s:
-                    defaulted.append(DIGEST + RETRIED)
-            command = name, arguments, key, metadata.age_s, defaulted
+                    # This is a retry, and more may follow. Keys with a digest are remembered for longer.
+                    notes.append(DIGEST + RETRIED)
+            command = name, arguments, key, metadata.age_s, notes
             try:
                 outcome = await self._propose(command)
             except rpcfw.Redirect as redirect:
-                # This client has asked to be redirected. For any other, forward the command to the leader.
                 if metadata.redirects:
                     raise
-                outcome = await self._forward_command(redirect, command, key)
+                outcome = await self._forward_command(redirect, command)
             return result_of(codec, outcome)
 
         return handle
@@ -221,7 +228,7 @@ class Replica:
         had acknowledged before its restart.
         """
         await self._catch_up()
-        if not self._agreement.keeps_history:
+        if not self._agreement.matches_replies:
             message = "the leader's state is being replaced, or its replay had other results; see its log"
             raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, message)
         _, state = await self._saver.save()
@@ -255,14 +262,13 @@ class Replica:
                 self._saver = saver = Saver(member, machine, roster, agreement)
                 self._repair = repair = Repair(member, machine, roster, agreement, saver)
                 checkpoints = Checkpoints(member, machine, roster, agreement, saver)
-                # `hold` delays each reply until a majority has the same outcome. `timer` is a monotonic clock that
-                # measures how long comparisons of the state take.
-                application.proposals.hold, machine.timer = agreement.hold, application.clock
+                # Delay each reply until a majority has the same outcome.
+                application.proposals.hold = agreement.hold
+                machine.timer = application.clock
                 # The machine looks ahead in the unapplied entries to skip redundant comparisons.
                 machine.upcoming = application.backlog
-                _, snapshots, _ = member._running
                 # This hook lets the machine decode a received snapshot in a thread.
-                snapshots.prepared = machine.prepared
+                member._running.snapshots.prepared = machine.prepared
                 work = [tasks.create_task(each.run()) for each in (agreement, repair, checkpoints, saver)]
                 yield
                 await member.hand_over()
@@ -279,7 +285,7 @@ class Replica:
         """Wait until the state reflects every acknowledged command."""
         driver = self._member._driver
         application = driver.application
-        index = 0
+        index = 0  # on the leader, `read` itself waits for the entries
         try:
             await self._member.read()
         except rpcfw.Redirect as redirect:
@@ -291,17 +297,18 @@ class Replica:
                 raise rpcfw.Redirect(None, f"{driver.node.id} is not catching up", retry_after_s=_REDIRECT_S)
             await asyncio.sleep(_CATCH_UP_S)
 
-    def _encode_arguments(self, codec: MethodCodec, values: tuple[Any, ...], defaulted: list[str]) -> bytes:
-        """Encode arguments that every member can decode, and add any corrections for them to `defaulted`."""
+    def _encode_arguments(self, codec: MethodCodec, values: tuple[Any, ...], notes: list[str]) -> bytes:
+        """Encode arguments that every member can decode, and add any corrections for them to `notes`."""
         arguments = codec.encode_arguments(values)
         try:
             decoded = codec.arguments.decode_stored(arguments)
-        except Exception:  # the full check explains the error
+        except Exception:
+            # `check` fails on the same arguments, but raises an `RpcError` that explains the problem.
             self._machine.check(_encode((codec.spec.name, arguments, b"", 0.0, [])))
             raise
         # rpcfw 0.3 would ignore the corrections, and run the command with other arguments than this member.
         if not self._roster.legacy:
-            defaulted += argument_corrections(codec.arguments.names, values, decoded)
+            notes += argument_corrections(codec.arguments.names, values, decoded)
         return arguments
 
     async def _propose(self, command: Command) -> Outcome:
@@ -310,12 +317,13 @@ class Replica:
             raise self._agreement.rejection()
         # During a rolling upgrade, check that every version can apply the command, and add each version's defaults.
         if not self._roster.is_uniform(driver.node.log.configuration):
-            command = completed(machine.commands[command[0]], command)
+            name, _, _, _, _ = command
+            command = completed(machine.commands[name], command)
             self._roster.check(command)
-            # `submit` may validate the command by calling `propose` on the followers, which then reach this line too.
-            # `lead` raises Redirect on a follower, so that the followers do not call `submit` as well.
+            # `lead` raises Redirect on a follower. `consult_peers` may call `propose` on the followers, which would
+            # otherwise consult their peers in turn.
             await driver.lead()
-            command = await self._roster.submit(command)
+            command = await self._roster.consult_peers(command)
         while True:
             entry = machine.entry(command, self._rng.getrandbits(64), self._roster.checks_rules)
             outcome: Outcome = await driver.propose(entry)
@@ -328,23 +336,22 @@ class Replica:
             if machine.is_duplicate(key, age_s):
                 return outcome
 
-    async def _forward_command(self, redirect: rpcfw.Redirect, command: Command, key: bytes) -> Outcome:
+    async def _forward_command(self, redirect: rpcfw.Redirect, command: Command) -> Outcome:
         """Have the leader propose a command, and return its outcome."""
         token = self._roster.token(redirect.to or "")
         outcome = await self._forward(redirect, lambda leader: leader.propose(_encode(command), token))
-        error_kind, _ = outcome
-        if (
-            key
-            and not error_kind
-            and not self._roster.is_uniform(self._member._driver.node.log.configuration)
-        ):
-            # The leader's version may have another result type, so prefer the result that this member computes.
-            with contextlib.suppress(rpcfw.RpcError):
-                await self._catch_up()
-                await self.confirmed()
-                if key in self._machine.outcomes.stored:
-                    _time, kind, value = self._machine.outcomes.stored[key]
-                    return kind, value
+        _, _, key, _, _ = command
+        kind, _ = outcome
+        if not key or kind != RESULT or self._roster.is_uniform(self._member._driver.node.log.configuration):
+            return outcome
+        # The leader's version may have another result type. Prefer the result that this member computes, which it
+        # stores under the idempotency key.
+        with contextlib.suppress(rpcfw.RpcError):
+            await self._catch_up()
+            await self.confirmed()
+            if key in self._machine.outcomes.stored:
+                _time, kind, value = self._machine.outcomes.stored[key]
+                return kind, value
         return outcome
 
     async def _forward(self, redirect: rpcfw.Redirect, send: Callable[[Replica], Awaitable[T]]) -> T:

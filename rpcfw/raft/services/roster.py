@@ -81,6 +81,7 @@ class Roster:
         legacy: the members that run rpcfw 0.3, which have no profile.
         unreachable: the members that did not answer the last call.
         urgent: returns a stub whose calls time out quickly, and which an overloaded member still serves.
+        started_from: the time of the last command in the snapshot from which this member started.
         starts: the number of times that another member was seen starting.
         is_saving: whether this member is saving a large state, or is about to.
         checks_rules: whether commands enforce all access rules, because no member is known to run rpcfw 0.4 or 0.3.
@@ -114,7 +115,8 @@ class Roster:
         self._fields = {
             name: [each.path for each in chain(*layouts)] for name, layouts in self._layouts.items()
         }
-        self._uniform: object = None  # the membership, while every reachable member has the same signatures
+        # The membership for which `is_uniform` was last true. Any news about a member clears this cache.
+        self._uniform_membership: object = None
         self._has_warned = False
 
     def stub(self, address: str) -> Any:
@@ -163,7 +165,7 @@ class Roster:
         # For each attribute, find the entry up to which its value is current. An attribute that this version lacks is
         # still stored, but later entries do not update it.
         reflects = dict.fromkeys(attributes.types, self._machine.applied)
-        reflects |= {name: kept.last_entry for name, kept in attributes.kept.items()} | attributes.stale
+        reflects |= {name: kept.last_entry for name, kept in attributes.removed.items()} | attributes.stale
         # Without a snapshot, the state starts from the defaults in this member's code, which differ between versions.
         has_snapshot = driver.node.log.snapshot.index > 0
         is_settled = not driver.application.is_paused
@@ -186,10 +188,11 @@ class Roster:
 
     def note(self, address: str, profile: Profile) -> None:
         """Store the profile of another member."""
-        self.profiles[address], self._uniform = profile, None
+        self.profiles[address] = profile
+        self._uniform_membership = None
         self.unreachable.discard(address)
         self.legacy.discard(address)
-        self._note_releases()
+        self._update_checks_rules()
         # The member is starting or replacing its state. It may be counted repeatedly; only changes of `starts` matter.
         if not profile.is_settled:
             self.starts += 1
@@ -201,7 +204,7 @@ class Roster:
                 address,
             )
 
-    def _note_releases(self) -> None:
+    def _update_checks_rules(self) -> None:
         profiles = [self.profiles[each] for each in self.others if each in self.profiles]
         # Earlier releases skip the access rules of functions that a command calls, and all members must behave alike.
         self.checks_rules = not self.legacy and all(each.revision > 0 for each in profiles)
@@ -209,20 +212,21 @@ class Roster:
     async def refresh(self) -> None:
         """Exchange profiles with all other members."""
         self.legacy &= {*self.others}
-        self._note_releases()
+        self._update_checks_rules()
         await asyncio.gather(*map(self._introduce, self.others))
 
     async def _introduce(self, address: str) -> None:
         try:
             self.note(address, await self.urgent(address).introduce(self.token(address), self.own))
         except rpcfw.RpcError as error:
-            self._uniform = None
-            self.unreachable.add(address)
-            if error.code is rpcfw.Code.UNIMPLEMENTED:
+            self._uniform_membership = None
+            if error.code is rpcfw.Code.UNIMPLEMENTED:  # rpcfw 0.3 has no `introduce` method
                 self.profiles.pop(address, None)
-                self.unreachable.remove(address)
+                self.unreachable.discard(address)
                 self.legacy.add(address)
-                self._note_releases()
+                self._update_checks_rules()
+            else:
+                self.unreachable.add(address)
 
     async def check_new(self, address: str) -> None:
         """Raise `RpcError` if a member that is about to join runs another service."""
@@ -236,22 +240,24 @@ class Roster:
 
     def is_uniform(self, configuration: object) -> bool:
         """Return whether all members accept the same commands, as far as this member can know."""
-        if self._uniform is not configuration and all(
-            self.profiles[each].signatures == self._signatures
-            if each in self.profiles
-            else each in self.unreachable
-            for each in self.others
-        ):
-            self._uniform = configuration
-        return self._uniform is configuration
+        if self._uniform_membership is configuration:
+            return True
+        for address in self.others:
+            if address in self.profiles:
+                if self.profiles[address].signatures != self._signatures:
+                    return False
+            elif address not in self.unreachable:  # it runs rpcfw 0.3, or has not been asked yet
+                return False
+        self._uniform_membership = configuration
+        return True
 
     def check(self, command: Command) -> None:
         """Raise `RpcError` if the version of another member lacks a command, or a parameter or field that it uses."""
-        name, arguments, _, _, defaulted = command
+        name, arguments, _, _, notes = command
         for address in self.others:
             profile = self.profiles.get(address)
             if profile and name not in profile.fields:
-                raise _too_early(address, name, "it has no such command")
+                raise _upgrade_required(address, name, "it has no such command")
             if profile and profile.fields[name] != self._fields[name]:
                 known = {path.replace("?", "") for path in profile.fields[name]}
                 # A profile does not list the fields of a union, so a missing path is not always unknown to the member.
@@ -260,31 +266,30 @@ class Roster:
                 records = {path.rpartition(".")[0] for path in known} | {""}
                 values = self._machine.commands[name].arguments.decode_stored(arguments)
                 for layout, value in zip(self._layouts[name], values, strict=True):
-                    if layout.path in defaulted:
+                    if layout.path in notes:  # the parameter has its default value
                         continue
                     for path in (layout.path, *layout.used_fields(value)):
                         plain = path.replace("?", "")
                         parent, _, _ = plain.rpartition(".")
                         if plain not in known and parent in records:
-                            raise _too_early(address, name, f"it does not know {plain}")
+                            raise _upgrade_required(address, name, f"it does not know {plain}")
 
-    async def submit(self, command: Command) -> Command:
+    async def consult_peers(self, command: Command) -> Command:
         """Let the members that run another version validate a command, and add the defaults that only they know."""
-        name, arguments, key, age_s, defaulted = command
+        name, arguments, key, age_s, notes = command
         for address in self.others:
             profile = self.profiles.get(address)
             peer = self.urgent(address)
-            if address in self.unreachable or (
-                profile and profile.signatures.get(name) == self._signatures[name]
-            ):
+            has_same_signature = profile and profile.signatures.get(name) == self._signatures[name]
+            if has_same_signature or address in self.unreachable:
                 continue
-            probe = msgspec.msgpack.encode((name, arguments, b"", math.inf, defaulted))
+            probe = msgspec.msgpack.encode((name, arguments, b"", math.inf, notes))
             try:
                 if profile and self._can_complete(profile, name):
                     completed = await peer.complete(probe, adds_parameters=True)
                     # Keep the previous arguments if this version cannot decode the completed ones.
                     with contextlib.suppress(rpcfw.RpcError):
-                        _, arguments, _, _, defaulted = self._machine.check(completed)
+                        _, arguments, _, _, notes = self._machine.check(completed)
                 else:
                     # Use `propose` only for its validation. A follower then redirects the call. If the member has
                     # become the leader, the infinite age makes it treat the command as a retry that is too late to
@@ -294,9 +299,11 @@ class Roster:
                 pass
             except rpcfw.RpcError as error:
                 if error.code in (rpcfw.Code.UNIMPLEMENTED, rpcfw.Code.INVALID_ARGUMENT):
-                    raise _too_early(address, name, error.message.replace("the leader", "it")) from None
+                    raise _upgrade_required(
+                        address, name, error.message.replace("the leader", "it")
+                    ) from None
                 self.unreachable.add(address)
-        return name, arguments, key, age_s, defaulted
+        return name, arguments, key, age_s, notes
 
     def _can_complete(self, profile: Profile, name: str) -> bool:
         """Return whether a member keeps all arguments of a command. rpcfw 0.4 drops the fields that it lacks."""
@@ -304,6 +311,6 @@ class Roster:
         return profile.revision > 0 or {*profile.fields.get(name, ())} > {*self._fields[name]}
 
 
-def _too_early(address: str, name: str, problem: str) -> rpcfw.RpcError:
+def _upgrade_required(address: str, name: str, problem: str) -> rpcfw.RpcError:
     message = f"upgrade or remove {address} before you make this call of {name}: {problem}"
     return rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False)

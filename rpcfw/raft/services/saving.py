@@ -65,6 +65,7 @@ class Saver:
         self._loop = asyncio.get_running_loop()
         self._lock = asyncio.Lock()
         self._rng = new_rng()
+        self._retry_at = 0.0  # the earliest time to repeat a failed `_trial_save` with unchanged findings
 
     async def save(self) -> Saved:
         """Return a state that reflects every entry that has been applied here. Raises the errors of `save_here`."""
@@ -93,14 +94,14 @@ class Saver:
                 self._report(reason)
                 raise rpcfw.RpcError(rpcfw.Code.FAILED_PRECONDITION, reason) from error
             self._check_current(loads)
-            return self._saved(application.applied, state)
+            return self._record_success(application.applied, state)
 
     def _check_current(self, loads: int) -> None:
         """Raise `RpcError` if the state is unusable, or was replaced since `Application.loads` had the given value."""
         if self._application.loads != loads or not self._application.is_current or self._driver.failed.done():
             raise rpcfw.RpcError(rpcfw.Code.UNAVAILABLE, "this member has stopped, or is replacing its state")
 
-    def _saved(self, index: int, state: bytes) -> Saved:
+    def _record_success(self, index: int, state: bytes) -> Saved:
         self._application.state_bytes = len(state)
         self._report("")
         return index, state
@@ -156,7 +157,7 @@ class Saver:
         # state. Their checksums could then outvote a correct member, so verify the follower first.
         with outside_call():
             await self._agreement.verify_follower(follower)
-        return self._saved(index, state)
+        return self._record_success(index, state)
 
     @contextlib.asynccontextmanager
     async def _turn(self) -> AsyncIterator[None]:
@@ -184,29 +185,36 @@ class Saver:
         A piece may fail alone although the whole state can be stored, so only a real save reports an error.
         """
         application = self._application
-        checked = 0, 0
-        known: set[str] = set()
-        retry_at = 0.0
+        checked_version = 0, 0
+        previous_suspects: set[str] = set()
         while True:
             await asyncio.sleep(_CHECK_S)
-            changes = self._machine.commands_run, application.loads
-            if changes == checked or not application.is_current:
+            # The state only changes when a command runs or a snapshot is loaded.
+            version = self._machine.commands_run, application.loads
+            if version == checked_version or not application.is_current:
                 continue
             suspects = await self._find_suspects()
-            may_be_corrected = application.snapshot_error and not suspects
-            if suspects != known or may_be_corrected:
-                # If the suspects are unchanged, this branch was entered because the last save failed although every
-                # piece passes. Only a full save can show a fix in that case, so try at most once per `_RETRY_S`.
-                if suspects == known and self._loop.time() < retry_at:
-                    continue
-                try:
-                    await self.save()
-                except rpcfw.RpcError as error:
-                    if error.code is rpcfw.Code.UNAVAILABLE:
-                        continue
-                    retry_at = self._loop.time() + _RETRY_S
-            checked = changes
-            known = suspects
+            if suspects != previous_suspects:
+                is_checked = await self._trial_save()
+            elif application.snapshot_error and not suspects:
+                # The last save failed although every piece passes, so only another save can show that the problem is
+                # gone. Saving is slow, so it is repeated at most once per `_RETRY_S`.
+                is_checked = self._loop.time() >= self._retry_at and await self._trial_save()
+            else:
+                is_checked = True
+            if is_checked:
+                checked_version = version
+                previous_suspects = suspects
+
+    async def _trial_save(self) -> bool:
+        """Save the state only to set or clear `snapshot_error`. Return False if the state was unavailable."""
+        try:
+            await self.save()
+        except rpcfw.RpcError as error:
+            if error.code is rpcfw.Code.UNAVAILABLE:
+                return False
+            self._retry_at = self._loop.time() + _RETRY_S
+        return True
 
     async def _find_suspects(self) -> set[str]:
         """Return the paths of the pieces that a snapshot would not restore."""
@@ -218,6 +226,7 @@ class Saver:
             if not is_storable:
                 suspects.add(path)
             commands = self._machine.commands_run
+            # Pause long enough that checking takes only `share` of the time.
             await asyncio.sleep(min((clock() - began) / share, _CHECK_S))
             share = IDLE_SHARE if self._machine.commands_run == commands else BUSY_SHARE
             began = clock()

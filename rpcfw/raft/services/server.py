@@ -70,7 +70,7 @@ def serve(  # noqa: PLR0913  # independent options
     replica = Replica(member, machine, connect)
     admin = Admin(member)
     admin._replica = replica
-    replica._has_issuers = has_several_issuers(middleware)
+    replica._has_several_issuers = has_several_issuers(middleware)
     # Commands wait for calls between the members, so the two must not compete for one limit.
     limits = (AdaptiveLimit, ConcurrencyLimit, RateLimit)
     middleware = [only_for(service, each) if isinstance(each, limits) else each for each in middleware]
@@ -82,13 +82,15 @@ def serve(  # noqa: PLR0913  # independent options
     elif secret is not None:
         operators = Login(StaticTokens({hash_token(secret): rpcfw.Principal("operator")}))
         middleware = [only_for(Admin, operators), *middleware]
-    # The first start empties this list, which lets `running` detect a second start.
-    unused = [replica.running()]
+    member_lifespan = replica.running()
+    has_started = False
 
     def running() -> AbstractAsyncContextManager[Any]:
-        if not unused:
+        nonlocal has_started
+        if has_started:
             raise RuntimeError("a Raft member cannot be started twice; call rpcfw.raft.serve() again")
-        return unused.pop()
+        has_started = True
+        return member_lifespan
 
     server = rpcfw.serve(
         _front(service, machine, replica),

@@ -36,7 +36,7 @@ from rpcfw._core.tree.stored import annotations_in
 from rpcfw.raft.core import Entry
 from rpcfw.raft.core.log import Log
 from rpcfw.raft.machine import UnknownCommand
-from rpcfw.raft.services.arguments import DIGEST, Command, decode_arguments, decode_names, with_defaulted
+from rpcfw.raft.services.arguments import DIGEST, Command, decode_arguments, decode_names, with_note
 from rpcfw.raft.services.attributes import Attributes
 from rpcfw.raft.services.clock import STEP_S, LogClock
 from rpcfw.raft.services.clock import now as now  # noqa: PLC0414  # its released location
@@ -67,7 +67,7 @@ normally have none, so the placeholder lets further retries be recognized for lo
 _HISTORY = ":history"
 _CONTROL = b"\xc1"
 """The first byte of a control entry's request, in place of the arguments. Valid msgpack never starts with it."""
-EXACT = (None, type(None), bool, int, str, bytes)
+LOSSLESS_TYPES = (None, type(None), bool, int, str, bytes)
 """The types whose values are not changed by encoding and decoding them."""
 # Limits for `recent_keys`: the number of keys, the length of each, and the size of the arguments that it searches.
 _MAX_KEYS, _MAX_KEY_LENGTH, _MAX_SEARCHED_BYTES = 32, 100, 4096
@@ -76,6 +76,7 @@ _AFTER_HEADER = slice(HEADER.size, None)
 _REPLAY_S = 1.0
 """The time spent on comparisons after which a member that is behind skips outdated ones."""
 _CLOCK_SKEW_S = 1.0
+"""The margin by which a retry's first attempt is dated earlier, because another leader may have logged it."""
 _MAX_FAILURES = 1000
 
 Outcome = tuple[str, bytes]
@@ -135,7 +136,7 @@ class ServiceMachine:
         commands_run: the number of commands that this process has run.
         commands_compared: how many of those had run before the last `CompareState` entry.
         comparing_s: the time spent on such entries. `pass_s` is the part since the last pass began.
-        unmaintained_at: the time of the last command that may have changed an attribute which this version lacks.
+        missed_update_at: the time of the last command that may have changed an attribute which this version lacks.
         upcoming: the entries that will be applied next.
         on_load: called after a snapshot has replaced the state.
     """
@@ -146,7 +147,7 @@ class ServiceMachine:
     def __init__(self, cls: type, *, verifies: bool = True, has_callers: bool = True) -> None:
         self.attributes = Attributes(cls)
         self._cls = cls
-        self._state = self.attributes.types
+        self._attribute_types = self.attributes.types
         self._verifies = verifies
         self.instance = self.attributes.instance
         self.attributes.is_lenient = not verifies
@@ -159,7 +160,7 @@ class ServiceMachine:
         self.time = self.comparing_s = self.pass_s = 0.0
         self.clock = LogClock(self.attributes.clock, monotonic)
         self._has_callers = has_callers
-        self.unmaintained_at = -math.inf
+        self.missed_update_at = -math.inf
         self.upcoming: Iterable[Entry] = ()
         self._skips_pass = False
         self.rng: Random | None = None
@@ -168,7 +169,7 @@ class ServiceMachine:
         self.ledger = Ledger()
         self.outcomes = StoredOutcomes(stored={}, digests={}, evicted={}, sizes={}, until=0.0)
         self._tags = dict[str, int]()
-        self._normalized = set[str]()
+        self._with_float_result = set[str]()
         for name, codec in self.commands.items():
             types = [*annotations_in(codec.spec.result)]
             # Results are only compared between members with the same version of their type. An untyped result may
@@ -182,14 +183,16 @@ class ServiceMachine:
             # One member may return 0 where another returns 0.0, so such results are decoded before they are compared.
             # That relies on `==`, which for pydantic models also compares private attributes that are not encoded.
             if float in types and "model" not in map(class_kind_of, types):
-                self._normalized.add(name)
-        self._exact = {name for name, codec in self.commands.items() if codec.spec.result in EXACT}
-        self._failures: list[int] = []
-        self._earlier_failures = 0
+                self._with_float_result.add(name)
+        self._with_lossless_result = {
+            name for name, codec in self.commands.items() if codec.spec.result in LOSSLESS_TYPES
+        }
+        self._failures: list[int] = []  # the latest entries whose commands raised undeclared exceptions
+        self._earlier_failures = 0  # the number of such entries before those
         self._name = rpcfw.spec_of(cls).name
         self._last_command = ""
-        self._call: Any = None  # the method, arguments and `defaulted` list of the running command
-        self._recent: deque[bytes] = deque(maxlen=_MAX_KEYS)
+        self._call: Any = None  # the method, arguments and notes of the running command
+        self._recent_arguments: deque[bytes] = deque(maxlen=_MAX_KEYS)
         # The snapshots that `prepared` has decoded for `load`, by the `id` of their bytes.
         self._prepared: dict[int, tuple[Callable[[], None], RecordChecksums]] = {}
 
@@ -208,7 +211,8 @@ class ServiceMachine:
         """
         if self._call is None or not self._has_callers:
             return ()
-        if CHECKS_RULES in self._call[-1]:
+        _, _, notes = self._call
+        if CHECKS_RULES in notes:
             return (self.current_call().principal,)
         warn_once(
             f"{function} has an access rule, but a replicated command does not check it if it was logged while "
@@ -219,13 +223,13 @@ class ServiceMachine:
     def check(self, command: bytes) -> Command:
         """Decode a `Command`. Raise `RpcError` if this member could not apply it."""
         try:
-            name, arguments, _, _, defaulted = decoded = _decode_command(command)
+            name, arguments, _, _, notes = decoded = _decode_command(command)
             codec = self.commands[name]
         except (KeyError, msgspec.DecodeError) as error:
             message = f"the leader does not support this command: {error}"
             raise rpcfw.RpcError(rpcfw.Code.UNIMPLEMENTED, message, executed=False) from None
         try:
-            decode_arguments(codec, arguments, defaulted)
+            decode_arguments(codec, arguments, notes)
         except (UnknownCommand, RecursionError) as error:
             raise rpcfw.RpcError(rpcfw.Code.INVALID_ARGUMENT, str(error), executed=False) from None
         return decoded
@@ -234,16 +238,17 @@ class ServiceMachine:
         """Return whether a command has run, or is a retry so old that its outcome may have been evicted."""
         if key and self.outcomes.has_run(key):
             return True
-        return (
-            bool(age_s) and self.clock.next(self.time) - age_s - _CLOCK_SKEW_S <= self.outcomes.evicted_until
-        )
+        if not age_s:
+            return False
+        first_attempt_at = self.clock.next(self.time) - age_s - _CLOCK_SKEW_S
+        return first_attempt_at <= self.outcomes.evicted_until
 
     def entry(self, command: Command, seed: int, checks_rules: bool = False) -> bytes:
         """Return the log entry for a command, on the leader."""
-        name, arguments, key, age_s, defaulted = command
+        name, arguments, key, age_s, notes = command
         time = self.clock.next(self.time)
         if checks_rules:
-            defaulted = with_defaulted(defaulted, CHECKS_RULES)
+            notes = with_note(notes, CHECKS_RULES)
         # Members may remember different evicted keys, so the leader decides for all whether this is a duplicate.
         # `apply`, also in rpcfw 0.3, skips a command if `time - age_s - _CLOCK_SKEW_S <= evicted_until`. The leader
         # therefore replaces the real age with one that gives the intended result. An infinite age always skips.
@@ -254,7 +259,7 @@ class ServiceMachine:
             # `self.time + STEP_S / 2`, just after the last applied entry. The command is then only too old if the
             # outcome of a later entry, which could be its first attempt, has been evicted.
             age_s = time - self.time - _CLOCK_SKEW_S - STEP_S / 2
-        return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, defaulted))
+        return HEADER.pack(FORMAT, time, seed) + _encode((name, arguments, key, age_s, notes))
 
     def recent_keys(self) -> list[Any]:
         """Return the integers and short strings in the arguments of recent commands, and forget those commands.
@@ -264,9 +269,9 @@ class ServiceMachine:
         """
         pending = deque[Any]()
         keys = dict[Any, None]()
-        while self._recent:
+        while self._recent_arguments:
             with contextlib.suppress(msgspec.DecodeError, TypeError, RecursionError):
-                pending.append(msgspec.msgpack.decode(self._recent.pop()))
+                pending.append(msgspec.msgpack.decode(self._recent_arguments.pop()))
         while pending and len(keys) < _MAX_KEYS:
             value = pending.popleft()
             if isinstance(value, dict | list):
@@ -275,7 +280,7 @@ class ServiceMachine:
                 keys[value] = None
         return [*keys]
 
-    def entry_for(self, request: RecordChecksums | CompareState) -> bytes:
+    def control_entry(self, request: RecordChecksums | CompareState) -> bytes:
         """Return the log entry for a request. To rpcfw 0.3, it is a retry that is too late to run."""
         # rpcfw 0.3 stops at an unknown command name before it checks the age. The last command that ran is the safest
         # name to borrow, because all members must run it anyway, whereas another may be new in this version.
@@ -288,7 +293,7 @@ class ServiceMachine:
         if not command or command[0] != FORMAT:
             raise UnknownCommand("the log was not written by this version of rpcfw.raft.replicated")
         _, time, self.seed = HEADER.unpack_from(command)
-        name, arguments, key, age_s, defaulted = _decode_command(command[_AFTER_HEADER])
+        name, arguments, key, age_s, notes = _decode_command(command[_AFTER_HEADER])
         # A control entry has the time 0. No caller waits for it, so its outcome is only a placeholder.
         if not time and arguments[:1] == _CONTROL:
             self._control(_decode_control(arguments[1:]))
@@ -304,19 +309,19 @@ class ServiceMachine:
         # Do not run a retry whose outcome is stored, or whose first attempt may have run and been evicted since.
         if key in outcomes.stored or (age_s and time - age_s - _CLOCK_SKEW_S <= outcomes.evicted_until):
             ledger.checksums += pack(self._tags[name] | NOT_RUN, 0)
-            return self._repeat(codec, key, _digest_in(defaulted))
+            return self._outcome_of_retry(codec, key, _digest_in(notes))
         self.rng = None
         self._last_command = name
         self.commands_run += 1
         if len(arguments) < _MAX_SEARCHED_BYTES:
-            self._recent.append(arguments)
+            self._recent_arguments.append(arguments)
         token = replicating.set(self)
         try:
-            values = decode_arguments(codec, arguments, defaulted)
-            # `Replica` puts the caller's note first in `defaulted`, and the corrections, if any, second.
-            if len(defaulted) > 1 and CORRECTIONS in defaulted[1]:
-                values = corrected_arguments(codec.arguments.names, values, defaulted[1])
-            self._call = codec.spec, values, defaulted
+            values = decode_arguments(codec, arguments, notes)
+            # `Replica` puts the caller's note first in `notes`, and the corrections, if any, second.
+            if len(notes) > 1 and CORRECTIONS in notes[1]:
+                values = corrected_arguments(codec.arguments.names, values, notes[1])
+            self._call = codec.spec, values, notes
             outcome, result = self._run(codec, values)
         except UnknownCommand:
             raise
@@ -329,16 +334,16 @@ class ServiceMachine:
             replicating.reset(token)
             self._call = None
         kind, value = outcome
-        if kind:
+        if kind != RESULT:
             ledger.checksums += self._error_checksum(codec, name, outcome)
-        elif name in self._exact:
+        elif name in self._with_lossless_result:
             ledger.checksums += pack(self._tags[name], crc32(value))
         else:
-            compared = self._compared(codec, result, value, key, age_s)
+            compared = self._comparable_result(codec, result, value, key, age_s)
             ledger.checksums += pack(self._tags[name], crc32(compared))
         if key:
-            if defaulted and DIGEST in defaulted[-1]:
-                outcomes.digests[key] = _digest_in(defaulted)
+            if notes and DIGEST in notes[-1]:
+                outcomes.digests[key] = _digest_in(notes)
             outcomes.add(key, (self.time, kind, value), MAX_OUTCOME_BYTES)
         return outcome
 
@@ -353,16 +358,22 @@ class ServiceMachine:
         tag = self.ledger.tag(f"the outcome of {codec.path}", sorted(codec.errors))
         return pack(tag | DECLARED, crc32(kind.encode()))
 
-    def _compared(self, codec: MethodCodec, result: Any, encoded: bytes, key: bytes, age_s: float) -> bytes:
+    def _comparable_result(
+        self, codec: MethodCodec, result: Any, encoded: bytes, key: bytes, age_s: float
+    ) -> bytes:
         """Return the form of a result that members compare, and note its size if a leader on rpcfw 0.3 stores it."""
         # A key without an age comes from a leader on rpcfw 0.3, which expects all members to evict the same outcomes.
         # Eviction depends on their sizes, so record the size that the result has in the encoding of 0.3.
         if key and not age_s:
             with contextlib.suppress(Exception):
                 self.outcomes.sizes[key] = len(joined(codec_of(codec.spec).result.encode(result)))
-        return canonical(codec.result, result, encoded) if codec.spec.name in self._normalized else encoded
+        return (
+            canonical(codec.result, result, encoded)
+            if codec.spec.name in self._with_float_result
+            else encoded
+        )
 
-    def _repeat(self, codec: MethodCodec, key: bytes, digest: str) -> Outcome:
+    def _outcome_of_retry(self, codec: MethodCodec, key: bytes, digest: str) -> Outcome:
         """Return the outcome of a command that must not run again."""
         stored = self.outcomes.stored.get(key)
         digests = self.outcomes.digests
@@ -377,7 +388,8 @@ class ServiceMachine:
                 "a value that a validator generates differs each time, so always send it"
             )
             return _rpc_error(rpcfw.Code.INVALID_ARGUMENT, message, {})
-        return stored[1:]
+        _time, kind, value = stored
+        return kind, value
 
     def _control(self, request: RecordChecksums | CompareState) -> None:
         ledger = self.ledger
@@ -385,32 +397,29 @@ class ServiceMachine:
         if isinstance(request, RecordChecksums):
             ledger.record(request.start, request.checksums, verifies=self._verifies)
         else:
-            checksum = self._compare(request)
-            ledger.last = self.applied + 1
+            checksum = self._state_checksum(request)
+            ledger.last = self.applied + 1  # unlike `RecordChecksums`, this entry requires confirmation
         self.applied += 1
         ledger.checksums += checksum
 
-    def _compare(self, request: CompareState) -> bytes:
+    def _state_checksum(self, request: CompareState) -> bytes:
         """Return the checksum of a part of an attribute. A long replay only repeats its last complete pass."""
         name = request.attribute
         began = self.timer()
         self.commands_compared = self.commands_run
         columns = self.attributes.columns(name)
         # The leader's version has this attribute, but commands have run here without it. See `Checkpoints._keeps_log`.
-        if name in self.attributes.kept and self.commands_run:
-            self.unmaintained_at = self.time
+        if name in self.attributes.removed and self.commands_run:
+            self.missed_update_at = self.time
         if request.is_first:
             self.passes_begun += 1
-            # If two more passes begin in the backlog, the backlog contains a complete pass, so this one is redundant.
-            # `islice` drops the first start of a pass, so `any(later)` tests for a second.
-            later = islice(filter(_begins_pass, self.upcoming), 1, None)
             self.pass_s = 0.0
-            self._skips_pass = self.comparing_s > _REPLAY_S and any(later)
+            self._skips_pass = self.comparing_s > _REPLAY_S and _has_complete_pass(self.upcoming)
         # The slice also works for a version that has no attributes.
-        is_last_attribute = [name] == list(self._state)[-1:]
+        is_last_attribute = [name] == list(self._attribute_types)[-1:]
         if is_last_attribute and request.part == request.parts - 1:
             self.last_complete_pass = self.passes_begun
-        # Also abstain if the leader has a column ID that this member lacks. IDs differ if the members have different
+        # Abstain if the leader has a column ID that this member lacks. IDs differ if the members have different
         # types for a column, or added the column at different times.
         if self._skips_pass or not {*request.columns} <= columns.keys():
             return UNKNOWN
@@ -418,8 +427,8 @@ class ServiceMachine:
         value = getattr(self.instance, name, None)
         crc = self.attributes.layouts[name].checksum(value, paths, request.part, request.parts, request.keys)
         spent_s = self.timer() - began
-        self.comparing_s = self.comparing_s + spent_s
-        self.pass_s = self.pass_s + spent_s
+        self.comparing_s += spent_s
+        self.pass_s += spent_s
         return pack(self.ledger.tag(f"the attribute {name!r}", ""), crc)
 
     def failures_until(self, number: int) -> int | None:
@@ -438,7 +447,7 @@ class ServiceMachine:
     def serializer(self) -> Callable[[], bytes]:
         """Return a function that does the work of `save` in any thread. No entry may be applied until it returns."""
         outcomes, ledger = self.outcomes, self.ledger
-        checksums = ledger.between(ledger.unrecorded, self.applied)
+        checksums = ledger.between(ledger.unrecorded_after, self.applied)
         history = _History(ledger.recorded, checksums, self._last_command, outcomes.evicted, outcomes.sizes)
         progress = self.applied, self.time, outcomes.evicted_until
         failures = self._earlier_failures, self._failures
@@ -496,7 +505,7 @@ class ServiceMachine:
         def install() -> None:
             self._drop_other_attributes()
             self.attributes.install(attributes, applied)
-            self.unmaintained_at = -math.inf
+            self.missed_update_at = -math.inf
             self.ledger.restore(applied, history.recorded, history.checksums)
             self.applied = applied
             self.time = time
@@ -511,7 +520,8 @@ class ServiceMachine:
         method = codec.spec
         attributes = self.instance.__dict__
         result = None
-        if len(attributes) != len(self._state):  # a read has cached a value, which this command may outdate
+        # A read may have cached a value, which this command may outdate.
+        if len(attributes) != len(self._attribute_types):
             self._drop_other_attributes()
         function = getattr(self.instance, method.attribute)
         if values and method.parameters[-1].keyword_only:
@@ -534,8 +544,8 @@ class ServiceMachine:
         else:
             running.close()
             raise RuntimeError("a replicated command cannot wait for I/O")
-        if len(attributes) != len(self._state):
-            for name in sorted(attributes.keys() ^ self._state.keys()):
+        if len(attributes) != len(self._attribute_types):
+            for name in sorted(attributes.keys() ^ self._attribute_types.keys()):
                 if not isinstance(getattr(self._cls, name, None), functools.cached_property):
                     raise AttributeError(f"{name} is not part of the state; annotate it in the class")
             self._drop_other_attributes()
@@ -543,7 +553,7 @@ class ServiceMachine:
 
     def _drop_other_attributes(self) -> None:
         attributes = vars(self.instance)
-        for name in attributes.keys() - self._state.keys():
+        for name in attributes.keys() - self._attribute_types.keys():
             del attributes[name]
 
     def _fail(self, codec: MethodCodec) -> Outcome:
@@ -602,13 +612,19 @@ def last_time_in(log: Log) -> float:
     return 0.0
 
 
+def _has_complete_pass(entries: Iterable[Entry]) -> bool:
+    """Return whether entries contain the start of a pass over the state, and also the start of the next one."""
+    starts = filter(_begins_pass, entries)
+    return len([*islice(starts, 2)]) == 2
+
+
 def _begins_pass(entry: Entry) -> bool:
     request = request_in(entry)
     return isinstance(request, CompareState) and request.is_first
 
 
-def _digest_in(defaulted: list[str]) -> str:
-    return defaulted[-1].partition(DIGEST)[2] if defaulted else ""
+def _digest_in(notes: list[str]) -> str:
+    return notes[-1].partition(DIGEST)[2] if notes else ""
 
 
 def _rpc_error(code: rpcfw.Code, message: str, details: Any) -> Outcome:

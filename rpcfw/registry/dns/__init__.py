@@ -189,10 +189,9 @@ class DnsRegistry:
         rng = self._rng or new_rng()
         loop = asyncio.get_running_loop()
         min_ttl_s = self._options.min_ttl_s
-        # `early` gives the minimum delay before a lookup that `resolve_now` requests. The separate backoff after failed
-        # lookups starts with the same first delay.
-        early = Backoff(min(_FIRST_RETRY_S, min_ttl_s), min_ttl_s, _EARLY_BACKOFF)
-        first_delay_s = early.next_s()
+        # The minimum delay before a lookup that `resolve_now` requests. It grows while such lookups find no change.
+        request_backoff = Backoff(min(_FIRST_RETRY_S, min_ttl_s), min_ttl_s, _EARLY_BACKOFF)
+        first_delay_s = request_backoff.next_s()
         failures = 0
         task = asyncio.current_task()
         while True:
@@ -220,12 +219,12 @@ class DnsRegistry:
                 # On Python 3.11, the `wait_for` in dnspython loses a cancellation that arrives with the answer.
                 raise asyncio.CancelledError
             if not was_requested or followed.endpoints != before:
-                early.reset()
+                request_backoff.reset()
             jitter = 1.0 + _MAX_JITTER * rng.random()  # spread out the queries of different clients
             # Wait for `pause_s`. `resolve_now` can end the wait sooner, but only after the minimum delay.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(loop.time() + pause_s * jitter):
-                    await asyncio.sleep(early.next_s() * jitter)
+                    await asyncio.sleep(request_backoff.next_s() * jitter)
                     await followed.requested.wait()
 
     def _publish(self, service: str, endpoints: Sequence[Ranked]) -> None:

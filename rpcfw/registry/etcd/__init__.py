@@ -187,14 +187,14 @@ def _connection(
     url: str, netloc: str, options: dict[str, str]
 ) -> tuple[list[str], ssl.SSLContext | None, tuple[str, str] | None]:
     """Return the member URLs, the SSL context and the credentials of a URL."""
-    user, _, hosts = netloc.rpartition("@")
+    userinfo, _, hosts = netloc.rpartition("@")
     tls = tls_context(url, options) if options.keys() & {*TLS_OPTIONS} else None
     scheme = "https" if tls is not None else "http"
     try:
         members = [address_with_port(member, _PORT) for member in (hosts or "127.0.0.1").split(",")]
     except ValueError as error:
         raise ValueError(f"{without_password(url)!r}: {error}") from None
-    return [f"{scheme}://{member}" for member in members], tls, _login(url, user)
+    return [f"{scheme}://{member}" for member in members], tls, _login(url, userinfo)
 
 
 def _gateway(
@@ -211,18 +211,18 @@ def _gateway(
     return EtcdGateway(urls, timeout_s=timeout_s, tls=tls, login=EtcdLogin(*login) if login else None)
 
 
-def _login(url: str, user: str) -> tuple[str, str] | None:
+def _login(url: str, userinfo: str) -> tuple[str, str] | None:
     """Return the credentials from the URL or etcdctl's environment variables.
 
     Raises `ValueError` if the password is missing.
     """
-    if user:
-        name, colon, password = (unquote(part) for part in user.partition(":"))
+    if userinfo:
+        name, colon, password = (unquote(part) for part in userinfo.partition(":"))
     else:
         name, colon, password = os.environ.get("ETCDCTL_USER", "").partition(":")
     if name and not colon:
         password = os.environ.get("ETCDCTL_PASSWORD", "")
-    if not user and not password:
+    if not userinfo and not password:
         return None  # etcdctl would prompt for the password
     if name and not password:
         raise ValueError(

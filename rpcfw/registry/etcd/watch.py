@@ -81,7 +81,7 @@ class EtcdFollower:
         self._lost: dict[str, _Lost] = {}
         self._head: ResponseHeader | None = None
         """The latest response header, which identifies the cluster and the last known revision."""
-        self._to_read = True
+        self._needs_full_read = True
         """Whether the range must be read before the watch can start or resume."""
         self._check_at = 0.0
         self._published_at = -math.inf
@@ -98,7 +98,7 @@ class EtcdFollower:
         backoff = store_backoff(rng)
         while True:
             try:
-                if self._to_read:
+                if self._needs_full_read:
                     self._replace_all(await self._range())
                     self._check_at = loop.time() + CHECK_S
                 else:
@@ -182,7 +182,7 @@ class EtcdFollower:
         for entry in ranged.kvs:
             self._put(entry)
         self._head = ranged.header
-        self._to_read = False
+        self._needs_full_read = False
         self._publish_all()
 
     def _apply(self, message: WatchResponse) -> bool:
@@ -194,7 +194,7 @@ class EtcdFollower:
             # A cancellation has no gRPC status code, so pass 0.
             raise EtcdRefusal(f"etcd cancelled the watch of {self._service}: {reason}{fix(reason)}", 0)
         if message.canceled or (message.created and self._is_other_history(message.header)):
-            self._to_read = True
+            self._needs_full_read = True
             return False
         assert self._head is not None
         new_events = [event for event in message.events if event.kv.mod_revision > self._head.revision]
