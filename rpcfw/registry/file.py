@@ -68,9 +68,9 @@ class FileRegistry:
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._task: asyncio.Task[None] | None = None
         self._listing: Listing | None = None
-        self._seen: _FileVersion | None = None
-        self._parsed: _FileVersion | None = None
-        self._fault = ""  # the parse error of the version in `_parsed`, if any
+        self._last_seen: _FileVersion | None = None
+        self._last_parsed: _FileVersion | None = None
+        self._parse_error = ""  # of `_last_parsed`
         self.problem = ""
 
     @classmethod
@@ -115,9 +115,9 @@ class FileRegistry:
             RpcError: `UNAVAILABLE` if the file cannot be loaded, or `UNIMPLEMENTED` if it has a `"*"` entry.
         """
         if self._task is None or self._listing is None:
-            # A file that was edited in place is normally loaded after two checks. Clearing `_parsed` makes
+            # A file that was edited in place is normally loaded after two checks. Clearing `_last_parsed` makes
             # `_check_file` treat the file as new, and load it immediately.
-            self._parsed = None
+            self._last_parsed = None
             await self._read_file()
         if self._listing is None:
             raise RpcError(Code.UNAVAILABLE, self.problem)
@@ -146,7 +146,7 @@ class FileRegistry:
             self._task = None
 
     async def _follow(self) -> None:
-        self._parsed = None  # the file may have changed since the last watch
+        self._last_parsed = None  # the file may have changed since the last watch
         published = None
         while True:
             await self._read_file()
@@ -162,7 +162,7 @@ class FileRegistry:
         try:
             # Use a thread, because a network file system or a large file can be slow.
             found = await loop.run_in_executor(
-                None, _check_file, self._path, self._parsed, self._seen, self._listing
+                None, _check_file, self._path, self._last_parsed, self._last_seen, self._listing
             )
         except FileNotFoundError:
             self._set_problem(f"{self._path} does not exist")
@@ -170,12 +170,12 @@ class FileRegistry:
         except OSError as error:
             self._set_problem(f"failed to read {self._path}: {error.strerror or error}")
             return
-        self._seen = found.state
-        if found.read:
-            self._parsed = found.state
+        self._last_seen = found.version
+        if found.was_parsed:
+            self._last_parsed = found.version
             self._listing = found.listing or self._listing
-            self._fault = found.fault
-        self._set_problem(self._fault)
+            self._parse_error = found.parse_error
+        self._set_problem(self._parse_error)
 
     def _set_problem(self, problem: str) -> None:
         # If nothing is watched and the file was never loaded, `services()` raises the error, so do not log it.
@@ -188,12 +188,12 @@ class FileRegistry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _FileCheck:
-    """The result of checking the registry file for changes. `fault` holds the parse error message, if any."""
+    """The result of checking the registry file for changes. Parsing sets either `listing` or `parse_error`."""
 
-    state: _FileVersion
-    read: bool = False
+    version: _FileVersion
+    was_parsed: bool = False
     listing: Listing | None = None
-    fault: str = ""
+    parse_error: str = ""
 
 
 def _check_file(
@@ -215,16 +215,19 @@ def _check_file(
         after.st_mtime_ns,
         after.st_ctime_ns,
     ):
-        return _FileCheck(_FileVersion(after.st_ino, digest=b""))  # the file changed while it was being read
-    state = _FileVersion(after.st_ino, hashlib.blake2b(data, digest_size=16).digest())
+        # The file changed while it was being read. The empty digest ensures that the next check sees a change too.
+        return _FileCheck(_FileVersion(after.st_ino, digest=b""))
+    version = _FileVersion(after.st_ino, hashlib.blake2b(data, digest_size=16).digest())
+    if version == parsed:
+        return _FileCheck(version)
     # A file that was renamed into place is complete. One that is edited in place must be the same in two checks.
-    is_new_file = parsed is None or state.inode != parsed.inode
-    if state == parsed or not (is_new_file or state == seen):
-        return _FileCheck(state)
+    is_edited_in_place = parsed is not None and version.inode == parsed.inode
+    if is_edited_in_place and version != seen:
+        return _FileCheck(version)
     try:
-        return _FileCheck(state, read=True, listing=_parse(path, data, previous))
+        return _FileCheck(version, was_parsed=True, listing=_parse(path, data, previous))
     except ListingFileError as error:
-        return _FileCheck(state, read=True, fault=str(error))
+        return _FileCheck(version, was_parsed=True, parse_error=str(error))
 
 
 def _path_of(url_path: str) -> str:

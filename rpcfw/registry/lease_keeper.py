@@ -88,12 +88,12 @@ class LeaseKeeper:
         self._report = report
         self._rng = rng
         self._backoff = store_backoff(rng)
-        self._held: dict[str, list[_Block]] = {}
+        self._open_blocks: dict[str, list[_Block]] = {}
         """The open `register()` blocks of each key. The store should have the registration of the last one."""
         self._pending: OrderedDict[str, Registration] = OrderedDict()
-        """The registrations that still have to be written to or deleted from the store, by key."""
+        """The keys that are out of date in the store, each with the registration to delete if it has no open block."""
         # The futures of the exiting `register()` blocks that wait for the store to be updated, by key.
-        self._leaving: dict[str, list[asyncio.Future[None]]] = {}
+        self._exit_waiters: dict[str, list[asyncio.Future[None]]] = {}
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         self._problem = ""
@@ -115,7 +115,7 @@ class LeaseKeeper:
         except ValueError as error:
             raise RpcError(Code.INVALID_ARGUMENT, str(error), executed=False) from None
         block = _Block(registration, asyncio.get_running_loop().create_future())
-        self._held.setdefault(registration.key, []).append(block)
+        self._open_blocks.setdefault(registration.key, []).append(block)
         self._mark_changed(registration)
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -130,7 +130,7 @@ class LeaseKeeper:
             yield
         finally:
             if self._drop(block):
-                await self._until_removed(registration.key)
+                await self._wait_for_update(registration.key)
 
     def renew_now(self) -> None:
         """Schedule an immediate renewal of all leases. Call this if the store may have lost registrations."""
@@ -143,7 +143,7 @@ class LeaseKeeper:
         Waits up to `LEAVING_S` seconds for the store to respond. Safe to call more than once.
         """
         self._closed = True
-        for block in [block for stack in self._held.values() for block in stack]:
+        for block in [block for stack in self._open_blocks.values() for block in stack]:
             self._drop(block)
         task, self._task = self._task, None
         if task is not None:
@@ -151,27 +151,27 @@ class LeaseKeeper:
             if not self._problem:
                 await asyncio.wait([task], timeout=LEAVING_S)
             await end_all([task])
-        for key in [*self._leaving]:
-            self._removed(key)
+        for key in [*self._exit_waiters]:
+            self._wake_exiting_blocks(key)
         self._pending.clear()
         self._report("")
 
     # ------------------------------------------------------------------------------------ the desired state
 
     def _desired(self, key: str) -> _Block | None:
-        stack = self._held.get(key)
+        stack = self._open_blocks.get(key)
         return stack[-1] if stack else None
 
     def _drop(self, block: _Block) -> bool:
         """Handle the exit of a `register()` block, and return whether the store needs to be updated."""
         key = block.registration.key
-        stack = self._held.get(key, [])
+        stack = self._open_blocks.get(key, [])
         if block not in stack:
             return False  # the registry was closed meanwhile
         was_desired = stack[-1] is block
         stack.remove(block)
         if not stack:
-            del self._held[key]
+            del self._open_blocks[key]
         if not block.stored.done():
             block.stored.cancel()
         if was_desired:
@@ -185,16 +185,16 @@ class LeaseKeeper:
             self._renew_at = asyncio.get_running_loop().time() + self._lease_s / RENEWALS_PER_LEASE
             self._task = asyncio.create_task(self._run(), name="rpcfw registrations")
 
-    async def _until_removed(self, key: str) -> None:
-        """Wait up to `LEAVING_S` seconds for the store to remove a registration."""
+    async def _wait_for_update(self, key: str) -> None:
+        """Wait up to `LEAVING_S` seconds until a key is deleted, or has the registration of an earlier block again."""
         waiter = asyncio.get_running_loop().create_future()
-        self._leaving.setdefault(key, []).append(waiter)
+        self._exit_waiters.setdefault(key, []).append(waiter)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LEAVING_S):
                 await waiter
 
-    def _removed(self, key: str) -> None:
-        for waiter in self._leaving.pop(key, ()):
+    def _wake_exiting_blocks(self, key: str) -> None:
+        for waiter in self._exit_waiters.pop(key, ()):
             if not waiter.done():
                 waiter.set_result(None)
 
@@ -206,7 +206,7 @@ class LeaseKeeper:
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
-        while self._held or self._pending:
+        while self._open_blocks or self._pending:
             self._changed.clear()
             try:
                 await self._reconcile()
@@ -219,7 +219,7 @@ class LeaseKeeper:
             else:
                 self._set_problem("")
                 self._backoff.reset()
-                if self._held or self._pending:
+                if self._open_blocks or self._pending:
                     await wait_until(self._changed, self._renew_at)
                 else:
                     with contextlib.suppress(StoreUnavailable):
@@ -235,8 +235,8 @@ class LeaseKeeper:
         if self._renewal_requested:
             self._renewal_requested = False
             self._renew_at = now
-        if now >= self._renew_at and self._held:
-            desired = {key: stack[-1].registration for key, stack in self._held.items()}
+        if now >= self._renew_at and self._open_blocks:
+            desired = {key: stack[-1].registration for key, stack in self._open_blocks.items()}
             # Pending registrations need no renewal, because the loop below writes them.
             kept = [registration for key, registration in desired.items() if key not in self._pending]
             if kept:
@@ -245,20 +245,20 @@ class LeaseKeeper:
             # The jitter spreads out the renewals of servers that started together. It never delays a renewal.
             self._renew_at = now + self._lease_s / RENEWALS_PER_LEASE * self._rng.uniform(0.8, 1.0)
         while self._pending:
-            key, last = next(iter(self._pending.items()))
+            key, withdrawn = next(iter(self._pending.items()))
             block = self._desired(key)
             if block is not None:
                 await self._store.put(block.registration)
             else:
-                await self._store.remove(last)
+                await self._store.remove(withdrawn)
             if self._desired(key) is not block:
                 continue  # the registration changed during the request, so send it again
             self._pending.pop(key, None)
             # Also wake earlier blocks with this key. Their registration was superseded, so they would time out.
-            for waiting in self._held.get(key, ()):
+            for waiting in self._open_blocks.get(key, ()):
                 if not waiting.stored.done():
                     waiting.stored.set_result(None)
-            self._removed(key)
+            self._wake_exiting_blocks(key)
 
     def _set_problem(self, problem: str) -> None:
         self._problem = problem

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from rpcfw._core.endpoint import Endpoint
 from rpcfw._core.text.addresses import as_url
@@ -25,6 +25,13 @@ ENTRY_MEMBERS = ("version", "endpoints")
 
 _Registrations = weakref.WeakValueDictionary[tuple[str, str, str], Registration]
 """The registrations that are in use, by service, version and URL."""
+
+
+class _Entry(NamedTuple):
+    """The version of a service, and its endpoints by URL."""
+
+    version: str
+    endpoints: dict[str, Endpoint]
 
 
 class ListingError(CopiedError, ValueError):
@@ -53,8 +60,8 @@ class Listing:
     """
 
     def __init__(self, services: Mapping[str, object], previous: Listing | None = None) -> None:
-        self._services: dict[str, tuple[str, dict[str, Endpoint]]] = {}
-        """The version of each service, and its endpoints by their URL."""
+        self._services: dict[str, _Entry] = {}
+        # Unchanged registrations remain the same objects after a reload, so watchers can compare snapshots quickly.
         self._registrations: _Registrations = (
             previous._registrations if previous else weakref.WeakValueDictionary()
         )
@@ -66,9 +73,8 @@ class Listing:
             urls = written
             if isinstance(written, Mapping):
                 version, urls = _table(service, written)
-            # `parsed` holds the previous list's endpoints by URL, so that unchanged URLs are not parsed again.
-            _, parsed = previous._entry(service) if previous else ("", {})
-            self._services[service] = version, _endpoints(service, urls, parsed)
+            already_parsed = previous._entry(service).endpoints if previous else {}
+            self._services[service] = _Entry(version, _endpoints(service, urls, already_parsed))
 
     def registrations(self, service: str) -> frozenset[Registration]:
         """Return the registrations of a service. The result is empty if the service is not listed."""
@@ -83,12 +89,12 @@ class Listing:
             found.append(registration)
         return frozenset(found)
 
-    def _entry(self, service: str) -> tuple[str, dict[str, Endpoint]]:
-        return self._services.get(service) or self._services.get(ANY) or ("", {})
+    def _entry(self, service: str) -> _Entry:
+        return self._services.get(service) or self._services.get(ANY) or _Entry("", {})
 
     def services(self) -> frozenset[str]:
         """Return the names of the services that have endpoints, excluding the `"*"` wildcard."""
-        return frozenset(service for service, (_, endpoints) in self._services.items() if endpoints) - {ANY}
+        return frozenset(service for service, entry in self._services.items() if entry.endpoints) - {ANY}
 
     @property
     def names_all(self) -> bool:

@@ -83,13 +83,13 @@ def _toml_of(text: str) -> Any:
         lines = text.split("\n")
         number, column = int(where[1]), int(where[2])
         at = sum(len(line) + 1 for line in lines[: number - 1]) + column - 1
-        hint = hint_at(text, at) or _unquoted(lines[number - 1])
+        hint = hint_at(text, at) or _quoting_hint(lines[number - 1])
         raise TextError(message + hint, number) from None
     except RecursionError:
         raise TextError("values are nested too deeply") from None
 
 
-def _unquoted(line: str) -> str:
+def _quoting_hint(line: str) -> str:
     """Return a hint that shows how to quote the key in a line of TOML.
 
     Returns an empty string if the key does not need quotes.

@@ -40,10 +40,10 @@ class MemoryStore:
         if not lease_s > 0:
             raise ValueError(f"lease_s must be a positive number, got {lease_s!r}")
         self.lease_s = lease_s
-        self._stopped = ""
+        self._outage_message = ""  # empty while the store is running
         self._entries: dict[str, _Entry] = {}
         self._by_service: dict[str, dict[str, Registration]] = {}
-        self._next = itertools.count().__next__
+        self._new_subscription_id = itertools.count().__next__
         # The subscribers by subscription ID. Unlike a `WeakSet`, this notifies them in a deterministic order.
         self._registries: weakref.WeakValueDictionary[int, MemoryRegistry] = weakref.WeakValueDictionary()
 
@@ -54,24 +54,25 @@ class MemoryStore:
 
         Leases do not expire during the outage. Pass `forget=True` to also delete all registrations.
         """
-        self._stopped = "the in-memory store is stopped; call its start() method"
+        self._outage_message = "the in-memory store is stopped; call its start() method"
         for entry in self._entries.values():
             entry.cancel_timer()
         if forget:
             self._entries.clear()
-            # Only the outer dictionary is cleared. Watchers hold views of the inner ones, and keep them in an outage.
+            # Watchers must keep their last registrations during an outage. They read the inner dictionaries through
+            # `_view`, so those are left intact.
             self._by_service.clear()
         for registry in self._registries.values():
-            registry.problem = self._stopped
+            registry.problem = self._outage_message
 
     def start(self) -> None:
         """End a simulated outage that was started with `stop()`.
 
         Stored registrations get a new lease, and servers recreate any registrations that were deleted.
         """
-        if not self._stopped:
+        if not self._outage_message:
             return
-        self._stopped = ""
+        self._outage_message = ""
         for key in self._entries:
             self._start_lease(key)
         registries = [*self._registries.values()]
@@ -85,9 +86,9 @@ class MemoryStore:
 
     def join(self, registry: MemoryRegistry) -> int:
         """Subscribe a `MemoryRegistry` to changes in this store, and return a subscription ID to pass to `leave()`."""
-        number = self._next()
+        number = self._new_subscription_id()
         self._registries[number] = registry
-        registry.problem = self._stopped
+        registry.problem = self._outage_message
         return number
 
     def leave(self, number: int) -> None:
@@ -145,11 +146,11 @@ class MemoryStore:
     def _is_reachable(self) -> bool:
         """Return whether the store is running and, in a simulation, the calling host is powered on."""
         host = getattr(asyncio.get_running_loop(), "host", None)
-        return not self._stopped and not getattr(host, "dead", False)
+        return not self._outage_message and not getattr(host, "dead", False)
 
     def _check_reachable(self) -> None:
         if not self._is_reachable():
-            raise RpcError(Code.UNAVAILABLE, self._stopped or "this simulated host is powered off")
+            raise RpcError(Code.UNAVAILABLE, self._outage_message or "this simulated host is powered off")
 
     def _start_lease(self, key: str) -> None:
         """Restart the timer that removes a registration when its lease expires."""
@@ -218,7 +219,7 @@ class MemoryRegistry:
         self._held: dict[str, tuple[Registration, object]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._context: contextvars.Context | None = None  # identifies the host in a simulation
-        self._number = self.store.join(self)
+        self._subscription_id = self.store.join(self)
 
     @contextlib.asynccontextmanager
     async def register(self, registration: Registration) -> AsyncIterator[None]:
@@ -260,7 +261,7 @@ class MemoryRegistry:
         for registration, owner in self._held.values():
             self.store.drop(registration, owner)
         self._held.clear()
-        self.store.leave(self._number)
+        self.store.leave(self._subscription_id)
 
     # -------------------------------------------------------------------------------------- for the store
 

@@ -68,12 +68,11 @@ def open_registry(
     known = registry_schemes(openers=openers)
     schemes = ", ".join(f"{scheme}://" for scheme in known)
     message = f"{without_password(registry)!r} is not a registry URL; supported schemes: {schemes}"
-    # `SCHEMES` are endpoint schemes, such as tcp. They are not misspellings, and get their own hint below.
-    if (near := near_scheme(registry, known)) and scheme not in SCHEMES:
+    if scheme in SCHEMES:  # an endpoint scheme, such as tcp
+        raise ValueError(f"{message}; {scheme}:// is the address of a single server, not of a registry")
+    if near := near_scheme(registry, known):
         message += f"; did you mean {near}://?"
-    if scheme in SCHEMES:
-        message += f"; {scheme}:// is the address of a single server, not of a registry"
-    elif scheme == "memory":
+    if scheme == "memory":
         message += "; for an in-memory registry, pass a MemoryRegistry(store) object instead of a URL"
     raise ValueError(message)
 

@@ -24,7 +24,7 @@ _TLS_LABELS = frozenset({"ca", "cert", "key", "verify_client", "hostname"})
 
 
 class _Cacheable:
-    """The slots of a registration that are not among its fields."""
+    """Adds slots to `Registration`, because `dataclass(slots=True)` only creates slots for fields."""
 
     __slots__ = ("__weakref__", "_cached_facts")
 

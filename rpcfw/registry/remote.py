@@ -1,4 +1,4 @@
-"""Code shared by the etcd and Redis registries: errors, tasks, backoff, URL options and entry parsing.
+"""Code shared by the network registries: errors, tasks, backoff, URL options and entry parsing.
 
 This module does no I/O. Entries are untrusted and are parsed with `from_network`. Invalid entries are skipped and
 logged once.
@@ -113,7 +113,7 @@ def bytes_of(registration: Registration) -> bytes:
             "register a specific IP address or the host name instead"
         )
     data = registration.to_json()
-    from_network(data)
+    from_network(data)  # raises the error that a client would get when it reads the entry
     return data
 
 

@@ -45,10 +45,11 @@ class SnapshotHub:
         self._last = last
         self._limit = limit
         self._known: dict[str, frozenset[Registration]] = {}
+        # The arguments of `publish_view` that have not been read yet. They supersede the entries in `_known`.
         self._views: dict[str, Iterable[Registration]] = {}
         self._watchers: dict[str, int] = {}
         self._notifier = KeyedNotifier()
-        self._too_many: set[str] = set()
+        self._over_limit: set[str] = set()  # the services whose excess has been logged
         self.closed = False
 
     # ------------------------------------------------------------------------------------ for the registry
@@ -98,7 +99,7 @@ class SnapshotHub:
         """Discard a service's cached registrations, so that new watchers wait for the next `publish()`."""
         self._known.pop(service, None)
         self._views.pop(service, None)
-        self._too_many.discard(service)
+        self._over_limit.discard(service)
 
     def close(self) -> None:
         """Stop all `watch()` iterators. Safe to call more than once.
@@ -138,10 +139,10 @@ class SnapshotHub:
 
     def _bounded(self, service: str, snapshot: frozenset[Registration]) -> frozenset[Registration]:
         if len(snapshot) <= self._limit:
-            self._too_many.discard(service)
+            self._over_limit.discard(service)
             return snapshot
-        if service not in self._too_many:
-            self._too_many.add(service)
+        if service not in self._over_limit:
+            self._over_limit.add(service)
             log.warning(
                 "%s has %d registrations, which exceeds the limit of %d; ignoring the excess",
                 service,

@@ -14,7 +14,7 @@ from rpcfw._core.endpoint import without_password
 from rpcfw._core.text.pem_files import for_openssl
 
 TLS_OPTIONS = ("ca", "cert", "key")
-_OTHER_NAME = frozenset({62, 64})
+_NAME_MISMATCH_CODES = frozenset({62, 64})
 """X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH of OpenSSL."""
 
 
@@ -68,8 +68,9 @@ def system_error(error: BaseException | None) -> OSError | None:
     """Return the `OSError` that caused a library's exception, or `None`."""
     while error is not None and not (isinstance(error, OSError) and error.errno):
         error = error.__cause__ or error.__context__
+    # The error found may still be a wrapper, because aiohttp's errors are subclasses of OSError.
     while error is not None and isinstance(error.__cause__, OSError):
-        error = error.__cause__  # aiohttp's errors are subclasses of OSError
+        error = error.__cause__
     return error
 
 
@@ -82,7 +83,7 @@ def connection_problem(error: OSError, check: str) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         fix = (
             "use the host name in the certificate"
-            if error.verify_code in _OTHER_NAME
+            if error.verify_code in _NAME_MISMATCH_CODES
             else "pass the root certificate that signed it with ca="
         )
         return f"certificate verification failed: {error.verify_message.rstrip('.')}; {fix}"

@@ -32,13 +32,13 @@ class Derived(Generic[T]):
     nodes can be garbage collected.
     """
 
-    __slots__ = ("_known", "_left", "_make")
+    __slots__ = ("_known", "_lookups_until_clear", "_make")
 
     def __init__(self, make: Callable[[Sequence[Node]], T]) -> None:
         self._make = make
         # Holds a reference to each sequence, so that its id is not reused.
         self._known: dict[int, tuple[Sequence[Node], T]] = {}
-        self._left = GENERATION
+        self._lookups_until_clear = GENERATION
 
     def of(self, nodes: Sequence[Node]) -> T:
         """Return the cached result of `make(nodes)`, computing it if necessary."""
@@ -47,8 +47,8 @@ class Derived(Generic[T]):
             if len(self._known) >= MAX_SEQUENCES:
                 del self._known[next(iter(self._known))]
             known = self._known[id(nodes)] = (nodes, self._make(nodes))
-        self._left -= 1
-        if self._left <= 0:
-            self._left = GENERATION
+        self._lookups_until_clear -= 1
+        if self._lookups_until_clear <= 0:
+            self._lookups_until_clear = GENERATION
             self._known = {id(nodes): known}
         return known[1]

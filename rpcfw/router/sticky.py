@@ -48,24 +48,24 @@ class Sticky:
         self._random = (rng or new_rng()).random
         # Service and key -> address, the most recently used last.
         self._places: dict[tuple[str, bytes], str] = {}
-        self._alone = Derived(_each_alone)
+        self._by_address = Derived(_index_by_address)
 
     def route(self, nodes: Sequence[Node], call: Call) -> Sequence[Node]:
         """Return the node assigned to the call's key, or all nodes if the call has no key."""
         key = self._key(call)
         if key is None or not nodes:
             return nodes
-        alone = self._alone.of(nodes)
+        by_address = self._by_address.of(nodes)
         name = (call.method.service, blake2b(key, digest_size=16).digest())  # keys may be long
-        address = self._places.pop(name, "")
-        if address not in alone:
+        address = self._places.pop(name, "")  # inserted again below, as the most recently used
+        if address not in by_address:
             address = self._choose(nodes).endpoint.address
             if len(self._places) >= self._max_keys:
                 del self._places[next(iter(self._places))]
         self._places[name] = address
         if call.route is not None and address in call.route.tried:
             return nodes
-        return alone[address]
+        return by_address[address]
 
     def _choose(self, nodes: Sequence[Node]) -> Node:
         serving = [node for node in nodes if node.weight > 0] or nodes
@@ -74,6 +74,6 @@ class Sticky:
         return other if other.in_flight * one.weight < one.in_flight * other.weight else one
 
 
-def _each_alone(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
+def _index_by_address(nodes: Sequence[Node]) -> Mapping[str, Sequence[Node]]:
     """Map each address to a sequence of only its node. Balancers cache by sequence, so these are reused."""
     return {node.endpoint.address: (node,) for node in nodes}

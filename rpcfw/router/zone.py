@@ -64,9 +64,8 @@ class PreferZone:
         serving = weighted(nodes)
         zones = {zone for node in serving if (zone := node.labels.get(self._label))}
         near = [node for node in serving if node.labels.get(self._label) == self._zone]
-        # The average number of nodes per zone. `zones` is empty if no node has the label.
-        even = len(serving) / max(1, len(zones))
-        enough = len(near) >= self._min_nodes and len(near) >= self._min_share * even
+        average_size = len(serving) / max(1, len(zones))  # `zones` is empty if no node has the label
+        enough = len(near) >= self._min_nodes and len(near) >= self._min_share * average_size
         if not enough:
             few = f"only {len(near)} of {len(serving)} nodes are in zone {self._zone!r}"
             return nodes, f"PreferZone: {few}, so the call may go to any zone"

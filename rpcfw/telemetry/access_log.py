@@ -88,7 +88,7 @@ class AccessLog(Observer):
         self._random = rng.random
         self._id_prefix = f"{rng.getrandbits(48):012x}"
         self._numbers = itertools.count(1)
-        self._caller: tuple[str, int, str, str | None] | None = None
+        self._source_location: tuple[str, int, str, str | None] | None = None
 
     @property
     def sampled(self) -> Observer | None:
@@ -97,8 +97,10 @@ class AccessLog(Observer):
         Deciding early lets the server skip calls that will not be logged. All calls must be observed if `slow_s` is
         set, `sample_ratio` is 1, or a subclass overrides `begin()` or `end()`.
         """
-        is_own = type(self).begin is AccessLog.begin and type(self).end is AccessLog.end
-        return _Sampled(self) if is_own and self._sample_ratio < 1 and self._slow_s == math.inf else None
+        has_default_hooks = type(self).begin is AccessLog.begin and type(self).end is AccessLog.end
+        if has_default_hooks and self._sample_ratio < 1 and self._slow_s == math.inf:
+            return _Sampled(self)
+        return None
 
     def skips(self) -> bool:
         """Decide at random whether to leave the current incoming call out of the access log.
@@ -106,7 +108,7 @@ class AccessLog(Observer):
         Returns `True` if the call should be skipped. Skipped calls are still logged if they fail. This method must be
         called in the handler's context.
         """
-        # The observer that `sampled` returns calls this method from both of its hooks, `skip` and `skips_served`.
+        # `begin` does not run when this method is used, but `JsonFormatter` needs the log to find the call's ID.
         _access_log.set(self)
         return self._random() >= self._sample_ratio
 
@@ -194,7 +196,9 @@ class AccessLog(Observer):
             return
         # Build the record directly, which is faster. `Logger.log` would search the stack for the caller each time,
         # and check each field for a clash with the record's attributes.
-        path, line, function, _ = self._caller = self._caller or logger.findCaller()
+        if self._source_location is None:
+            self._source_location = logger.findCaller()
+        path, line, function, _ = self._source_location
         record = logger.makeRecord(logger.name, level, path, line, _MESSAGE, arguments, None, function)
         record.__dict__.update(fields)
         logger.handle(record)

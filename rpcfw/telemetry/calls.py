@@ -96,7 +96,7 @@ class MethodCounts(CallCounter):
         return found
 
     def failed(self, took_s: float, code: Code, error: BaseException, *, refused: bool) -> None:
-        """Record a failed unary call."""
+        """Record a failed call."""
         self.outcome(code, declared_name(self.method, error)).add(took_s)
         if refused:
             self.refuse(code)
@@ -205,15 +205,15 @@ class CallMetrics(Observer):
         """Yield the current call counts, durations and traffic as `Measurement` objects. This method is thread-safe."""
         side = self.side.value
         methods = [(self._labels_of(path), counts) for path, counts in list(self.methods.items())]
-        own = ["rpc.system.name", "rpc.method"]
+        label_names = ["rpc.system.name", "rpc.method"]
         if self.side is Side.CLIENT:
-            own += ["server.address", "server.port"]
+            label_names += ["server.address", "server.port"]
         yield Measurement(
             f"rpc.{side}.call.duration",
             MetricKind.HISTOGRAM,
             "s",
             f"Duration of {'incoming' if self.side is Side.SERVER else 'outgoing'} calls.",
-            (*own, "rpc.status_code", "error.type"),
+            (*label_names, "rpc.status_code", "error.type"),
             [point for labels, counts in methods for point in self._durations(labels, counts)],
         )
         yield Measurement(
@@ -221,7 +221,7 @@ class CallMetrics(Observer):
             MetricKind.GAUGE,
             "",
             "Calls in progress.",
-            own,
+            label_names,
             [Point(labels, counts.in_progress) for labels, counts in methods],
         )
         traffic = [(labels, counts.streaming is not None, counts.traffic()) for labels, counts in methods]
@@ -233,13 +233,15 @@ class CallMetrics(Observer):
             points = [
                 Point(labels, totals[index]) for labels, is_stream, totals in traffic if is_stream or is_size
             ]
-            yield Measurement(f"rpcfw.{side}.{name}", MetricKind.COUNTER, unit, description, own, points)
+            yield Measurement(
+                f"rpcfw.{side}.{name}", MetricKind.COUNTER, unit, description, label_names, points
+            )
         yield Measurement(
             f"rpcfw.{side}.refused_calls",
             MetricKind.COUNTER,
             "",
             "Calls rejected before reaching a handler due to invalid arguments, limits, unknown methods or middleware.",
-            (*own, "rpc.status_code"),
+            (*label_names, "rpc.status_code"),
             [
                 Point({**labels, "rpc.status_code": code.name}, number)
                 for labels, counts in methods
@@ -251,7 +253,7 @@ class CallMetrics(Observer):
             MetricKind.COUNTER,
             "",
             "Calls that failed with an exception declared by the method.",
-            (*own, "error.type"),
+            (*label_names, "error.type"),
             [
                 Point({**labels, "error.type": declared}, outcome.count)
                 for labels, counts in methods
@@ -270,7 +272,7 @@ class CallMetrics(Observer):
         successes = counts.all_successes()
         if successes.count:
             yield Point({**labels, "rpc.status_code": OK}, successes)
-        # On a server, all declared errors have the same labels.
+        # A server does not label declared errors by type. Merge their histograms, or it would export duplicate series.
         merged: dict[tuple[Code, str], Distribution] = {}
         for (code, declared), outcome in list(counts.failures.items()):
             key = (code, error_type(code, self.side, declared))

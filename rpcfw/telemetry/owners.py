@@ -20,8 +20,9 @@ class Owners:
 
     def __init__(self) -> None:
         self._servers: weakref.WeakSet[Server] = weakref.WeakSet()
+        # Each client with its live event counts, which must remain readable after the client is garbage collected.
         self._clients: list[tuple[weakref.ref[Client], Mapping[tuple[EventKind, str], int]]] = []
-        self._past: Counter[EventKind] = Counter()
+        self._retired_events: Counter[EventKind] = Counter()
 
     def add(self, owner: Server | Client) -> None:
         """Start tracking a server or client."""
@@ -41,7 +42,7 @@ class Owners:
             yield _of_references("server", [server._references for server in servers])
         self._retire_collected()
         clients = [client for reference, _ in self._clients if (client := reference()) is not None]
-        if clients or self._past:
+        if clients or self._retired_events:
             yield from self._of_clients(clients)
             used = (client._callbacks.references for client in clients)
             yield _of_references("client", [each for each in used if each is not None])
@@ -50,13 +51,13 @@ class Owners:
         """Preserve the event counts of garbage-collected clients, because counters must not decrease."""
         for reference, counts in self._clients:
             if reference() is None:
-                _add(self._past, counts)
+                _add(self._retired_events, counts)
         self._clients = [
             (reference, counts) for reference, counts in self._clients if reference() is not None
         ]
 
     def _of_clients(self, clients: list[Client]) -> Iterator[Measurement]:
-        events = Counter(self._past)
+        events = Counter(self._retired_events)
         for _, counts in self._clients:
             _add(events, counts)
         yield Measurement(

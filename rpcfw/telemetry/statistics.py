@@ -211,6 +211,7 @@ class _Incoming(_Outcomes):
         """Count a rejected request. An unknown method of a known service is reported under that service."""
         name = refused.path.removeprefix("/").partition("/")[0]
         if not refused.known and name in self.reporter._versions:
+            # Without `known`, the request would be counted as `OTHER`, which reports omit.
             refused = dataclasses.replace(refused, path=f"{name}/(unknown)", known=True)
         super().refuse(refused)
 
@@ -224,8 +225,7 @@ class StatisticsService:
         self._token = token
         self._instance = instance
         self._versions = versions
-        # `shared_with_workers` sets this to the worker's own socket. Those of the other workers are in the same
-        # folder.
+        # Set by `shared_with_workers`. The sockets of the other workers are in the same folder.
         self._socket: Path | None = None
         self._began = time.monotonic()
 

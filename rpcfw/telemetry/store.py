@@ -53,7 +53,8 @@ class MetricStore:
             return _Idle()
         self._known.add(owner)
         self._owners.add(owner)
-        with contextlib.suppress(RuntimeError):  # no loop is running yet; the first call starts it
+        # This fails if no event loop is running yet. `CallMetrics` then tries again at the first call.
+        with contextlib.suppress(RuntimeError):
             self.runtime.watch_loop()
         if isinstance(owner, Server):
             return self._counter(Side.SERVER, None)

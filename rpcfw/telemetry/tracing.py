@@ -71,7 +71,7 @@ class Tracing(Observer):
 
     _creates_spans = True  # read by `from_servicer`, which must not add a second server span
 
-    # These two attributes have no effect, and exist only for backwards compatibility.
+    # rpcfw does not read these two attributes. They remain because they are part of the released API.
     is_told_once = False
     skipped_calls = None
 
@@ -119,9 +119,11 @@ class Tracing(Observer):
         # `number` is 0 for the whole call, and counts its attempts from 1. The first attempt uses the call's span.
         if seen.number != 1:
             attributes: dict[str, str | int] = {"rpc.method": path, **(self.target or service_of(path))}
-            if seen.number:
-                path, attributes["rpcfw.attempt"] = f"{path} attempt", seen.number
-            span = self._start(seen, path, get_current(), SpanKind.CLIENT, attributes)
+            name = path
+            if seen.number > 1:
+                name = f"{path} attempt"
+                attributes["rpcfw.attempt"] = seen.number
+            span = self._start(seen, name, get_current(), SpanKind.CLIENT, attributes)
         # Each attempt sends the current span as the parent. If attempts are not observed, the call does so instead.
         if seen.side is Side.ATTEMPT or Side.ATTEMPT not in self.sides:
             self._inject(seen)
@@ -197,8 +199,8 @@ class Tracing(Observer):
         """Start a span and set it as the current span."""
         span: Span
         if self._drops_trace(context):
-            # The span has IDs but no sampled flag, so that the decision propagates. False is the `is_remote` argument.
-            span = NonRecordingSpan(SpanContext(*self._new_ids(), False))
+            # The span has IDs but no sampled flag, so that the decision propagates.
+            span = NonRecordingSpan(SpanContext(*self._new_ids(), False))  # is_remote=False
         else:
             attributes = {"rpc.system.name": SYSTEM, **attributes, **peer_of(seen.peer)}
             span = self._tracer.start_span(name, context, kind, attributes)
@@ -235,18 +237,21 @@ class Tracing(Observer):
 class _QuickTracing(Tracing, Forwarder):
     """The `Tracing` of one server or client, which handles most unsampled calls without `begin` and `end`.
 
-    That requires a known propagator, and a trace without `tracestate` and `baggage`.
+    Such a call only needs to pass on a `traceparent`, which this class reads and writes itself. That is only correct if
+    the propagator in use is the standard one (`_w3c_propagator`), and the trace has no `tracestate` or `baggage`.
+
+    An *entry* is encoded metadata that contains only a `traceparent`. See `Forwarder` for how clients use it.
     """
 
     def __init__(self, tracing: Tracing) -> None:
-        vars(self).update(vars(tracing))
+        vars(self).update(vars(tracing))  # copies the settings and the tracer, instead of calling `__init__`
         # The random number that decides whether the next new trace is sampled. It is drawn in advance, so that the
         # fast path and `begin` use the same one. Two draws for one call would distort `sample_ratio`.
         self._next_draw = self._rng.random()
-        self._w3c = w3c_propagator(self._propagator)
+        self._w3c_propagator = w3c_propagator(self._propagator)
         # `_child_id` caches the result of `follows_parent` here, until the tracer has another sampler.
         self._sampler: object = None
-        self._follows = False
+        self._sampler_follows_parent = False
 
     def skip(self, call: Call) -> Call | None:
         """Return an incoming call if it is not sampled, after making its span the current one."""
@@ -260,7 +265,7 @@ class _QuickTracing(Tracing, Forwarder):
 
     def skips_served(self, metadata: bytes) -> bool:
         """Return whether an incoming call is not sampled. If so, its span is now the current one."""
-        if (self._propagator or global_propagator()) is not self._w3c:
+        if (self._propagator or global_propagator()) is not self._w3c_propagator:
             return False
         carrier = unpack_metadata(metadata) if metadata else {}
         if "tracestate" in carrier or "baggage" in carrier:
@@ -269,7 +274,7 @@ class _QuickTracing(Tracing, Forwarder):
         if parent is None:
             if not self._drops_next_trace():
                 return False
-            span = NonRecordingSpan(SpanContext(*self._new_ids(), False))
+            span = NonRecordingSpan(SpanContext(*self._new_ids(), False))  # is_remote=False
         elif type(parent) is str and UNSAMPLED_PARENT.fullmatch(parent) and (span_id := self._child_id()):
             span = UnsampledSpan(parent, span_id)
         else:
@@ -279,7 +284,7 @@ class _QuickTracing(Tracing, Forwarder):
 
     def new_entry(self) -> bytes:
         """Return the `traceparent` for an outgoing call if it is known not to be sampled, or else ``b""``."""
-        if (self._propagator or global_propagator()) is not self._w3c:
+        if (self._propagator or global_propagator()) is not self._w3c_propagator:
             return b""
         if context := get_current():
             if baggage.get_all(context):
@@ -316,7 +321,7 @@ class _QuickTracing(Tracing, Forwarder):
             and seen.side is Side.CLIENT
             and len(seen.observers.each) == 1  # other observers need the attempt's peer and sizes
             and seen.call.method.kind is CallKind.UNARY
-            and (self._propagator or global_propagator()) is self._w3c
+            and (self._propagator or global_propagator()) is self._w3c_propagator
         ):
             own = span.get_span_context()
             # The entry can only hold the IDs and `INHERITED_FLAGS`. Any other context requires the propagator.
@@ -345,8 +350,8 @@ class _QuickTracing(Tracing, Forwarder):
             tracer = self._tracer = trace.get_tracer("rpcfw", None, self._provider, SCHEMA_URL)
         sampler = getattr(tracer, "sampler", None)
         if sampler is not self._sampler:
-            self._sampler, self._follows = sampler, follows_parent(tracer)
-        return tracer.id_generator.generate_span_id() if self._follows else 0
+            self._sampler, self._sampler_follows_parent = sampler, follows_parent(tracer)
+        return tracer.id_generator.generate_span_id() if self._sampler_follows_parent else 0
 
 
 __all__ = ["Tracing"]

@@ -2,6 +2,9 @@
 
 This module reads the settings and keeps one watch running per Service. The `api` module sends the requests, and the
 `slices` module converts the responses to registrations.
+
+In `KubernetesRegistry`, `name` is the name of a Kubernetes Service, and `service` is that of an rpcfw service.
+Several rpcfw services can share one Kubernetes Service, and therefore one watch.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ class KubernetesRegistry:
         # No callback is needed, because the `problem` property reads the error on demand.
         self._problems = Problems(lambda _: None)
         self._tasks = Tasks()
-        self._known: dict[str, SelectedSlices] = {}  # by Kubernetes Service
+        self._slices: dict[str, SelectedSlices] = {}  # by Kubernetes Service
         self._pods: dict[str, PodList] = {}  # by rpcfw service
 
     @classmethod
@@ -156,7 +159,7 @@ class KubernetesRegistry:
         self._pods[service] = PodList(service, self._options, f"{name}.{self._namespace}.svc")
         if name not in self._tasks:
             self._tasks.start(name, self._follow(name), f"watch {name}")
-        elif name in self._known:
+        elif name in self._slices:
             self._publish(name)
 
     def _last_watcher(self, service: str) -> None:
@@ -165,7 +168,7 @@ class KubernetesRegistry:
         name = self._name_for(service)
         if name not in map(self._name_for, self._hub.watched()):
             self._tasks.stop(name)
-            self._known.pop(name, None)
+            self._slices.pop(name, None)
             # A Service has two kinds of errors: `_changed` reports unusable slices, and `_follow`
             # reports failed requests.
             self._problems.report(name, "")
@@ -188,9 +191,9 @@ class KubernetesRegistry:
     def _changed(self, name: str, slices: list[EndpointSlice]) -> None:
         problem = "" if slices else "no EndpointSlices; check that it exists and has a selector"
         try:
-            self._known[name] = select(slices, self._options)
+            self._slices[name] = select(slices, self._options)
         except LookupError as error:
-            self._known[name] = {}
+            self._slices[name] = {}
             problem = str(error)
         self._problems.report(name, problem and f"the Service {self._namespace}/{name} has {problem}")
         self._publish(name)
@@ -198,7 +201,7 @@ class KubernetesRegistry:
     def _publish(self, name: str) -> None:
         for service in self._hub.watched():
             if self._name_for(service) == name:
-                self._hub.publish(service, self._pods[service].update(self._known[name]))
+                self._hub.publish(service, self._pods[service].update(self._slices[name]))
 
     def _name_for(self, service: str) -> str:
         return self._name.replace("{service}", re.sub("[^a-z0-9]+", "-", service.lower()).strip("-"))

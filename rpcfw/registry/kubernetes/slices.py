@@ -114,7 +114,7 @@ class PodList:
         self._labels.update(options.labels)
         self._slices: SelectedSlices = {}
         self._table = RegistrationTable()
-        # A pod can be in several slices while it moves between them.
+        # The registrations for each address. There are several while a pod moves from one slice to another.
         self._candidates = defaultdict[str, list[Registration]](list)
 
     def update(self, slices: SelectedSlices) -> frozenset[Registration]:
@@ -165,10 +165,10 @@ def select(slices: list[EndpointSlice], options: KubernetesOptions) -> SelectedS
     if not filled:
         return {}
     used = _of_one_family(filled, options.family)
-    empty = [part for part in slices if not part.endpoints]  # they still show which ports the Service has
-    # `zip` stops at the end of `used`, which discards the ports of the empty slices.
-    ports = zip(used, _ports_of(used + empty, options), strict=False)
-    selected = {part.metadata.name: (part, port) for part, port in ports if port}
+    # Slices without pods receive no calls, but still show which ports the Service has.
+    empty = [part for part in slices if not part.endpoints]
+    ports = _ports_of(used + empty, options)[: len(used)]
+    selected = {part.metadata.name: (part, port) for part, port in zip(used, ports, strict=True) if port}
     if not selected:
         names = {f"{port.name or port.port}/{port.protocol}" for part in filled for port in part.ports or ()}
         raise LookupError(

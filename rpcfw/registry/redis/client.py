@@ -22,9 +22,9 @@ from rpcfw.registry.remote import split_url
 from rpcfw.registry.store_connection import host_and_port
 
 _SENTINEL_PORT = 26379
-_UNKNOWN = "primary"
+_PLACEHOLDER_HOST = "primary"
 """Placeholder for the primary's host in a URL. redis-py replaces it by the address from the Sentinels."""
-_OF_SENTINELS = frozenset({"sentinel", "sentinel_user", "sentinel_password"})
+_SENTINEL_OPTIONS = frozenset({"sentinel", "sentinel_user", "sentinel_password"})
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -78,16 +78,18 @@ def _by_sentinels(
 ) -> Clients:
     login, _, hosts = parts.netloc.rpartition("@")
     sentinels = [host_and_port(host, _SENTINEL_PORT) for host in hosts.split(",")]
-    rest = urlencode({name: value for name, value in query.items() if name not in _OF_SENTINELS})
+    primary_query = urlencode({name: value for name, value in query.items() if name not in _SENTINEL_OPTIONS})
     # Build a URL with a single host, only to have redis-py parse the settings for the primary.
-    one = parts._replace(netloc=f"{login}@{_UNKNOWN}" if login else _UNKNOWN, query=rest).geturl()
-    of_primary = ConnectionPool.from_url(one, **options).connection_kwargs
-    tls = {name: value for name, value in of_primary.items() if name.startswith("ssl_")}
+    primary_url = parts._replace(
+        netloc=f"{login}@{_PLACEHOLDER_HOST}" if login else _PLACEHOLDER_HOST, query=primary_query
+    ).geturl()
+    primary_options = ConnectionPool.from_url(primary_url, **options).connection_kwargs
+    tls = {name: value for name, value in primary_options.items() if name.startswith("ssl_")}
     if parts.scheme == "rediss":
         tls["ssl"] = True
     # Split the timeout, so that an unresponsive Sentinel leaves time for the others and the primary.
     share_s = timeout_s / (len(sentinels) + 1)
-    found = Sentinel(
+    discovery = Sentinel(
         sentinels,
         sentinel_kwargs={
             **tls,
@@ -101,7 +103,7 @@ def _by_sentinels(
     primary = query["sentinel"]
     return Clients(
         f"{primary} (Sentinels {hosts})",
-        found.master_for(primary, **{**of_primary, **tls}),
-        tuple(found.sentinels),
-        lambda: found.discover_master(primary),
+        discovery.master_for(primary, **{**primary_options, **tls}),
+        tuple(discovery.sentinels),
+        lambda: discovery.discover_master(primary),
     )

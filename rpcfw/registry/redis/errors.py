@@ -22,9 +22,10 @@ from rpcfw.registry.store_connection import connection_problem, system_error
 COMMANDS = "+@read +@write +@pubsub +@connection +eval +time"
 """The command permissions that the Redis user requires, in ``ACL SETUSER`` syntax."""
 _HINT = "check that the server is Redis, and check the TLS (rediss://) and client certificate (cert=, key=) options"
-_IN_SCRIPT = re.compile(r"The user executing the script can't|ACL failure in script")
-_COMMAND = re.compile(r"\brun (this|the) ")
-_CHANNEL = re.compile(r"\b(access|publish)\b.*\bchannel")
+# A permission error inside a Lua script is not a `NoPermissionError`, and can only be recognized by its text.
+_DENIED_IN_SCRIPT = re.compile(r"The user executing the script can't|ACL failure in script")
+_COMMAND_DENIED = re.compile(r"\brun (this|the) ")
+_CHANNEL_DENIED = re.compile(r"\b(access|publish)\b.*\bchannel")
 
 
 class PermissionMissing(StoreUnavailable):
@@ -42,16 +43,16 @@ def unavailable(name: str, prefix: str, error: RedisError | OSError, keys: str =
 
     The key prefix, or the pattern `keys`, is used to suggest a fix for permission errors.
     """
-    if isinstance(error, NoPermissionError) or _IN_SCRIPT.search(str(error)):
+    if isinstance(error, NoPermissionError) or _DENIED_IN_SCRIPT.search(str(error)):
         return forbidden(name, prefix, str(error), keys)
     return StoreUnavailable(f"redis at {name}{_describe(error)}")
 
 
 def forbidden(name: str, prefix: str, message: str, keys: str = "") -> PermissionMissing:
     """Create the exception for a missing command, channel or key permission, based on the Redis error message."""
-    if _COMMAND.search(message):
+    if _COMMAND_DENIED.search(message):
         missing, rule = "commands", COMMANDS
-    elif _CHANNEL.search(message):
+    elif _CHANNEL_DENIED.search(message):
         missing, rule = "the changes channel", f"&{channel_of(prefix)}"
     else:
         missing, rule = "the keys", f"~{keys}" if keys else f"~{prefix}:*"

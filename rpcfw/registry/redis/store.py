@@ -27,7 +27,7 @@ from rpcfw.registry.snapshots import MAX_REGISTRATIONS
 MAX_SERVICES = 20_000
 SILENCE_S = 5.0
 """Idle time before the server is pinged. This is also the timeout for the ping."""
-_AT_ONCE = 4
+_MAX_REQUESTS = 4
 """Maximum number of concurrent requests. Each request uses its own connection."""
 _OWNER_BITS = 64
 _PUBLISHED = b"OK"
@@ -50,7 +50,7 @@ class RedisServer:
         self._clients = open_clients(url, timeout_s)
         self._prefix = prefix
         self._timeout_s = timeout_s
-        self._slots = asyncio.Semaphore(_AT_ONCE)
+        self._slots = asyncio.Semaphore(_MAX_REQUESTS)
         self._primary: object = None
         """The address that the Sentinels reported last."""
         # `run` and the configuration's `RedisSource` compare this count to detect a failover during a request.
@@ -72,6 +72,7 @@ class RedisServer:
                             )
                             if failovers == self._failovers:
                                 return result
+                            # The old primary may have run the script, and its writes will be lost. Use the new one.
                             await self._disconnect()
                     except RedisError as error:
                         if is_read_only(error):

@@ -51,13 +51,14 @@ class RedisFollower:
         self._publish = publish
         self._entries = EntryReader("redis")
         self._epoch = ""
-        self._known: dict[str, tuple[Registration, float]] = {}
+        self._last_read: dict[str, tuple[Registration, float]] = {}
         """Maps each address to its registration and its lease expiry as of the last read."""
-        self._lost: dict[str, tuple[Registration, float]] = {}
+        self._retained: dict[str, tuple[Registration, float]] = {}
         """Registrations kept after a data loss or a long outage, with the end of their grace period."""
-        # The initial value means that there has been no outage, so no grace period applies.
-        self._back_at: float | None = -math.inf
-        """The time at which Redis recovered from the last outage, or `None` during an outage."""
+        self._was_interrupted = False
+        """Whether there has been an outage or a failover since the last successful read."""
+        self._recovering_until = -math.inf
+        """The end of the grace period that follows an outage or a failover."""
         self._woken = asyncio.Event()
         self._logged_problem = ""
 
@@ -70,7 +71,7 @@ class RedisFollower:
 
         Expired registrations are kept for one lease period, so that servers have time to reconnect.
         """
-        self._back_at = None
+        self._was_interrupted = True
         self.wake()
 
     async def run(self, report: Callable[[str], None], rng: random.Random) -> None:
@@ -85,7 +86,7 @@ class RedisFollower:
             try:
                 epoch, rows = await self._server.read(self._service)
             except StoreUnavailable as error:
-                self._back_at = None
+                self._was_interrupted = True
                 report(str(error))
                 await asyncio.sleep(backoff.next_s())
                 continue
@@ -101,7 +102,7 @@ class RedisFollower:
             backoff.reset()
             self._publish_read(epoch, rows, loop.time())
             await asyncio.sleep(_GAP_S)
-            ends = (end + _AFTER_EXPIRY_S for _, end in (*self._known.values(), *self._lost.values()))
+            ends = (end + _AFTER_EXPIRY_S for _, end in (*self._last_read.values(), *self._retained.values()))
             await wait_until(self._woken, min([loop.time() + READ_S, *ends]))
 
     def _publish_read(self, epoch: str, rows: list[tuple[str, bytes, float]], now: float) -> None:
@@ -109,28 +110,35 @@ class RedisFollower:
 
         After a Redis outage or data loss, previously known registrations are included for a grace period.
         """
-        if self._back_at is None:
-            self._back_at = now
+        if self._was_interrupted:
+            self._was_interrupted = False
+            self._recovering_until = now + self._grace_s
         if self._epoch and epoch != self._epoch:
             # The epoch is an ID that changes when Redis loses its data, or after all leases have expired.
-            self._lost |= {key: (entry, now + self._grace_s) for key, (entry, _) in self._known.items()}
-        elif now < (until := self._back_at + self._grace_s):
+            self._retained |= {
+                key: (entry, now + self._grace_s) for key, (entry, _) in self._last_read.items()
+            }
+        elif now < self._recovering_until:
             # Redis has only just recovered, so servers may not have had a chance to renew their leases.
             # Keep only entries whose lease has run out, because one that disappears earlier was removed by its server.
             # The margin is needed because `end` is measured from the arrival of a reply, and so is slightly late.
-            ran_out = now + _AFTER_EXPIRY_S
-            self._lost |= {key: (entry, until) for key, (entry, end) in self._known.items() if end <= ran_out}
+            cutoff = now + _AFTER_EXPIRY_S
+            self._retained |= {
+                key: (entry, self._recovering_until)
+                for key, (entry, end) in self._last_read.items()
+                if end <= cutoff
+            }
         # An empty Redis has no epoch. Keep the previous one, so that the next epoch is recognized as a change.
         self._epoch = epoch or self._epoch
-        self._known = {}
+        self._last_read = {}
         for address, value, left_s in rows:
             registration = self._entries.read(self._service, f"{self._service}/{address}", value)
             if registration is not None:
-                self._known[address] = (registration, now + left_s)
-        self._lost = {
+                self._last_read[address] = (registration, now + left_s)
+        self._retained = {
             key: (entry, end)
-            for key, (entry, end) in self._lost.items()
-            if end > now and key not in self._known
+            for key, (entry, end) in self._retained.items()
+            if end > now and key not in self._last_read
         }
-        shown = {**self._lost, **self._known}
+        shown = {**self._retained, **self._last_read}
         self._publish(frozenset(registration for registration, _ in shown.values()))

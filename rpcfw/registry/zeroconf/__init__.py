@@ -40,7 +40,7 @@ TTL_S = 15.0
 SETTLING_S = 1.0
 """Time after the first query at which a service without responses is assumed to have no servers."""
 _ROUND_S = 0.08
-_ROUNDS = 3
+_MIN_ROUNDS = 3
 """Minimum number of query rounds. After that, discovery is complete once a round finds no new server."""
 _SECOND_QUERY_S = 2.0
 _QUERY_INTERVAL_S = 30.0
@@ -90,12 +90,12 @@ class ZeroconfRegistry:
         self._network = MulticastNetwork(interface, self._received, self._overrun)
         self._hub = SnapshotHub(first=self._first_watcher, last=self._last_watcher)
         self._problems = Problems(functools.partial(setattr, self, "problem"))
-        self._querying: asyncio.Task[None] | None = None
+        self._query_task: asyncio.Task[None] | None = None
         # Set once the servers have had time to answer the first query.
         self._settled = asyncio.Event()
-        self._updated = asyncio.Event()
-        self._changed: set[str] = set()
-        self._publishing: asyncio.TimerHandle | None = None
+        self._cache_updated = asyncio.Event()
+        self._unpublished_services: set[str] = set()
+        self._flush_timer: asyncio.TimerHandle | None = None
         self._published_at = 0.0
         self._overrun_at = -LONGEST_TTL_S  # early enough that the first overrun is logged
         self._announcer: Announcer | None = None
@@ -150,7 +150,7 @@ class ZeroconfRegistry:
                 timeout_s=self._timeout_s,
                 report=lambda problem: self._problems.report("registrations", problem),
                 rng=rng,
-                check=lambda checked: txt_of(checked, self._group),
+                check=lambda each: txt_of(each, self._group),
             )
         return self._lease_keeper.register(registration)
 
@@ -184,10 +184,10 @@ class ZeroconfRegistry:
         if self._lease_keeper is not None:
             await self._lease_keeper.close()
         self._hub.close()
-        if self._publishing is not None:
-            self._publishing.cancel()
-            self._publishing = None
-        querying, self._querying = self._querying, None
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
+            self._flush_timer = None
+        querying, self._query_task = self._query_task, None
         if querying is not None:
             await end_all([querying])
         await self._network.close()
@@ -196,7 +196,7 @@ class ZeroconfRegistry:
 
     def _received(self, announcements: Mapping[str, Announcement]) -> None:
         self._publish(self._cache.update(announcements, asyncio.get_running_loop().time()))
-        self._updated.set()
+        self._cache_updated.set()
         if self._announcer is not None:
             self._announcer.listen()
 
@@ -215,14 +215,14 @@ class ZeroconfRegistry:
 
     def _publish(self, services: set[str]) -> None:
         """Notify the watchers of changed services as soon as possible, but at most once every `_GAP_S` seconds."""
-        self._changed |= services.intersection(self._hub.watched())
-        if self._changed and self._publishing is None:
-            self._publishing = asyncio.get_running_loop().call_at(self._published_at + _GAP_S, self._flush)
+        self._unpublished_services |= services.intersection(self._hub.watched())
+        if self._unpublished_services and self._flush_timer is None:
+            self._flush_timer = asyncio.get_running_loop().call_at(self._published_at + _GAP_S, self._flush)
 
     def _flush(self) -> None:
-        self._publishing = None
+        self._flush_timer = None
         self._published_at = asyncio.get_running_loop().time()
-        changed, self._changed = self._changed, set()
+        changed, self._unpublished_services = self._unpublished_services, set()
         for service in changed:
             found = self._cache.of(service)
             # Until all servers have had time to respond, the list may be partial. Publish it only if queries fail.
@@ -232,15 +232,14 @@ class ZeroconfRegistry:
     # ------------------------------------------------------------------------------------ querying and expiring
 
     def _start_queries(self) -> None:
-        if self._querying is None and not self._closed:
-            self._querying = asyncio.create_task(
+        if self._query_task is None and not self._closed:
+            self._query_task = asyncio.create_task(
                 self._query_and_expire(new_rng()), name="rpcfw multicast DNS"
             )
 
     async def _query_and_expire(self, rng: random.Random) -> None:
         backoff = store_backoff(rng)
-        # The second query follows quickly, and later ones at the regular interval.
-        waits_s = iter((_SECOND_QUERY_S,))
+        is_first_query = True
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -248,6 +247,7 @@ class ZeroconfRegistry:
             except StoreUnavailable as error:
                 self._problems.report("finding servers", str(error))
                 self._publish(set(self._hub.watched()))
+                # Announcements cannot arrive either, so the registrations of healthy servers would expire.
                 self._cache.freeze(loop.time() + self._ttl_s)
                 await asyncio.sleep(backoff.next_s())
                 continue
@@ -255,7 +255,9 @@ class ZeroconfRegistry:
             self._problems.report("finding servers", "")
             if not self._settled.is_set():
                 await self._settle()
-            await self._expire_until(loop.time() + next(waits_s, _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)))
+            interval_s = _QUERY_INTERVAL_S * rng.uniform(0.8, 1.0)
+            await self._expire_until(loop.time() + (_SECOND_QUERY_S if is_first_query else interval_s))
+            is_first_query = False
 
     async def _settle(self) -> None:
         """Wait for servers to respond to the first multicast DNS query.
@@ -266,12 +268,12 @@ class ZeroconfRegistry:
         until = loop.time() + SETTLING_S
         rounds = 0
         while loop.time() < until:
-            known = len(self._cache)
+            size_before = len(self._cache)
             await self._expire_until(min(loop.time() + _ROUND_S, until))
             rounds += 1
-            found = len(self._cache) and all(map(self._cache.of, self._hub.watched()))
-            # Stop early if every watched service has a server, and this round found no new one.
-            if rounds >= _ROUNDS and found and len(self._cache) == known:
+            has_all_services = len(self._cache) > 0 and all(map(self._cache.of, self._hub.watched()))
+            found_nothing_new = len(self._cache) == size_before
+            if rounds >= _MIN_ROUNDS and has_all_services and found_nothing_new:
                 break
             if rounds.bit_count() == 1:  # after 1, 2, 4 and 8 rounds
                 self._query_directly()
@@ -292,6 +294,7 @@ class ZeroconfRegistry:
             if self._settled.is_set():
                 self._network.query()
             else:
+                # Watchers are waiting, and the answer to a standard query can be delayed by a second.
                 self._query_directly()
             if await wait_until(self._network.query_received, loop.time() + ECHO_S):
                 return
@@ -311,10 +314,10 @@ class ZeroconfRegistry:
         while (now := loop.time()) < until:
             expiry = self._cache.next_expiry()
             if expiry is None or expiry > until:
-                self._updated.clear()
+                self._cache_updated.clear()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(until):
-                        await self._updated.wait()  # a new registration may expire earlier
+                        await self._cache_updated.wait()  # a new registration may expire earlier
                         await asyncio.sleep(_SHORTEST_WAIT_S)  # scan the cache once for a burst of packets
                 continue
             await asyncio.sleep(max(expiry - now, _SHORTEST_WAIT_S))

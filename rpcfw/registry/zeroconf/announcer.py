@@ -129,13 +129,7 @@ class Announcer:
             self._network.announce(info)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ECHO_S):
-                    # Wait until the cache has received this announcement. Its entry must have changed, if only in the
-                    # expiry time, and must have the TXT record that was just sent rather than an older one.
-                    while (
-                        (latest := self._last_announcement(label)) == before
-                        or latest is None
-                        or latest[0] != info.text
-                    ):
+                    while not _is_echo(self._last_announcement(label), before, info.text):
                         self._updated.clear()
                         await self._updated.wait()
                     return
@@ -144,6 +138,15 @@ class Announcer:
         # `LeaseKeeper` retries, which opens new sockets on the interfaces that exist by then.
         await self._network.close()
         raise StoreUnavailable(self._network.no_echo)
+
+
+def _is_echo(latest: LastAnnouncement, before: LastAnnouncement, sent_txt: bytes) -> bool:
+    """Return whether `latest` is the announcement just sent. `before` is the one that was cached before sending."""
+    # A renewal has the same TXT record as `before`, but a later expiry time.
+    if latest is None or latest == before:
+        return False
+    received_txt, _ = latest
+    return received_txt == sent_txt
 
 
 async def addresses_of(host: str) -> list[str]:

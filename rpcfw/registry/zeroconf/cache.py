@@ -31,6 +31,7 @@ class _Entry:
     registration: Registration
     until: float
     sequence: int
+    """The order of arrival, which decides between duplicates with the same start time."""
 
 
 class RegistrationCache:
@@ -118,9 +119,10 @@ class RegistrationCache:
         if registration is None:
             return self._remove(label)
         service = registration.service
-        changed = (
-            self._remove(label) if known is not None and known.registration.service != service else set()
-        )
+        changed: set[str] = set()
+        if known is not None and known.registration.service != service:
+            # Replacing the entry alone would leave the label listed under its previous service.
+            changed = self._remove(label)
         if known is None and not self._has_room(service):
             return changed
         self._sequence += 1

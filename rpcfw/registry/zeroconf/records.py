@@ -27,7 +27,7 @@ RESPONSE_FLAG = 0x80
 MAX_TXT_BYTES = 1300
 """Maximum TXT size, chosen so that all records of a registration fit in one packet (RFC 6763, section 6.2)."""
 _MAX_STRING_BYTES = 255
-_LABEL = "l."
+_LABEL_PREFIX = "l."
 """The prefix that distinguishes an endpoint's labels from the fields in a TXT record."""
 _FIELDS = frozenset({"txtvers", "group", "service", "version", "instance", "started", "scheme", "weight"})
 
@@ -51,15 +51,15 @@ def txt_of(registration: Registration, group: str) -> bytes:
         "started": repr(registration.started_at),
         "scheme": endpoint.scheme,
         "weight": str(endpoint.weight),
-        **{_LABEL + quote(name, safe=""): value for name, value in endpoint.labels.items()},
+        **{_LABEL_PREFIX + quote(name, safe=""): value for name, value in endpoint.labels.items()},
     }
     data = bytearray()
     for name, value in fields.items():
         string = f"{name}={value}".encode()
         if len(string) > _MAX_STRING_BYTES:
             raise ValueError(
-                f"{registration.key}: the TXT record entry {name.removeprefix(_LABEL)!r} is {len(string)} bytes, "
-                f"which exceeds the limit of {_MAX_STRING_BYTES} bytes; use a shorter name or value"
+                f"{registration.key}: the TXT record entry {name.removeprefix(_LABEL_PREFIX)!r} is {len(string)} "
+                f"bytes, which exceeds the limit of {_MAX_STRING_BYTES} bytes; use a shorter name or value"
             )
         data += bytes([len(string)]) + string
     if len(data) > MAX_TXT_BYTES:
@@ -120,12 +120,15 @@ def _parse_txt(txt: bytes) -> tuple[dict[str, str], dict[str, str]]:
         at = end
         if not equals:
             continue  # ignore flags, which this version does not use
-        into = labels if name.startswith(_LABEL) else fields
-        name = unquote(name.removeprefix(_LABEL)) if into is labels else name
+        if name.startswith(_LABEL_PREFIX):
+            into, name = labels, unquote(name.removeprefix(_LABEL_PREFIX))
+        elif name in _FIELDS:
+            into = fields
+        else:
+            continue
         if name in into:
             raise ValueError(f"duplicate key {name!r} in the TXT record")
-        if into is labels or name in _FIELDS:
-            into[name] = value
+        into[name] = value
     if len(labels) > MAX_LABELS:
         raise ValueError(f"the TXT record has {len(labels)} labels, but the limit is {MAX_LABELS}")
     return fields, labels

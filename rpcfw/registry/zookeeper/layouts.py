@@ -14,6 +14,8 @@ from urllib.parse import parse_qsl, quote, unquote, unquote_plus, urlencode, url
 from rpcfw._core.endpoint import Endpoint
 from rpcfw.registry.registration import Registration, from_network
 
+_RPCFW_ID = "rpcfw.id"
+"""The parameter that makes a Dubbo URL unique. Only rpcfw servers set it, so it also identifies their nodes."""
 _USES_TLS = {"tcp": False, "grpc": False, "tls": True, "grpcs": True}
 _SHARED_LABELS = {"zone": "zone", "tag": "dubbo.tag"}
 """Maps endpoint labels to the parameters of a Dubbo URL."""
@@ -101,13 +103,14 @@ class DubboLayout:
     group: str = ""
     java_packages: tuple[tuple[str, str], ...] = ()
 
-    def _interface(self, service: str) -> str:
+    def _java_name(self, service: str) -> str:
+        """Return a service's name with its .proto package replaced by the Java package, if one is configured."""
         package, _, name = service.rpartition(".")
         return next((f"{java}.{name}" for proto, java in self.java_packages if proto == package), service)
 
     def folder(self, service: str) -> str:
         """Return the path of the service's `providers` node."""
-        return f"{self.root}/{quote(self._interface(service), safe='')}/providers"
+        return f"{self.root}/{quote(self._java_name(service), safe='')}/providers"
 
     def name(self, registration: Registration, token: str) -> str:
         """Return the escaped `tri://` URL of the server."""
@@ -117,7 +120,7 @@ class DubboLayout:
         if "*" in (self.version, self.group):
             raise ValueError("only clients can use version=* or group=*; register with a specific value")
         parameters = {
-            "interface": self._interface(registration.service),
+            "interface": self._java_name(registration.service),
             "side": "provider",
             "version": self.version,
             "group": self.group,
@@ -125,7 +128,7 @@ class DubboLayout:
             "weight": str(endpoint.weight),
             "ssl-enabled": "true" if _USES_TLS[endpoint.scheme] else "",
             **{parameter: endpoint.labels.get(label) for label, parameter in _SHARED_LABELS.items()},
-            "rpcfw.id": token,
+            _RPCFW_ID: token,
         }
         # Dubbo escapes only the whole URL, so values are escaped as little as possible.
         query = "&".join(f"{name}={value.translate(_ESCAPES)}" for name, value in parameters.items() if value)
@@ -149,22 +152,22 @@ class DubboLayout:
         parameters["weight"] = re.sub(r"^-\d+$", "0", parameters.get("weight", "100"))
         labels = {"weight": "weight", **_SHARED_LABELS, **_HEADER_LABELS}
         query = urlencode({label: parameters[key] for label, key in labels.items() if key in parameters})
-        if self._interface(service) != service and "rpcfw.id" not in parameters:
+        if self._java_name(service) != service and _RPCFW_ID not in parameters:
             # Call a Java provider by its Java name. It also accepts the name from the .proto file, but then ignores the
             # version and group.
-            query += "&" + urlencode({"tri-service-name": self._interface(service)})
+            query += "&" + urlencode({"tri-service-name": self._java_name(service)})
         scheme = "grpcs" if parameters.get("ssl-enabled", "").lower() == "true" else "grpc"
         endpoint = Endpoint.parse(f"{scheme}://{address}?{query}")
         version = parameters.get("revision", "1.0")
         # A round trip through JSON applies the same limits as for any other untrusted registration.
         checked = from_network(Registration(service, endpoint, version).to_json())
-        if not (token := parameters.get("token")):
+        if not (dubbo_token := parameters.get("token")):
             return checked
-        if not re.fullmatch(r"[ -~]{1,1024}", token) or token != token.strip():
+        if not re.fullmatch(r"[ -~]{1,1024}", dubbo_token) or dubbo_token != dubbo_token.strip():
             raise ValueError("the token must be at most 1024 printable ASCII characters, without padding")
         # `ZooKeeperFollower` uses the start time to select the newest token for an address. Dubbo uses milliseconds.
         started_at = float(parameters.get("timestamp", 0)) / 1000
-        return _Provider(service, endpoint, version, started_at=started_at, dubbo_token=token)
+        return _Provider(service, endpoint, version, started_at=started_at, dubbo_token=dubbo_token)
 
 
 def without_query(path: str) -> str:

@@ -51,6 +51,7 @@ class EphemeralNodes:
         """Return whether the node belongs to an earlier session, or is gone and has no replacement."""
         owner = await self._session.owner(self._paths[registration.key][-1])
         if owner is None:
+            # If another process has replaced the node, writing it again would in turn delete that process's node.
             return not await self._same_address(registration)
         return owner != self._session.id
 

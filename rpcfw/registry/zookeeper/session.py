@@ -172,7 +172,8 @@ class ZooKeeperSession:
         try:
             async with asyncio.timeout(self._ensemble.timeout_s):
                 await self._settled.wait()
-                slots, done = self._slots, asyncio.Event()
+                slots = self._slots  # a reconnection replaces the semaphore, but this is the one to release
+                done = asyncio.Event()
                 await slots.acquire()
                 if self._problem or self._client is None:
                     slots.release()
@@ -213,7 +214,7 @@ class ZooKeeperSession:
         while not self._closed:
             self._replace.clear()
             client = self._client = self._new_client()
-            self._set_connected(False)
+            self._mark_connecting()
             client.start_async()
             try:
                 await self._replace.wait()
@@ -252,24 +253,30 @@ class ZooKeeperSession:
         if client is not self._client:
             return
         if session is not None:
-            self.id, self._problem = session[0], ""
-            self._set_connected(True)
-        elif not reason:
-            self._set_connected(False)
-            return
-        elif (problem := f"{self._name} cannot be reached: {reason}") != self._problem:
-            self._problem = problem
+            self._mark_connected(session_id=session[0])
+        elif reason:
+            self._mark_unreachable(reason)
         else:
-            return
+            self._mark_connecting()
+
+    def _mark_connected(self, session_id: int) -> None:
+        self.id = session_id
+        self._problem = ""
+        self._cancel_timer()
+        # Start with new slots. kazoo may lose requests when a session expires, and theirs are never released.
+        self._slots = asyncio.Semaphore(_MAX_REQUESTS)
         self._settled.set()
         self._on_state()
 
-    def _set_connected(self, connected: bool) -> None:
+    def _mark_unreachable(self, reason: str) -> None:
+        problem = f"{self._name} cannot be reached: {reason}"
+        if problem != self._problem:  # the reason is reported again after each round of attempts
+            self._problem = problem
+            self._settled.set()
+            self._on_state()
+
+    def _mark_connecting(self) -> None:
         self._cancel_timer()
-        if connected:
-            # Start with new slots. kazoo may lose requests when a session expires, and theirs are never released.
-            self._slots = asyncio.Semaphore(_MAX_REQUESTS)
-            return
         # Make requests wait for the reconnection. During a known outage, they fail immediately instead.
         if not self._problem:
             self._settled.clear()

@@ -44,9 +44,9 @@ class ZooKeeperFollower:
         """The registrations by node name, with `None` for ignored and invalid nodes."""
         self._session_id = 0
         self._known: dict[str, Registration] = {}
-        # Registrations from before the session ended, which stay listed until `_lost_until`.
-        self._lost: dict[str, Registration] = {}
-        self._lost_until = 0.0
+        # Registrations from before the session ended, which stay listed until `_retained_until`.
+        self._retained: dict[str, Registration] = {}
+        self._retained_until = 0.0
 
     async def run(
         self,
@@ -78,23 +78,27 @@ class ZooKeeperFollower:
         while True:
             names = sorted(await self._session.children(self._folder, watch=True))
             added = [name for name in names if name not in self._nodes and self._layout.address(name)]
-            complete = all(await asyncio.gather(*map(self._read, added)))
+            all_exist = all(await asyncio.gather(*map(self._read, added)))
             self._nodes = {name: self._nodes.get(name) for name in names}
-            if complete:  # otherwise, a node may have been replaced by one that is not in the list
+            # If a node has disappeared since the listing, its server may have replaced it. List the nodes again, or
+            # that server would be missing from the snapshot.
+            if all_exist:
                 break
         now = asyncio.get_running_loop().time()
         if self._session_id != self._session.id:
             self._session_id = self._session.id
-            self._lost = self._known
-            self._lost_until = now + self._grace_s
+            self._retained = self._known
+            self._retained_until = now + self._grace_s
         # The newest entry wins: a crashed Dubbo provider's node, with its old token, outlasts the restart.
         entries = sorted(filter(None, self._nodes.values()), key=lambda entry: entry.started_at)
         found = {entry.key: entry for entry in entries}
-        self._lost = {
-            key: entry for key, entry in self._lost.items() if key not in found and now < self._lost_until
+        self._retained = {
+            key: entry
+            for key, entry in self._retained.items()
+            if key not in found and now < self._retained_until
         }
-        self._known = self._lost | found
-        return self._lost_until - now if self._lost else CHECK_S
+        self._known = self._retained | found
+        return self._retained_until - now if self._retained else CHECK_S
 
     async def _read(self, name: str) -> bool:
         """Read a node into the cache. Return `False` if it no longer exists."""
